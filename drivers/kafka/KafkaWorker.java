@@ -340,10 +340,11 @@ public final class KafkaWorker {
             return endNs != Long.MAX_VALUE && System.nanoTime() >= endNs;
         }
 
-        /** Takes a portion of the volume; 0 when it is used up. */
-        long takePortion() {
-            long before = bytesLeft.getAndUpdate(left -> Math.max(0, left - PORTION_BYTES));
-            return Math.min(before, PORTION_BYTES);
+        /** Takes a portion of the volume that holds such a record, or what is left; 0 when it is used up. */
+        long takePortion(int recordBytes) {
+            long portion = Math.max(PORTION_BYTES, recordBytes);
+            long before = bytesLeft.getAndUpdate(left -> Math.max(0, left - portion));
+            return Math.min(before, portion);
         }
     }
 
@@ -436,7 +437,7 @@ public final class KafkaWorker {
             for (;;) {
                 int bytes = pool.recordBytes(nextTicket);
                 awaitRoom(bytes);
-                if (portion <= 0 && (portion = clock.takePortion()) == 0) {
+                if (portion <= 0 && (portion = clock.takePortion(bytes)) == 0) {
                     return;
                 }
                 portion -= bytes;

@@ -150,7 +150,7 @@ impl Lane {
                 return Ok(false);
             }
             if *portion == 0 {
-                *portion = limit.take_portion();
+                *portion = limit.take_portion(bytes);
                 if *portion == 0 {
                     return Ok(true);
                 }
@@ -362,6 +362,15 @@ mod tests {
         assert!(sent.abs_diff(2 << 20) < 8 * 1024, "{sent}");
         assert_eq!(result.claim.acked, [(0, result.claim.sent)]);
         assert_eq!(progress.bytes.into_inner(), sent);
+    }
+
+    #[test]
+    fn the_largest_records_keep_the_volume_too() {
+        let sizes = RecordBytes { min: 1 << 20, max: 1 << 20 };
+        let lane = Lane::new(0, Assignment { producers: 1, topics: 1 }, &["a".into()], sizes);
+        let limit = Limit::new(Instant::now(), None, Some(8 << 20));
+        let result = lane.run_closed(&mut Half::default(), Some(4 << 20), &limit, &Progress::default()).unwrap();
+        assert_eq!(result.claim.sent, 8);
     }
 
     #[test]

@@ -37,13 +37,14 @@ impl Limit {
         self.is_aborted() || self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
-    /// Takes a portion of the volume; 0 when it is used up.
-    pub(super) fn take_portion(&self) -> u64 {
+    /// Takes a portion of the volume that holds a record of `record_bytes`, or what is left; 0 when it is used up.
+    pub(super) fn take_portion(&self, record_bytes: u64) -> u64 {
         let Some(left) = &self.bytes_left else { return u64::MAX };
-        let take = |left: u64| Some(left.saturating_sub(PORTION_BYTES));
+        let portion = PORTION_BYTES.max(record_bytes);
+        let take = |left: u64| Some(left.saturating_sub(portion));
         // Cannot fail: the closure always returns a value.
         let before = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
-        before.min(PORTION_BYTES)
+        before.min(portion)
     }
 }
 
