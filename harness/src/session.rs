@@ -223,19 +223,20 @@ impl<'a> Session<'a> {
             repeat,
             kill: repeat == block.repeats
                 && !matches!(row.system.as_str(), "null" | "raw")
-                && !self.goes_on_at_another_rate(block),
+                && !self.goes_on_at_another_rate(block, row),
             load: self.plan.load(&block.case, row),
             marks,
         }
     }
 
-    /// Everyday rates follow each other on a broker that stays warm, and is killed after the last one.
-    fn goes_on_at_another_rate(&self, block: &Block) -> bool {
+    /// The rates of an open loop follow each other on a broker that stays warm, and is killed after the last one.
+    fn goes_on_at_another_rate(&self, block: &Block, row: &RowName) -> bool {
         let is_next = |other: &&Block| {
             (&other.workload, other.case.nodes) == (&block.workload, block.case.nodes)
+                && other.rows.contains(row)
                 && other.case.rate_per_s > block.case.rate_per_s
         };
-        block.case.kind == Kind::Steady && self.plan.blocks.iter().any(|other| is_next(&other))
+        is_ladder(block.case.kind) && self.plan.blocks.iter().any(|other| is_next(&other))
     }
 
     fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
@@ -258,7 +259,7 @@ impl<'a> Session<'a> {
 
     /// Is it to be run? A rate that is too high for a broker tells nothing more, unless the broker is to be killed after it.
     fn is_due(&self, task: &Task) -> bool {
-        let is_proof = task.kill && task.case.kind == Kind::Steady;
+        let is_proof = task.kill && is_ladder(task.case.kind);
         !self.has_result(&task.run_id) && (is_proof || !is_beyond_knee(&self.rows, task))
     }
 
@@ -289,6 +290,11 @@ impl<'a> Session<'a> {
             self.progress.println(line);
         }
     }
+}
+
+/// Is this work done at one rate after the other?
+fn is_ladder(kind: Kind) -> bool {
+    matches!(kind, Kind::Open | Kind::Steady)
 }
 
 /// Steps of the progress bar.
@@ -346,6 +352,11 @@ mod tests {
         }
     }
 
+    fn plan(profile: &str) -> Plan {
+        let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
+        Plan::make(&Wishes { profile: profile.into(), ..Wishes::default() }, throttle).unwrap()
+    }
+
     /// A run that acknowledged so many records, and waited so long.
     fn outcome(run_id: &str, records_acked: u64, latency_us: f64) -> Outcome {
         let run_id = run_id.to_owned();
@@ -371,8 +382,7 @@ mod tests {
     #[test]
     fn a_repeat_that_was_cut_off_is_measured_as_a_whole() {
         let out = tempfile::tempdir().unwrap();
-        let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-        let plan = Plan::make(&Wishes { profile: "reference".into(), ..Wishes::default() }, throttle).unwrap();
+        let plan = plan("reference");
         let block = &plan.blocks[0];
         let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
         let whole_s = session.left_s();
@@ -392,8 +402,7 @@ mod tests {
     #[test]
     fn a_row_that_is_run_again_leaves_nothing_of_its_first_try() {
         let out = tempfile::tempdir().unwrap();
-        let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-        let plan = Plan::make(&Wishes { profile: "smoke".into(), ..Wishes::default() }, throttle).unwrap();
+        let plan = plan("smoke");
         let open = || Session::open(env(out.path()), &plan, out.path()).unwrap();
         let mut first = open();
         let mut failed = outcome("a", 1, 1.0);
@@ -411,5 +420,14 @@ mod tests {
         assert_eq!(latencies.iter().map(|row| row.latency_us.to_string()).collect::<Vec<_>>(), ["2", "3"]);
         let rows: Vec<SummaryRow> = csv::read(&out.path().join(csv::SUMMARY_FILE)).unwrap();
         assert_eq!(rows.iter().map(|row| row.error.as_str()).collect::<Vec<_>>(), ["records are missing", ""]);
+    }
+
+    #[test]
+    fn a_broker_stays_warm_from_rate_to_rate_and_is_killed_after_the_highest() {
+        let (out, plan) = (tempfile::tempdir().unwrap(), plan("quick"));
+        let session = Session::open(env(out.path()), &plan, out.path()).unwrap();
+        let latency = plan.blocks.iter().filter(|block| block.workload == "latency");
+        let kills = latency.map(|block| session.tasks(block, block.repeats, 0).iter().filter(|task| task.kill).count());
+        assert_eq!(kills.collect::<Vec<_>>(), [0, 2]);
     }
 }
