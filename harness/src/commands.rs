@@ -225,7 +225,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
     announce(&plan, &out);
     if before.rows > 0 {
-        println!("{} rows are there already; of these, only a repeat that was cut off is run again", before.rows);
+        println!("{} rows are there already; of these, only repeats that lack a row are run again", before.rows);
     }
     if only_plan {
         print!("{}", progress::outline(&plan));

@@ -168,7 +168,7 @@ impl<'a> Session<'a> {
     }
 
     /// The rows of a repeat are compared with each other, and so are measured one after the other: if an earlier session
-    /// did not get to its end, all are measured again. What broke a promise stays as it is.
+    /// did not get to its end, or lacked one of its systems, all are measured again. What broke a promise stays as it is.
     fn begin_again_if_cut_off(&mut self, tasks: &[Task]) {
         if self.is_cut_off(tasks) {
             self.rows.retain(|row| row.is_disproved() || tasks.iter().all(|task| task.run_id != row.run_id));
@@ -177,7 +177,7 @@ impl<'a> Session<'a> {
 
     fn is_cut_off(&self, tasks: &[Task]) -> bool {
         let has_row = |task: &Task| self.rows.iter().any(|row| row.run_id == task.run_id);
-        tasks.iter().any(has_row) && tasks.last().is_some_and(|last| !has_row(last) && self.is_due(last))
+        tasks.iter().any(has_row) && tasks.iter().any(|task| !has_row(task) && self.is_due(task))
     }
 
     /// All rows of one repeat in their turn, between two rows of `raw`.
@@ -429,5 +429,17 @@ mod tests {
         let latency = plan.blocks.iter().filter(|block| block.workload == "latency");
         let kills = latency.map(|block| session.tasks(block, block.repeats, 0).iter().filter(|task| task.kill).count());
         assert_eq!(kills.collect::<Vec<_>>(), [0, 2]);
+    }
+
+    #[test]
+    fn a_system_that_joins_later_is_not_paired_with_old_rows() {
+        let (out, plan) = (tempfile::tempdir().unwrap(), plan("reference"));
+        let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
+        let tasks = session.tasks(&plan.blocks[0], 1, 0);
+        for task in tasks.iter().filter(|task| task.row.system != "nats") {
+            session.keep(outcome(&task.run_id, 1, 1.0)).unwrap();
+        }
+        session.begin_again_if_cut_off(&tasks);
+        assert!(session.rows.is_empty());
     }
 }
