@@ -42,6 +42,29 @@ impl Estimate {
     }
 }
 
+/// How this machine has kept to the estimates so far.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Pace {
+    estimated_s: f64,
+    taken_s: f64,
+}
+
+impl Pace {
+    /// Counted as if they had gone by as estimated, so that the first rows do not decide alone.
+    const PRIOR_S: f64 = 120.0;
+
+    /// Something has run.
+    pub fn note(&mut self, estimated_s: f64, taken_s: f64) {
+        self.estimated_s += estimated_s;
+        self.taken_s += taken_s;
+    }
+
+    /// Seconds that work with this estimate is likely to take here.
+    pub fn likely_s(self, estimated_s: f64) -> f64 {
+        estimated_s * (self.taken_s + Pace::PRIOR_S) / (self.estimated_s + Pace::PRIOR_S)
+    }
+}
+
 /// Cost of the whole plan.
 pub fn of_plan(plan: &Plan) -> Estimate {
     let mut sum = Estimate { seconds: preparation_s(&plan.profile), ..Estimate::default() };
@@ -215,5 +238,14 @@ mod tests {
     fn no_run_holds_more_than_a_small_disk() {
         assert!(estimate("full").held_bytes < 60e9, "{}", estimate("full").held_bytes);
         assert!(estimate("quick").held_bytes < 15e9);
+    }
+
+    #[test]
+    fn the_time_left_follows_the_machine_but_not_one_slow_row() {
+        let mut pace = Pace::default();
+        pace.note(2.0, 10.0);
+        assert!((100.0..110.0).contains(&pace.likely_s(100.0)));
+        pace.note(1200.0, 2400.0);
+        assert!((185.0..200.0).contains(&pace.likely_s(100.0)));
     }
 }

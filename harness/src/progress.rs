@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::estimate;
+use crate::estimate::{self, Pace};
 use crate::plan::{Block, Plan};
 use crate::report;
 use crate::results::{ReportError, Results};
@@ -11,7 +11,7 @@ use crate::survival;
 use crate::{chart, results};
 
 /// After the block at `index`: brings the page up to date, and says what there is and what comes.
-pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path) -> Result<String, ReportError> {
+pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> Result<String, ReportError> {
     report::write(out)?;
     results::point_latest_at(out);
     let (done, rest) = plan.blocks.split_at(index + 1);
@@ -24,7 +24,7 @@ pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path) -> Result<Strin
     // Crashes come right after the headline.
     let crashes = (index == 0 && !plan.survival.is_empty()).then(|| survival::NAME.to_owned());
     if let Some(next) = crashes.or_else(|| rest.first().map(title)) {
-        let mut seconds: f64 = rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum();
+        let mut seconds = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
         if index == 0 {
             seconds += survival::plan::seconds(&plan.survival);
         }

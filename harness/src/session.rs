@@ -9,14 +9,14 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use walrus_drivers::Deployment;
 
 use crate::child::{RunError, check_stop};
 use crate::csv::{self, CsvError, LatencyRow, SummaryRow, ThroughputRow};
-use crate::estimate;
+use crate::estimate::{self, Pace};
 use crate::fleet::Fleet;
 use crate::noise::{fill_ceilings, is_beyond_knee, mark, noise};
 use crate::plan::{Block, Plan};
@@ -50,6 +50,7 @@ pub struct Session<'a> {
     sampled: HashSet<String>,
     progress: ProgressBar,
     done_s: f64,
+    pace: Pace,
     /// Rows that this session has measured.
     ran: usize,
     fleet: Fleet,
@@ -69,7 +70,18 @@ impl<'a> Session<'a> {
         let profile = &plan.profile;
         let warm_up = WarmUp { window_s: profile.warmup_window_s, s_max: profile.warmup_s_max };
         let fleet = Fleet::new(&env.bench_dir, warm_up);
-        Ok(Session { env, plan, out: out.to_owned(), rows, sampled, progress, done_s: 0.0, ran: 0, fleet })
+        Ok(Session {
+            env,
+            plan,
+            out: out.to_owned(),
+            rows,
+            sampled,
+            progress,
+            done_s: 0.0,
+            pace: Pace::default(),
+            ran: 0,
+            fleet,
+        })
     }
 
     /// Runs every block; what is there already is not run again. Returns all rows.
@@ -93,7 +105,7 @@ impl<'a> Session<'a> {
                 self.run_repeat(block, repeat)?;
             }
             if self.ran > ran_before {
-                match progress::after_block(self.plan, index, &self.out) {
+                match progress::after_block(self.plan, index, &self.out, self.pace) {
                     Ok(text) => self.say(&text),
                     Err(error) => self.say(&format!("the page cannot be drawn yet: {error}")),
                 }
@@ -245,14 +257,17 @@ impl<'a> Session<'a> {
         if self.has_result(&task.run_id) {
             return Ok(());
         }
+        let estimated_s = estimate::of_row(self.plan, block, &task.row).seconds;
         if self.is_due(task) {
             check_stop()?;
+            let started = Instant::now();
             let outcome = run::run(&self.env, &mut self.fleet, task)?;
+            self.pace.note(estimated_s, started.elapsed().as_secs_f64());
             self.say(&told(&label, &outcome.summary));
             self.keep(outcome)?;
             self.ran += 1;
         }
-        self.done_s += estimate::of_row(self.plan, block, &task.row).seconds;
+        self.done_s += estimated_s;
         self.progress.set_position(ticks(self.done_s));
         Ok(())
     }
