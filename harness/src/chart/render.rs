@@ -21,6 +21,8 @@ const Y_AXIS_WIDTH: f64 = 66.0;
 /// Size of tick labels that have little room.
 const CROWDED_PX: f64 = 10.5;
 const PANEL_GAP: f64 = 34.0;
+/// The least part of a row that a panel gets: its title must fit.
+const PANEL_SHARE_MIN: f64 = 0.32;
 
 impl Page {
     fn width(self) -> f64 {
@@ -134,14 +136,15 @@ impl Renderer<'_> {
         let width = (usable - PANEL_GAP * (columns - 1) as f64) / columns as f64;
         let mut frames = Vec::new();
         for row in self.figure.panels.chunks(columns) {
-            let head = row.iter().map(|p| self.head_height(p, width)).fold(0.0, f64::max);
-            let foot = row.iter().map(|p| self.foot_height(p, width)).fold(0.0, f64::max);
+            let widths = widths(row, width);
+            let head = row.iter().zip(&widths).map(|(p, width)| self.head_height(p, *width)).fold(0.0, f64::max);
+            let foot = row.iter().zip(&widths).map(|(p, width)| self.foot_height(p, *width)).fold(0.0, f64::max);
             let plot = row.iter().map(|p| self.plot_height(p)).fold(0.0, f64::max);
             let (top, bottom) = (y + head, y + head + plot);
-            for column in 0..row.len() {
-                let left = MARGIN + axis_width + column as f64 * (width + PANEL_GAP);
-                let right = left + width;
-                frames.push(Frame { left, right, top, bottom, head: y, is_first: column == 0 });
+            let mut left = MARGIN + axis_width;
+            for (column, width) in widths.iter().enumerate() {
+                frames.push(Frame { left, right: left + width, top, bottom, head: y, is_first: column == 0 });
+                left += width + PANEL_GAP;
             }
             y = bottom + foot + 14.0;
         }
@@ -342,6 +345,17 @@ impl Renderer<'_> {
         }
         Ok(())
     }
+}
+
+/// Widths of the panels of a row, `mean` on average. Two panels of bars share it by their number, so that all names have
+/// the same room.
+fn widths(row: &[Panel], mean: f64) -> Vec<f64> {
+    let [Panel { plot: Plot::Bars(left), .. }, Panel { plot: Plot::Bars(right), .. }] = row else {
+        return vec![mean; row.len()];
+    };
+    let share = left.len() as f64 / (left.len() + right.len()).max(1) as f64;
+    let share = share.clamp(PANEL_SHARE_MIN, 1.0 - PANEL_SHARE_MIN);
+    vec![2.0 * mean * share, 2.0 * mean * (1.0 - share)]
 }
 
 fn stroke_of(series: &Series) -> Stroke {
