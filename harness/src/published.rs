@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! results/<run>/ ──publish──▶ machines/<date>-<machine>.json ──check──▶ results/index.html
-//!   summary.csv, env.json       the same, in one file           proofs and marks must be there
+//!   summary.csv, env.json,      the same, in one file           proofs and marks must be there
+//!   survival.csv
 //! ```
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use crate::csv::SummaryRow;
 use crate::noise;
 use crate::report::{machines, provenance};
 use crate::results::{ReportError, Results};
+use crate::survival::{Event, SurvivalRow};
 
 /// Where published runs lie, below the directory of all results.
 const MACHINES: &str = "machines";
@@ -46,11 +48,11 @@ pub enum PublishError {
 pub fn publish(run: &Path, results_dir: &Path) -> Result<[PathBuf; 2], PublishError> {
     let run = Results::load(run)?;
     let env = without_paths(run.env.clone());
-    whole(&run.dir, &env, &run.rows)?;
+    whole(&run.dir, &env, &run.rows, &run.survival)?;
     let dir = results_dir.join(MACHINES);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     let file = dir.join(format!("{}.json", name(&env)));
-    fs::write(&file, text(&env, &run.rows)).map_err(ReportError::io(&file))?;
+    fs::write(&file, text(&env, &run.rows, &run.survival)).map_err(ReportError::io(&file))?;
     Ok([file, draw(results_dir)?])
 }
 
@@ -92,14 +94,15 @@ fn without_paths(mut env: Value) -> Value {
 }
 
 /// One line a row, so that two versions can be compared line by line.
-fn text(env: &Value, rows: &[SummaryRow]) -> String {
+fn text(env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> String {
     let rows: Vec<Map<String, Value>> = rows.iter().filter_map(|row| json!(row).as_object().cloned()).collect();
     let columns: Vec<&String> = rows.first().map(|row| row.keys().collect()).unwrap_or_default();
     let lines = rows.iter().map(|row| json!(columns.iter().map(|name| &row[*name]).collect::<Vec<_>>()).to_string());
     format!(
-        "{{\n\"format\": {FORMAT},\n\"env\": {env:#},\n\"columns\": {},\n\"rows\": [\n{}\n]\n}}\n",
+        "{{\n\"format\": {FORMAT},\n\"env\": {env:#},\n\"columns\": {},\n\"rows\": [\n{}\n],\n\"survival\": [\n{}\n]\n}}\n",
         json!(columns),
         lines.collect::<Vec<_>>().join(",\n"),
+        crashes.iter().map(|crash| json!(crash).to_string()).collect::<Vec<_>>().join(",\n"),
     )
 }
 
@@ -116,13 +119,16 @@ fn read(file: &Path) -> Result<Results, PublishError> {
     let rows = rows.into_iter().map(|row| columns.iter().cloned().zip(row).collect::<Map<String, Value>>());
     let rows = rows.map(|row| serde_json::from_value(Value::Object(row)));
     let rows = rows.collect::<Result<Vec<SummaryRow>, _>>().map_err(not_json)?;
-    whole(file, &value["env"], &rows)?;
+    // The first files had none.
+    let survival: Option<Vec<SurvivalRow>> = serde_json::from_value(value["survival"].clone()).map_err(not_json)?;
+    let survival = survival.unwrap_or_default();
+    whole(file, &value["env"], &rows, &survival)?;
     let (throughput, latency) = Default::default();
-    Ok(Results { survival: Vec::new(), dir: file.to_owned(), rows, throughput, latency, env: value["env"].clone() })
+    Ok(Results { survival, dir: file.to_owned(), rows, throughput, latency, env: value["env"].clone() })
 }
 
 /// Are the proofs there, and the marks that take from a figure's weight?
-fn whole(file: &Path, env: &Value, rows: &[SummaryRow]) -> Result<(), PublishError> {
+fn whole(file: &Path, env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> Result<(), PublishError> {
     let missing = WANTED.iter().filter(|name| env[**name].is_null());
     let mut problems: Vec<String> = missing.map(|name| format!("env.json has no `{name}`")).collect();
     if rows.is_empty() {
@@ -130,6 +136,9 @@ fn whole(file: &Path, env: &Value, rows: &[SummaryRow]) -> Result<(), PublishErr
     }
     problems.extend(rows.iter().filter_map(|row| Some(format!("{}: {}", row.run_id, problem(row)?))));
     problems.extend(never_killed(rows));
+    if lacks_control(crashes) {
+        problems.push("a power cut took nothing, and no disk that lied shows that it could have".to_owned());
+    }
     if problems.is_empty() { Ok(()) } else { Err(PublishError::NotWhole { file: file.to_owned(), problems }) }
 }
 
@@ -144,6 +153,13 @@ fn problem(row: &SummaryRow) -> Option<&'static str> {
     }
     let is_marked = row.has_mark("noisy") || row.has_mark("superseded");
     (noise::is_stolen(row) && !is_marked).then_some("the machine was disturbed, and no mark says so")
+}
+
+/// Rule 13: that a power cut lost nothing counts only beside a control that did lose records.
+fn lacks_control(crashes: &[SurvivalRow]) -> bool {
+    let losses =
+        |event: Event| crashes.iter().filter(move |crash| crash.event == event).filter_map(SurvivalRow::lost_pct);
+    losses(Event::PowerCut).any(|pct| pct == 0.0) && !losses(Event::LyingDisk).any(|pct| pct > 0.0)
 }
 
 /// Rule 2: one repeat of each row is proved after SIGKILL. (Of a failover, a leader is killed in each.) The rates of an
@@ -165,9 +181,12 @@ fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use walrus_drivers::Deployment;
+
     use super::*;
     use crate::fixture::Fixture;
     use crate::fixture::plain_row;
+    use crate::survival::{self, Crash, Setting};
 
     fn env() -> Value {
         json!({
@@ -247,5 +266,24 @@ mod tests {
             "a loss is no reason to hide a run"
         );
         assert!(refused(|row| row.steal_pct = Some(9.0)).contains("disturbed"));
+    }
+
+    #[test]
+    fn crashes_are_published_with_their_control_and_not_without() {
+        let crash = |event, lost| SurvivalRow {
+            records_acked: 100,
+            lost,
+            ..SurvivalRow::blank("kafka", Deployment::Networked, Setting::Durable, Crash { event, after_s: 3.0 })
+        };
+        let (run, results) = (run(|_| {}), tempfile::tempdir().unwrap());
+        let with = |crashes: &[SurvivalRow]| {
+            crate::csv::rewrite(&run.path().join(survival::FILE), crashes).unwrap();
+            publish(run.path(), results.path())
+        };
+        let crashes = [crash(Event::PowerCut, 0), crash(Event::LyingDisk, 100)];
+        assert!(with(&crashes[..1]).unwrap_err().to_string().contains("no disk that lied"));
+        let [file, page] = with(&crashes).unwrap();
+        assert_eq!(read(&file).unwrap().survival, crashes);
+        assert!(fs::read_to_string(page).unwrap().contains("lost at worst in a power cut"));
     }
 }

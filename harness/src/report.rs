@@ -316,13 +316,14 @@ fn machine(results: &Results) -> String {
     }
     let first = |(name, _): &(String, String)| {
         let group = name.split('.').next().unwrap_or(name);
-        matches!(group, "machine" | "filesystem" | "versions" | "git_revision" | "started_utc" | "profile")
+        matches!(group, "machine" | "filesystem" | "git_revision" | "started_utc" | "profile")
     };
     let (short, rest): (Vec<_>, Vec<_>) = pairs.into_iter().partition(first);
     format!(
-        "<h2 id=\"machine\">Machine, versions and settings</h2>\n{}\
+        "<h2 id=\"machine\">Machine, versions and settings</h2>\n{}{}\
          <details><summary>Settings of every system, and all else in env.json</summary>{}</details>\n",
         definitions(&short),
+        provenance::systems(&results.env),
         definitions(&rest)
     )
 }

@@ -18,6 +18,7 @@ LOOK = """JSON.stringify({
     address: location.hash,
     bars: [...document.querySelectorAll(".bars li")].filter((bar) => bar.offsetParent).map((bar) => bar.innerText),
     rows: [...document.querySelectorAll("tbody tr")].filter((row) => row.offsetParent).length,
+    crashed: [...document.querySelectorAll(".survival tbody tr:not([hidden]) th")].map((name) => name.textContent),
     overflow: document.documentElement.scrollWidth > document.documentElement.clientWidth,
     cut: [...document.querySelectorAll(".scroll")].filter((box) => !box.querySelector(".all"))
         .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.ariaLabel),
@@ -50,6 +51,7 @@ def check(browser, url, is_wide):
     chosen = look(browser)
     assert "kafka" not in chosen["address"] and "system=" in chosen["address"], chosen
     assert chosen["bars"] and not any(bar.startswith("Kafka") for bar in chosen["bars"]), chosen
+    assert "Kafka" in everything["crashed"] and "Kafka" not in chosen["crashed"], chosen
     assert chosen["rows"] <= everything["rows"], chosen
 
     # Links within the page keep the choice, and whoever gets the address sees the same.

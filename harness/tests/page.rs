@@ -28,7 +28,7 @@ fn read(page: &Path) {
 #[test]
 fn a_reader_chooses_systems_and_shares_the_link() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    for name in ["summary.csv", "throughput.csv", "latency.csv", "env.json"] {
+    for name in ["summary.csv", "throughput.csv", "latency.csv", "survival.csv", "env.json"] {
         std::fs::copy(here().join("../results/reference").join(name), dir.path().join(name)).unwrap();
     }
     assert!(harness().arg("report").arg(dir.path()).output().unwrap().status.success());

@@ -1,8 +1,8 @@
 //! `results/index.html`: all published runs, one machine beside the other.
 
-use super::STYLE;
 use super::choice::{self, Measured};
-use super::html::{Cell, Facts, definitions, escape, push, table_of};
+use super::html::{Cell, Facts, escape, push, table_of};
+use super::{STYLE, provenance, sentence, survival};
 use crate::chart::pick;
 use crate::results::{Group, Results};
 
@@ -17,9 +17,11 @@ pub fn page(runs: &[Results]) -> String {
          <h1>Walrus benchmark results</h1>\n<p class=\"result\">The same work on every log, machine by machine.</p>\n\
          <p>Each record that counts was acknowledged and read back. Speeds of two machines say more about the machines than \
          about the systems; how systems compare on one of them is what to look at.</p>\n\
-         <nav aria-label=\"Sections\"><ul><li><a href=\"#compare\">Compare</a></li><li><a href=\"#runs\">Runs</a></li>\
+         <nav aria-label=\"Sections\"><ul><li><a href=\"#survival\">What survives</a></li>\
+         <li><a href=\"#compare\">Compare</a></li><li><a href=\"#runs\">Runs</a></li>\
          <li><a href=\"#add\">Add your machine</a></li></ul></nav>\n\
-         <h2 id=\"compare\">Compare what matters to you</h2>\n"
+         {}<h2 id=\"compare\">Compare what matters to you</h2>\n",
+        crashes(runs)
     );
     html.push_str(&choice::form(&measured));
     html.push_str(&choice::cases(&measured));
@@ -28,10 +30,10 @@ pub fn page(runs: &[Results]) -> String {
         push(
             &mut html,
             format_args!(
-                "<details{}><summary>Versions: {}</summary>{}</details>\n",
-                Facts { machine: name(run).0, ..Facts::default() }.attributes(),
+                "<details{}><summary>Versions and licences: {}</summary>{}</details>\n",
+                facts(run).attributes(),
                 escape(&name(run).1),
-                definitions(&versions(run)),
+                provenance::systems(&run.env),
             ),
         );
     }
@@ -71,15 +73,20 @@ fn date(run: &Results) -> &str {
     run.env["started_utc"].as_str().and_then(|time| time.split('T').next()).unwrap_or("?")
 }
 
-fn versions(run: &Results) -> Vec<(String, String)> {
-    let versions = run.env["versions"].as_object().into_iter().flatten();
-    let warnings = super::provenance::warnings(&run.env);
-    let is_missing = |system: &str| warnings.iter().any(|words| words.starts_with(&format!("{system} is missing")));
-    let described = |(system, version): (&String, &serde_json::Value)| {
-        let version = if is_missing(system) { "not run" } else { version.as_str().unwrap_or_default() };
-        (system.clone(), version.to_owned())
+/// What crashes took on each machine where they were tried.
+fn crashes(runs: &[Results]) -> String {
+    let of_run = |run: &Results| {
+        let found =
+            survival::sentence(&run.survival).map_or("Power cuts were not tried.".into(), |s| sentence::alone(&s));
+        let mut html =
+            format!("<div{}><h3>{}</h3>\n<p>{}</p>\n", facts(run).attributes(), escape(&name(run).1), escape(&found));
+        if !run.survival.is_empty() {
+            let table = survival::table(&run.survival);
+            push(&mut html, format_args!("<details><summary>All crashes</summary>{table}</details>"));
+        }
+        html + "</div>\n"
     };
-    versions.map(described).collect()
+    format!("<h2 id=\"survival\">What survives</h2>\n{}", runs.iter().map(of_run).collect::<String>())
 }
 
 fn table(runs: &[Results]) -> String {

@@ -1,10 +1,11 @@
 //! What `env.json` tells about the run: machine, versions, command line, warnings.
 //!
 //! The page shows the file as it is, so that a new field appears without a change here; only the
-//! command line and the warnings are looked for by name.
+//! command line, the warnings and the systems are looked for by name.
 
 use serde_json::Value;
 
+use super::html::{Cell, table};
 use crate::stats::human_bytes;
 
 /// The command that made this run, as it was typed.
@@ -26,6 +27,18 @@ pub fn warnings(env: &Value) -> Vec<String> {
         }
     }
     all
+}
+
+/// A table with version and licence of each system.
+pub fn systems(env: &Value) -> String {
+    let warnings = warnings(env);
+    let is_missing = |system: &str| warnings.iter().any(|words| words.starts_with(&format!("{system} is missing")));
+    let row = |(system, version): (&String, &Value)| {
+        let version = if is_missing(system) { "not run" } else { version.as_str().unwrap_or_default() };
+        vec![Cell::text(system), Cell::text(version), Cell::text(env["licences"][system].as_str().unwrap_or("unknown"))]
+    };
+    let rows: Vec<Vec<Cell>> = env["versions"].as_object().into_iter().flatten().map(row).collect();
+    table("", "The systems, by the names of their folders.", &["System", "Version", "Licence"], &rows)
 }
 
 /// `env.json` as names and values, nested names joined by dots.
@@ -91,5 +104,16 @@ mod tests {
         let pairs = flatten(&env);
         assert!(pairs.contains(&("cpu.model".into(), "X".into())));
         assert!(pairs.contains(&("flags".into(), "a b".into())));
+    }
+
+    #[test]
+    fn a_system_has_version_and_licence_in_one_row() {
+        let html = systems(&serde_json::json!({
+            "versions": {"kafka": "4.4.0", "nats": "2.15"},
+            "licences": {"kafka": "Apache-2.0"},
+            "warnings": ["nats is missing: it is not installed"],
+        }));
+        assert!(html.lines().any(|row| row.contains("4.4.0") && row.contains("Apache-2.0")), "{html}");
+        assert!(html.contains("not run") && !html.contains("2.15"), "{html}");
     }
 }

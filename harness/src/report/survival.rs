@@ -1,7 +1,7 @@
 //! What survives: the sentence and the table.
 
-use super::html::{Cell, table};
-use crate::chart::pick::system_name;
+use super::html::{Cell, Facts, table_of};
+use crate::chart::pick::{slug, system_name};
 use crate::stats::{Spread, human, three_digits};
 use crate::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
 
@@ -32,7 +32,16 @@ pub fn section(rows: &[SurvivalRow]) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    let cells: Vec<Vec<Cell>> = outcomes(rows).iter().map(cells).collect();
+    format!("<h3 id=\"survival\">What survives</h3>\n{}", table(rows))
+}
+
+/// The table alone, with how to read it. The reader's choice of systems holds in it.
+pub fn table(rows: &[SurvivalRow]) -> String {
+    let facts =
+        |outcome: &Outcome<'_>| Facts { system: slug(system_name(&outcome.rows[0].system)), ..Facts::default() };
+    let lines: Vec<(Facts, Vec<Cell>)> =
+        outcomes(rows).iter().map(|outcome| (facts(outcome), cells(outcome))).collect();
+    let lines = lines.iter().map(|(facts, cells)| (facts.clone(), cells.as_slice()));
     let heads = [
         "System",
         "Setting",
@@ -46,10 +55,9 @@ pub fn section(rows: &[SurvivalRow]) -> String {
         "Says what is missing",
     ];
     format!(
-        "<h3 id=\"survival\">What survives</h3>\n{}\
-         <p class=\"small\">Everybody is offered 10,000 records a second; who is slower has acknowledged fewer. Where the disk had lied about flushes, a durable \
+        "{}<p class=\"small\">Everybody is offered 10,000 records a second; who is slower has acknowledged fewer. Where the disk had lied about flushes, a durable \
          setting must lose records: that is the proof that these power cuts would notice.</p>\n",
-        table("survival", "What is left of acknowledged records", &heads, &cells)
+        table_of("survival", "What is left of acknowledged records", &heads, lines)
     )
 }
 
