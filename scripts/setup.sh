@@ -33,7 +33,18 @@ apt_get() { # apt_get PACKAGE…
         return 1
     fi
 }
-export -f apt_get
+
+conda_forge() { # conda_forge PROGRAM: from the package of that name, in VERSION, into TO
+    local conda
+    if ! conda=$(command -v micromamba || command -v mamba || command -v conda); then
+        echo "setup: $1 $VERSION comes from conda-forge, which needs micromamba (https://mamba.readthedocs.io)." >&2
+        echo "    Install that, or put a $1 on your PATH." >&2
+        return 1
+    fi
+    "$conda" create -q -y -p "$TO/conda" --override-channels -c conda-forge "$1=$VERSION" >/dev/null \
+        && ln -sf "conda/bin/$1" "$TO/$1"
+}
+export -f apt_get conda_forge
 
 packages=()
 can_wait=true # everything can be built; a system that cannot run is told by the harness
