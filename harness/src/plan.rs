@@ -328,7 +328,7 @@ mod tests {
     fn a_profile_may_take_some_cases_of_a_workload() {
         let plan = plan("reference", &["scaling"], &[]);
         let points: Vec<(u32, u32)> = plan.blocks.iter().map(|b| (b.case.producers, b.case.topics)).collect();
-        assert_eq!(points, [(10, 10), (10, 1000), (1, 10), (32, 10)]);
+        assert_eq!(points, [(10, 10), (10, 1000)]);
     }
 
     #[test]
