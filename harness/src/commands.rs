@@ -1,6 +1,7 @@
 //! The command line.
 
 use std::collections::HashMap;
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -228,7 +229,8 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         println!("{} rows are there already; of these, only repeats that lack a row are run again", before.rows);
     }
     if only_plan {
-        print!("{}", progress::outline(&plan));
+        // Its reader may have seen enough, as `head` has after some lines.
+        let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
         return Ok(0);
     }
     if !args.common.yes && !agreed(estimate::of_plan(&plan).seconds)? {
@@ -304,7 +306,6 @@ fn announce(plan: &Plan, out: &Path) {
 
 /// Asks before more than half an hour, if there is somebody to ask.
 fn agreed(seconds: f64) -> Result<bool, String> {
-    use std::io::{IsTerminal, Write};
     if seconds < 1800.0 || !std::io::stdin().is_terminal() {
         return Ok(true);
     }
