@@ -67,7 +67,7 @@ SIM_LONG = $(SIM) --profile sim
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build test test-sim sim sim-bugs test-tla test-drivers test-harness test-kafka-clients bench-all bench-baseline bench-tune bench-micro harness publish \
+.PHONY: help setup build test test-sim sim sim-bugs test-tla test-drivers test-harness test-kafka-clients bench-all bench-baseline bench-rocksdb bench-tune bench-micro harness publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle power-cuts power-cuts-control soak needs-root raft-entries rollover-pause lint clean trace-check tlc tlc-small tlc-deep tlc-mutants
 
 help: ## this list
@@ -168,6 +168,11 @@ bench-baseline: build ## is the broker slower than at REV=3861fd3? nine pairs of
 	$(PLAIN) build --profile measure -p walrus-harness --no-default-features
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
+
+bench-rocksdb: ## is the ready-made RocksDB as fast as one that is compiled here? seven pairs, after half an hour of compiling
+	$(MAKE) harness PROFILE=quick ROCKSDB=ready-made
+	env -u ROCKSDB_LIB_DIR $(MAKE) harness PROFILE=reference ROCKSDB=source
+	python3 scripts/rocksdb_pairs.py $(TARGET)/measure/harness $(NATIVE)/release/harness
 
 bench-tune: setup harness ## search the best settings of every system on this machine
 	$(HARNESS) tune --yes $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
