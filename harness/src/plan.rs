@@ -311,6 +311,16 @@ mod tests {
     }
 
     #[test]
+    fn no_profile_runs_sustained_writes_for_less_than_a_minute() {
+        for profile in ["smoke", "quick", "baseline", "reference", "full"] {
+            // A workload that is requested by name is planned even if the profile does not list it.
+            let plan = plan(profile, &["writes"], &["walrus"]);
+            let Block { case, rows, .. } = &plan.blocks[0];
+            assert!(plan.load(case, &rows[0]).seconds >= Some(60.0), "{profile}");
+        }
+    }
+
+    #[test]
     fn embedded_systems_alone_need_no_networked_ceiling() {
         let plan = plan("quick", &["writes-burst"], &["rocksdb"]);
         assert!(plan.blocks[0].rows.iter().all(|row| row.system == "rocksdb"));
@@ -335,7 +345,7 @@ mod tests {
     fn a_system_that_no_profile_knows_runs_where_kafka_does() {
         let plan = plan("quick", &[], &["mine"]);
         let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
-        assert_eq!(names, ["writes-burst", "writes", "writes-synced", "writes-synced", "latency", "latency"]);
+        assert_eq!(names, ["writes-burst", "writes-synced", "writes-synced", "latency", "latency"]);
         assert!(plan.blocks.iter().all(|block| block.rows.iter().filter(|row| row.system == "mine").count() == 1));
     }
 

@@ -17,6 +17,12 @@ const TEXTS: [(&str, &str); 5] = [
     ("baseline", include_str!("../profiles/baseline.toml")),
 ];
 
+/// The kernel throttles a writer only once gigabytes of the page cache are dirty. A run of a few seconds ends before
+/// that, so it is a second burst and must not be reported as sustained throughput.
+fn default_sustained_s() -> f64 {
+    60.0
+}
+
 /// A table of exact rows, seconds and repeats.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -34,6 +40,7 @@ pub struct Profile {
     /// No closed loop runs longer, in seconds: a bound for systems that take minutes for a burst.
     pub closed_s_max: f64,
     /// Seconds of a `sustained` case.
+    #[serde(default = "default_sustained_s")]
     pub sustained_s: f64,
     /// Seconds of a `timed` case.
     pub timed_s: f64,
