@@ -2,9 +2,12 @@
 
 mod support;
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::os::fd::{FromRawFd, OwnedFd};
 use std::process::{Command, Output, Stdio};
+use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -54,6 +57,43 @@ fn cli_with_input(broker: &Broker, arguments: &[&str], input: &[u8]) -> Run {
     let mut child = command.spawn().expect("walrus-cli runs");
     child.stdin.take().expect("a pipe").write_all(input).expect("input is taken");
     Run::of(child.wait_with_output().expect("it ends"))
+}
+
+/// Runs the client with a pseudo-terminal as its stdin, on which `typed` has been entered.
+fn cli_on_terminal(broker: &Broker, arguments: &[&str], typed: &str) -> Run {
+    let (mut keyboard, mut terminal) = (0, 0);
+    // SAFETY: `openpty` accepts null for name, settings and size, and returns two new descriptors that we then own.
+    let (mut keyboard, terminal) = unsafe {
+        assert_eq!(libc::openpty(&raw mut keyboard, &raw mut terminal, null_mut(), null_mut(), null_mut()), 0);
+        (File::from_raw_fd(keyboard), OwnedFd::from_raw_fd(terminal))
+    };
+    keyboard.write_all(typed.as_bytes()).expect("the terminal accepts input");
+    Run::of(command(broker.addr(), arguments).stdin(terminal).output().expect("walrus-cli runs"))
+}
+
+#[test]
+fn destructive_commands_ask_on_a_terminal_and_are_logged() {
+    let broker = Broker::start();
+    cli(&broker, &["create", "logs"]).succeeded();
+    cli(&broker, &["seek", "logs", "billing", "first"]).succeeded();
+    for arguments in [&["delete", "logs"][..], &["delete-group", "logs", "billing"], &["leave", "1"]] {
+        let run = cli_on_terminal(&broker, arguments, "\n");
+        assert!(run.code == 1 && run.stderr.contains("[y/N]") && run.stderr.contains("cancelled"), "{}", run.stderr);
+    }
+    cli_on_terminal(&broker, &["delete-group", "logs", "billing"], "y\n").succeeded();
+    assert!(broker.logged("deleting a group").contains("billing"));
+    cli_on_terminal(&broker, &["delete", "logs", "--yes"], "no\n").succeeded();
+    assert!(broker.logged("deleting a topic").contains("logs"));
+}
+
+#[test]
+fn a_typo_is_never_corrected_to_a_destructive_command() {
+    let hint = |typo| Run::of(command("127.0.0.1:1", &[typo, "x"]).output().expect("it runs")).stderr;
+    for typo in ["creat", "leav", "delet", "describe", "del-group"] {
+        let hint = hint(typo);
+        assert!(!hint.contains("'leave'") && !hint.contains("'delete"), "{hint}");
+    }
+    assert!(hint("fetc").contains("'fetch'"));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::log::producers;
 use crate::machine::clock::now_ms;
 use crate::metadata::lease;
 use crate::metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
-use crate::types::{Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings, split_partition};
+use crate::types::{Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings};
 
 /// `REGISTER`: creates a topic, or checks that the existing one has the settings that are named. Its `Ok`
 /// says that the topic exists by then, so what this node merely remembers does not do.
@@ -95,6 +95,7 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
 
 /// Adds partitions to a topic until it has so many.
 pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Result<(), Refusal> {
+    reject_internal(name)?;
     broker.log.catch_up().await?;
     let topic = broker.log.topics.get(name).ok_or_else(|| Refusal::unknown_topic(name))?;
     if partitions <= topic.partitions() || partitions > PARTITIONS_MAX {
@@ -105,18 +106,18 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
     change(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
 }
 
-/// Refuses what would take positions away from all groups at once.
-fn check_is_of_clients(name: &str) -> Result<(), Refusal> {
-    if split_partition(name).0 != consumers::TOPIC {
+/// Rejects a client's attempt to write to, change or delete an internal topic.
+fn reject_internal(name: &str) -> Result<(), Refusal> {
+    if !consumers::is_internal(name) {
         return Ok(());
     }
-    let text = format!("{name} holds the positions of groups of Kafka's consumers; it is neither changed nor deleted");
+    let text = format!("{name} is an internal topic that holds committed offsets; clients can only read it");
     Err(Refusal::new(ErrorKind::BadRequest, text))
 }
 
 /// Changes settings of a topic, for all its partitions.
 pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) -> Result<(), Refusal> {
-    check_is_of_clients(name)?;
+    reject_internal(name)?;
     broker.log.catch_up().await?;
     let found = broker.log.metadata.view(|state| state.topics.get(name).map(|topic| (topic.id, topic.configured)));
     let (id, configured) = found.ok_or_else(|| Refusal::unknown_topic(name))?;
@@ -126,7 +127,7 @@ pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) 
 /// Deletes the records of a partition before `upto`, or all that there are; says which offset is the first one then. Only
 /// the leader knows how far that may be.
 pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, Refusal> {
-    check_is_of_clients(name)?;
+    reject_internal(name)?;
     let topic = broker.log.topic(name).await?;
     let (first, tail) = broker.offsets(&topic).ok_or_else(Refusal::no_leader)?;
     let upto = upto.unwrap_or_else(|| topic.chain().end_of_records(tail));
@@ -134,6 +135,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
         return Err(Refusal::out_of_range(first, tail));
     }
     producers::learn_before_deletion(&broker.log, &topic).await?;
+    tracing::info!(partition = name, before_offset = upto.0, "deleting records at a client's request");
     change(broker, Command::DeleteRecords { topic_id: topic.id, upto }).await?;
     Ok(first.max(upto))
 }
@@ -150,10 +152,12 @@ async fn change(broker: &Broker, command: Command) -> Result<(), Refusal> {
 
 /// `DELETE`: removes a topic and its files. After its `Ok` no node takes a write into that topic.
 pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), Refusal> {
-    check_is_of_clients(name)?;
+    reject_internal(name)?;
     // It may have been deleted, and another one of the same name created.
     broker.log.catch_up().await?;
     let topic = broker.log.topics.get(name).ok_or_else(|| Refusal::unknown_topic(name))?;
+    // Logged before the proposal, which may take effect even if this node never learns its outcome.
+    tracing::info!(topic = name, "deleting a topic at a client's request");
     let command = Command::DeleteTopic { name: name.to_owned(), id: topic.id };
     let Outcome::Deleted { leaders } = broker.log.metadata.propose(command).await? else {
         return Err(Refusal::unknown_topic(name));
@@ -188,9 +192,10 @@ async fn wait_until_followed(broker: &Arc<Broker>, node_id: u64) {
     }
 }
 
-/// A topic that this node does not know may have been made elsewhere just now; with `--auto-create`
-/// a write makes it, with the defaults.
+/// Resolves the target of a client's write that the local registry did not yield. The topic may have just been created
+/// on another node; otherwise `--auto-create` creates it with the defaults. Internal topics are rejected.
 pub async fn find_or_create(broker: &Broker, name: &str) -> Result<(), Refusal> {
+    reject_internal(name)?;
     match broker.log.topic(name).await {
         Ok(_) => Ok(()),
         Err(refusal) if refusal.kind == ErrorKind::UnknownTopic && broker.log.config.auto_create => {
@@ -212,6 +217,7 @@ impl Broker {
             let text = format!("there is no node {node_id}, or it is the last one");
             return Err(Refusal::new(ErrorKind::BadRequest, text));
         };
+        tracing::info!(node = node_id, disk_lost = lost, "decommissioning a node at a client's request");
         let command = Command::LeaveNode { node_id, generation, lost };
         if meant != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
             let text = "the node has just come back as another one, or all others are about to leave";

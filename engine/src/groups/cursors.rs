@@ -254,6 +254,7 @@ pub async fn delete_group(groups: &Groups, topic: &Topic, group: &str) -> Result
             return Err(CursorError::NotHere);
         }
         let (known, is_new) = in_metadata(&groups.log.metadata, topic.id, group).ok_or(CursorError::NotHere)?;
+        tracing::info!(topic = %topic.name, ?group, "deleting a group's cursor at a client's request");
         let deleted = vec![CursorMove { group: group.to_owned(), cursor: known }];
         let command = Command::DeleteGroups { segment: topic.last_at(), groups: deleted };
         if !is_new && groups.log.metadata.propose(command).await.map_err(Refusal::from)? == Outcome::Applied(vec![true])

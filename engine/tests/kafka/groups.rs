@@ -3,6 +3,7 @@
 use std::thread;
 
 use bytes::Bytes;
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
@@ -10,9 +11,9 @@ use kafka_protocol::messages::offset_delete_request::{OffsetDeleteRequestPartiti
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
-    JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
-    OffsetFetchRequest, SyncGroupRequest,
+    CreatePartitionsRequest, DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, GroupId,
+    HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest,
+    OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
@@ -364,4 +365,23 @@ fn members_of_all_groups_together_have_a_limit_and_who_is_in_stays_in() {
     for (number, _, id) in members {
         assert_eq!(join(*number, id).1, 0, "a member joins again");
     }
+}
+
+#[test]
+fn clients_cannot_write_to_or_resize_the_internal_topic() {
+    let broker = TestBroker::start();
+    let mut text_client = broker.client();
+    assert_eq!(text_client.call("REGISTER __consumer_offsets"), "OK");
+    assert_eq!(text_client.call("REGISTER logs"), "OK");
+    for name in ["__consumer_offsets", "__consumer_offsets/0", "__consumer_offsets/3"] {
+        for request in [format!("PUT {name} x"), format!("APPEND {name}\n\x01\0\0\0x")] {
+            let reply = text_client.call(&request);
+            assert!(reply.starts_with("ERR BadRequest") && reply.contains("internal topic"), "{request}: {reply}");
+        }
+    }
+    assert_eq!(text_client.call("PUT logs x"), "OK", "the connection stays usable");
+
+    let topic = CreatePartitionsTopic::default().with_name(name("__consumer_offsets")).with_count(32);
+    let request = CreatePartitionsRequest::default().with_topics(vec![topic.with_assignments(None)]);
+    assert_ne!(Client::connect(&broker).call(&request, 1).results[0].error_code, 0);
 }

@@ -2,12 +2,15 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
 use std::thread;
+use std::time::Duration;
 
 /// A running `walrus` on a free port and a temporary directory; killed when it is dropped.
 pub struct Broker {
     process: Child,
     addr: String,
+    log: Receiver<String>,
     // Removed after the process is gone: fields are dropped after `drop`.
     _data_dir: tempfile::TempDir,
 }
@@ -39,8 +42,16 @@ impl Broker {
             }
         };
         // A full pipe would stop the broker.
-        thread::spawn(move || std::io::copy(&mut log, &mut std::io::sink()));
-        Broker { process, addr, _data_dir: data_dir }
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || log.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        Broker { process, addr, log: lines, _data_dir: data_dir }
+    }
+
+    /// Waits for the next log line that contains `text`, and returns it.
+    #[allow(dead_code, reason = "not every test program reads the log")]
+    pub fn logged(&self, text: &str) -> String {
+        let mut lines = std::iter::from_fn(|| self.log.recv_timeout(Duration::from_secs(30)).ok());
+        lines.find(|line| line.contains(text)).unwrap_or_else(|| panic!("`{text}` was not logged"))
     }
 
     /// `host:port` for clients.

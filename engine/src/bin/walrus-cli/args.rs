@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{ArgAction, Parser, Subcommand, ValueEnum};
 use walrus_engine::client::ClientConfig;
 
@@ -32,6 +33,9 @@ pub(crate) struct Args {
     /// Print records byte for byte, with nothing between them.
     #[arg(long, global = true, conflicts_with = "json")]
     pub(crate) raw: bool,
+    /// Do not ask for confirmation before `delete`, `delete-group` or `leave`.
+    #[arg(long, short, global = true)]
+    pub(crate) yes: bool,
     /// When to use colours.
     #[arg(long, global = true, value_enum, default_value_t = ColorChoice::Auto, value_name = "WHEN")]
     pub(crate) color: ColorChoice,
@@ -39,7 +43,23 @@ pub(crate) struct Args {
     pub(crate) command: Option<Command>,
 }
 
+/// The commands for which [`Command::confirmation`] has a question. A typo is never corrected to one of them.
+const DESTRUCTIVE: [&str; 3] = ["delete", "delete-group", "leave"];
+
 impl Args {
+    /// Parses the arguments of this process, or prints the usage error and exits.
+    pub(crate) fn from_command_line() -> Self {
+        Self::try_parse().unwrap_or_else(|mut error| {
+            if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
+                similar.retain(|name| !DESTRUCTIVE.contains(&name.as_str()));
+                if !similar.is_empty() {
+                    error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+                }
+            }
+            error.exit()
+        })
+    }
+
     pub(crate) fn client_config(&self) -> ClientConfig {
         let request_timeout = Duration::from_millis(self.timeout_ms);
         let mut config = ClientConfig::new(self.addr.clone());
@@ -71,6 +91,7 @@ pub(crate) struct ShellLine {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a topic; the same again is fine
+    #[command(visible_alias = "create")]
     Register {
         /// Name of the topic: A-Z a-z 0-9 . _ -
         topic: String,
@@ -170,4 +191,21 @@ pub(crate) enum Command {
     },
     /// Check that the broker answers, and how fast
     Ping,
+}
+
+impl Command {
+    /// Returns the question to ask before a command that cannot be undone.
+    pub(crate) fn confirmation(&self) -> Option<String> {
+        match self {
+            Command::Delete { topic } => Some(format!("Delete the topic `{topic}` and all of its records?")),
+            Command::DeleteGroup { topic, group } => {
+                Some(format!("Delete the cursor of the group `{group}` in `{topic}`?"))
+            }
+            Command::Leave { node_id, lost: false } => Some(format!("Remove node {node_id} from the cluster?")),
+            Command::Leave { node_id, lost: true } => {
+                Some(format!("Remove node {node_id} from the cluster and discard any records that only it holds?"))
+            }
+            _ => None,
+        }
+    }
 }

@@ -29,6 +29,9 @@ pub(crate) enum Failure {
     /// The arguments make no sense.
     #[error("{0}")]
     Usage(String),
+    /// The user did not confirm a destructive command.
+    #[error("cancelled; nothing was changed")]
+    Cancelled,
     /// `get` found nothing.
     #[error("no record")]
     NoRecord,
@@ -84,12 +87,14 @@ pub(crate) struct Session {
     pub(crate) output: Output,
     /// Ctrl-C was pressed during a command of the shell.
     pub(crate) interrupted: Arc<AtomicBool>,
+    /// Whether destructive commands need confirmation. Scripts, whose stdin is not a terminal, are never asked.
+    pub(crate) asks_first: bool,
     client: Option<Client>,
 }
 
 impl Session {
     pub(crate) fn new(config: ClientConfig, output: Output) -> Self {
-        Session { config, output, interrupted: Arc::default(), client: None }
+        Session { config, output, interrupted: Arc::default(), asks_first: false, client: None }
     }
 
     /// The connection, made if there is none.
@@ -103,6 +108,9 @@ impl Session {
 
     /// Runs one command.
     pub(crate) fn run(&mut self, command: &Command) -> Result<(), Failure> {
+        if let Some(question) = command.confirmation().filter(|_| self.asks_first) {
+            self.confirm(&question)?;
+        }
         match command {
             Command::Register { topic, settings } => self.register(topic, settings),
             Command::Put { topic, file: Some(path), .. } => {
@@ -155,6 +163,16 @@ impl Session {
             }
             Command::Ping => self.ping(),
         }
+    }
+
+    /// Asks on the terminal. Anything but `y` or `yes` cancels the command.
+    fn confirm(&self, question: &str) -> Result<(), Failure> {
+        write!(io::stderr(), "{question} [y/N] ")?;
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer).map_err(|error| Failure::File { path: "stdin".into(), error })?;
+        let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
+        // The shell catches Ctrl-C, so the read above continues after it.
+        if is_yes && !self.interrupted.load(Ordering::Relaxed) { Ok(()) } else { Err(Failure::Cancelled) }
     }
 
     fn register(&mut self, topic: &str, pairs: &[String]) -> Result<(), Failure> {

@@ -10,18 +10,18 @@ mod output;
 mod shell;
 mod words;
 
+use std::io::IsTerminal;
 use std::process::ExitCode;
-
-use clap::Parser;
 
 use args::{Args, Command};
 use commands::{Failure, Session};
 use output::Output;
 
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let args = Args::from_command_line();
     let output = Output::new(args.json, args.raw, args.color);
     let mut session = Session::new(args.client_config(), output);
+    session.asks_first = !args.yes && std::io::stdin().is_terminal();
     // A record that `get` has taken would be lost, and a script would end in its midst.
     let may_be_cut_off = !matches!(args.command, None | Some(Command::Get { .. }));
     let result = match args.command {

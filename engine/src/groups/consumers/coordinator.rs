@@ -174,6 +174,7 @@ impl Coordinator {
             Err(_) => Err(GroupError::UnknownGroup),
             Ok(group) if !group.has_no_members() && !is_unread => Err(GroupError::NotEmpty),
             Ok(_) => {
+                tracing::info!(group = ?name, "deleting committed offsets at a client's request");
                 let offsets = partition_ids.iter().map(|id| (*id, Committed::NONE)).collect();
                 Ok((vec![Event::Committed { group: name.to_owned(), offsets }], ()))
             }

@@ -28,7 +28,7 @@ use crate::log::Log;
 use crate::log::topic::Topic;
 use crate::machine::lock::lock;
 use crate::memory::MemoryBudget;
-use crate::types::{Rotation, Tier, TopicSettings, partition_name};
+use crate::types::{Rotation, Tier, TopicSettings, partition_name, split_partition};
 
 /// The topic in whose partitions the coordinators keep what must last. Some clients know it by this name.
 pub const TOPIC: &str = "__consumer_offsets";
@@ -39,6 +39,11 @@ const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// What the members of all groups that a node coordinates may say of themselves together.
 const MEMBERS_BYTES_MAX: usize = 64 << 20;
+
+/// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
+pub fn is_internal(name: &str) -> bool {
+    split_partition(name).0 == TOPIC
+}
 
 /// How that topic is made.
 pub fn topic_settings() -> TopicSettings {

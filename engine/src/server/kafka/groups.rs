@@ -254,6 +254,9 @@ impl Connection {
                 Ok(coordinator) => self.channel.settling(Box::pin(coordinator.delete(name))).await?,
                 Err(error) => Err(error),
             };
+            if deleted.is_ok() {
+                tracing::info!(group = ?name, "deleted a consumer group at a client's request");
+            }
             codes.push(code(&deleted));
         }
         let out = &mut self.channel.output.small;

@@ -124,7 +124,7 @@ impl Connection {
         if version < VERSION_MIN {
             return refused(Code::UnsupportedVersion);
         }
-        if name == consumers::TOPIC {
+        if consumers::is_internal(name) {
             return refused(Code::InvalidTopic);
         }
         let Some(name) = partition(name, index) else { return refused(Code::UnknownTopicOrPartition) };

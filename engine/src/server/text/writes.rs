@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use crate::groups::consumers;
 use crate::log::topic::registry::Topics;
 use crate::log::topic::{Route, Topic};
 
@@ -109,14 +110,14 @@ impl Writes {
     }
 
     /// The topic, or one of its partitions: always the same one, whoever leads it, so that the records of this connection
-    /// keep their order.
+    /// keep their order. Returns `None` for unknown and internal topics; `find_or_create` has the error for those.
     pub fn pick(&mut self, topics: &Topics, name: &str) -> Option<Arc<Topic>> {
         if let Some(chosen) = self.chosen.get(name).and_then(Weak::upgrade)
             && chosen.chain().route() != Route::Deleted
         {
             return Some(chosen);
         }
-        let picked = topics.pick(name, self.turn)?;
+        let picked = topics.pick(name, self.turn).filter(|_| !consumers::is_internal(name))?;
         // Also in a topic with one partition: it may get more.
         if !name.contains('/') {
             if self.chosen.len() >= KNOWN_MAX {
