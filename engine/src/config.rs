@@ -69,6 +69,26 @@ pub struct Config {
     /// Partitions of a topic that a Kafka client creates without saying how many. Default 1.
     #[arg(long, default_value_t = Config::default().kafka_partitions)]
     pub kafka_partitions: u32,
+    /// Maximum number of partitions in the cluster, across all topics. Default 50,000.
+    #[arg(long, default_value_t = Config::default().max_partitions)]
+    pub max_partitions: usize,
+    /// Maximum number of `GET` cursors in the cluster. A group has one per partition that it reads. Default 200,000.
+    #[arg(long, default_value_t = Config::default().max_cursors)]
+    pub max_cursors: usize,
+    /// Memory for the sequence numbers of idempotent producers, in bytes. When it is full, the producers that have been
+    /// idle longest are evicted. Default 64 MiB.
+    #[arg(long, default_value_t = Config::default().producer_state_bytes)]
+    pub producer_state_bytes: usize,
+    /// Memory for Kafka consumer groups and their committed offsets, in bytes. Each of the 16 partitions of
+    /// `__consumer_offsets` gets an equal share. Default 128 MiB.
+    #[arg(long, default_value_t = Config::default().group_state_bytes)]
+    pub group_state_bytes: usize,
+    /// Minimum session timeout that a Kafka consumer may request, in milliseconds. Default 6,000.
+    #[arg(long, default_value_t = Config::default().group_min_session_timeout_ms)]
+    pub group_min_session_timeout_ms: u64,
+    /// Maximum session timeout that a Kafka consumer may request, in milliseconds. Default 1,800,000 (30 minutes).
+    #[arg(long, default_value_t = Config::default().group_max_session_timeout_ms)]
+    pub group_max_session_timeout_ms: u64,
 
     /// Records in a segment of a topic that does not say otherwise. Default 1,000,000.
     #[arg(long = "max-segment-entries", env = "WALRUS_MAX_SEGMENT_ENTRIES", default_value_t = Config::default().segment_entries)]
@@ -145,6 +165,12 @@ impl Default for Config {
             auto_create: false,
             kafka_auto_create: true,
             kafka_partitions: 1,
+            max_partitions: 50_000,
+            max_cursors: 200_000,
+            producer_state_bytes: 64 << 20,
+            group_state_bytes: 128 << 20,
+            group_min_session_timeout_ms: 6_000,
+            group_max_session_timeout_ms: 1_800_000,
             segment_entries: 1_000_000,
             segment_bytes: 1 << 30,
             tier: Tier::PageCache,
@@ -186,6 +212,14 @@ impl Config {
         require(self.node_id < 65_536, "--node-id", "node ids are below 65536")?;
         let partitions = 1..=PARTITIONS_MAX;
         require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
+        require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
+        require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
+        require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
+        require(
+            (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
+            "--group-min-session-timeout-ms",
+            "must be at least 1 and at most --group-max-session-timeout-ms",
+        )?;
         require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
         require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
         require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;

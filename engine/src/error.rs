@@ -29,6 +29,8 @@ pub enum ErrorKind {
     },
     /// The producer numbers its batches, and one is missing before this one. Nothing was done.
     OutOfSequence,
+    /// The producer's batch is already stored, at an offset that is no longer known. Nothing was done.
+    DuplicateSequence,
     /// A newer instance of the producer has written. Nothing was done.
     OldProducer,
     /// No leader or no quorum is available. Nothing was done.

@@ -48,6 +48,12 @@ impl MemoryBudget {
         taken.ok().map(|_| Reservation { buffers: Arc::clone(self), bytes, is_beyond: false })
     }
 
+    /// Reserves `bytes` even if that exceeds the limit, for state that already exists and cannot be rejected.
+    pub fn force_reserve(self: &Arc<Self>, bytes: usize) -> Reservation {
+        self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Reservation { buffers: Arc::clone(self), bytes, is_beyond: false }
+    }
+
     /// A buffer of at least `min_bytes`, if the budget allows it.
     pub fn try_take(self: &Arc<Self>, min_bytes: usize) -> Option<Buffer> {
         let usual = if self.is_scarce() { self.read_bytes.min(SCARCE_BYTES) } else { self.read_bytes };

@@ -215,6 +215,10 @@ fn refused(error: GroupError) -> CursorError {
             let text = "the group is being used: stop its consumers first, or they would go on from where they are";
             Refusal::new(ErrorKind::BadRequest, text).into()
         }
+        GroupError::TooManyOffsets => {
+            let text = "no memory for another committed offset; delete unused groups, or raise --group-state-bytes";
+            Refusal::new(ErrorKind::Overloaded, text).into()
+        }
         error => Refusal::new(ErrorKind::Internal, format!("{error:?}")).into(),
     }
 }

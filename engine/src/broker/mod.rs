@@ -14,6 +14,7 @@ mod fetch;
 pub mod forward;
 pub mod generations;
 pub mod messages;
+mod partition_limit;
 mod partitions;
 pub mod scattered;
 pub mod silent;
@@ -31,9 +32,9 @@ use self::counters::Counters;
 use self::forward::{ForwardError, Forwards};
 use self::generations::Senders;
 use self::messages::Ask;
+use self::partition_limit::PartitionLimit;
 use self::silent::SilentNodes;
 use crate::error::{ErrorKind, Refusal};
-use crate::groups::commits::Committer;
 use crate::groups::consumers::Coordinators;
 use crate::groups::cursors::{self, CursorError};
 use crate::groups::{self, Groups};
@@ -62,6 +63,8 @@ pub struct Broker {
     pub senders: Senders,
     /// Nodes that do not answer.
     pub silent: SilentNodes,
+    /// Limits the number of partitions that clients create.
+    partition_limit: PartitionLimit,
     /// Clients that are served at once: what was configured, or fewer, if the process may not have so many
     /// descriptors.
     pub connections_max: usize,
@@ -137,11 +140,12 @@ impl Broker {
         let connections_max = log.config.max_connections.min(descriptors::for_clients(descriptors::limit()));
         let log = Arc::new(log);
         Broker {
-            groups: Arc::new(Groups { log: Arc::clone(&log), committer: Committer::default(), read_ahead }),
+            groups: Arc::new(Groups::new(Arc::clone(&log), read_ahead)),
             consumers: Arc::new(Coordinators::new(Arc::clone(&log))),
             forwards: Forwards::new(log.peers.clone(), log.metadata.clone()),
             senders: Senders::default(),
             silent: SilentNodes::default(),
+            partition_limit: PartitionLimit::new(),
             connections_max,
             buffers,
             replies,

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::Broker;
 use crate::error::Refusal;
-use crate::log::topic::{AppendState, Chain, Route, Topic};
+use crate::log::topic::{AppendState, Chain, Route, Topic, producer_budget};
 use crate::machine::exec;
 use crate::metadata::state::{Phase, Replica, SegmentInfo, State, TopicInfo};
 
@@ -218,6 +218,10 @@ fn ours(broker: &Broker, totals: &Totals) -> Value {
         "connections_refused": count(&counters.connections_refused),
         "connection_buffer_bytes": broker.buffers.used_bytes() + broker.replies.used_bytes(),
         "read_ahead_bytes": broker.groups.read_ahead.used_bytes(),
+        "producer_state_bytes": producer_budget::used_bytes(&broker.log.topics),
+        "producers_evicted": broker.log.producer_budget.evicted(),
+        "group_state_bytes": broker.consumers.state_bytes(),
+        "group_member_bytes": broker.consumers.member_bytes(),
         "deadlines_missed": count(&counters.deadlines_missed),
         "consumers": broker.lags(),
         "records_in": count(&counters.records_in),

@@ -41,6 +41,10 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
         return Err(Refusal::new(ErrorKind::BadRequest, "a topic cannot be called `.` or `..`; choose another name"));
     }
     let config = config_of(broker, settings);
+    // Consumer groups must work in a cluster that is at its limit.
+    let is_exempt = name == consumers::TOPIC;
+    let _reserved =
+        if is_exempt { None } else { Some(broker.partition_limit.reserve(&broker.log, config.partitions).await?) };
     let (placement, others) = (Placement::default(), Vec::new());
     let command = Command::CreateTopic { name: name.to_owned(), config, placement, others, at_ms: now_ms() };
     let outcome = broker.log.metadata.propose(command).await?;
@@ -98,10 +102,12 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
     reject_internal(name)?;
     broker.log.catch_up().await?;
     let topic = broker.log.topics.get(name).ok_or_else(|| Refusal::unknown_topic(name))?;
-    if partitions <= topic.partitions() || partitions > PARTITIONS_MAX {
-        let text = format!("{name} has {} partitions; there can be more, up to {PARTITIONS_MAX}", topic.partitions());
+    let existing = topic.partitions();
+    if partitions <= existing || partitions > PARTITIONS_MAX {
+        let text = format!("{name} has {existing} partitions; there can be more, up to {PARTITIONS_MAX}");
         return Err(Refusal::new(ErrorKind::BadRequest, text));
     }
+    let _reserved = broker.partition_limit.reserve(&broker.log, partitions - existing).await?;
     let (name, placements, at_ms) = (name.to_owned(), Vec::new(), now_ms());
     change(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
 }

@@ -85,7 +85,7 @@ pub async fn next(
     reply_bytes_max: usize,
 ) -> Result<Option<Bytes>, CursorError> {
     let cursors = topic.cursors();
-    let cursor = cursors.get(&groups.log.metadata, topic.id, group)?;
+    let cursor = groups.cursor(&cursors, topic, group)?;
     let deadline = Instant::now() + commit_wait(groups);
     loop {
         let mut committed = std::pin::pin!(groups.committer.committed.notified());
@@ -199,7 +199,7 @@ pub async fn seek(groups: &Groups, topic: &Arc<Topic>, group: &str, to: SeekTo) 
         SeekTo::Time(ms) => first_since(&groups.log, topic, i64::try_from(ms).unwrap_or(i64::MAX)).await?,
         _ => None,
     };
-    let cursor = cursors.get(&groups.log.metadata, topic.id, group)?;
+    let cursor = groups.cursor(&cursors, topic, group)?;
     let mut position = cursor.position.lock().await;
     if !owns(groups, topic, &cursors) {
         return Err(CursorError::NotHere);

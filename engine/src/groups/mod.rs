@@ -8,9 +8,10 @@
 //! ```
 //! [`consumers`] has those of Kafka's clients, which share partitions among their members.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 pub mod commits;
 pub mod consumers;
@@ -18,10 +19,12 @@ pub mod cursors;
 pub mod expiry;
 
 use self::commits::Committer;
-use crate::error::Refusal;
+use crate::error::{ErrorKind, Refusal};
 use crate::log::Log;
 use crate::log::topic::Topic;
+use crate::log::topic::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
 use crate::machine::clock::now_ms;
+use crate::machine::lock::lock;
 use crate::memory::MemoryBudget;
 use crate::metadata::state::{CursorInfo, TopicInfo};
 
@@ -33,6 +36,37 @@ pub struct Groups {
     pub committer: Committer,
     /// Memory for records that cursors have read ahead.
     pub read_ahead: Arc<MemoryBudget>,
+    /// The number of cursors in the cluster, and when they were counted.
+    cursor_count: Mutex<Option<(usize, Instant)>>,
+}
+
+impl Groups {
+    /// Creates the shared state. No task runs yet.
+    pub fn new(log: Arc<Log>, read_ahead: Arc<MemoryBudget>) -> Self {
+        Groups { log, committer: Committer::default(), read_ahead, cursor_count: Mutex::default() }
+    }
+
+    /// Returns the cursor of a group, and creates it if `--max-cursors` allows that. The shared cursor is exempt.
+    fn cursor(&self, cursors: &Cursors, topic: &Topic, group: &str) -> Result<Arc<Cursor>, Refusal> {
+        if let Some(cursor) = cursors.find(group) {
+            return Ok(cursor);
+        }
+        let limit = self.log.config.max_cursors;
+        if group != SHARED_GROUP && self.count_cursors() >= limit {
+            let text = format!("the cluster is limited to {limit} cursors; use DELETE-GROUP, or raise --max-cursors");
+            return Err(Refusal::new(ErrorKind::Overloaded, text));
+        }
+        cursors.get(&self.log.metadata, topic.id, group)
+    }
+
+    /// Returns the number of committed cursors. Counting visits every partition, so the result is cached for one commit
+    /// interval, and a burst of new groups can exceed the limit slightly.
+    fn count_cursors(&self) -> usize {
+        let mut cached = lock(&self.cursor_count);
+        cached.take_if(|(_, counted_at)| counted_at.elapsed() >= COMMIT_INTERVAL);
+        let count = || self.log.metadata.view(|state| state.topics.values().map(|info| info.cursors.len()).sum());
+        cached.get_or_insert_with(|| (count(), Instant::now())).0
+    }
 }
 
 /// `GROUPS`: each group with its committed offset, what it has not read yet, and since when it is idle.

@@ -153,10 +153,17 @@ pub fn try_append_batch(
             let (first_index, count) = (offset - base_offset, batch.count());
             Ok(Taken::Accepted(Accepted { segment, base_offset, first_index, count }))
         }
+        // The batch is committed if everything before the later batch is.
+        Place::Before(offset) if offset <= base_offset + segment.committed() => {
+            Err(Blocked::Refused(Refusal::new(ErrorKind::DuplicateSequence, "the batch is already stored")))
+        }
+        Place::Before(_) => Err(Blocked::Refused(Refusal::new(ErrorKind::Timeout, "the batch is not committed yet"))),
         Place::New => {
             let append = |segment: &Segment| segment.try_append_batch(batch, base_offset);
             let accepted = append_to(log, topic, segment, base_offset, append)?;
-            producers.note(stamp, accepted.first_offset(), accepted.count, Instant::now());
+            let is_added = producers.note(stamp, accepted.first_offset(), accepted.count, Instant::now());
+            drop(producers);
+            log.producer_budget.charge(usize::from(is_added), &log.topics);
             Ok(Taken::Accepted(accepted))
         }
     }

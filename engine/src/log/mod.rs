@@ -28,6 +28,7 @@ use self::replication::queue::ReplicaQueue;
 use self::replication::recoveries::Recoveries;
 use self::replication::silence::Silence;
 use self::topic::Topic;
+use self::topic::producer_budget::ProducerBudget;
 use self::topic::registry::Topics;
 use crate::bugs::{self, Bug};
 use crate::config::Config;
@@ -57,6 +58,8 @@ pub struct Log {
     pub peers: Peers,
     /// The topics that this node knows of.
     pub topics: Arc<Topics>,
+    /// Bounds the memory of their producer tables.
+    pub producer_budget: ProducerBudget,
     /// This node's copies of segments that are not sealed.
     pub copies: Arc<Copies>,
     /// Segments that this node leads and other nodes keep copies of.
@@ -90,6 +93,7 @@ impl Log {
         let topics = Arc::<Topics>::default();
         let me = Replica { node_id: config.node_id, disk_id: format!("{:032x}", store.disk_id()) };
         Log {
+            producer_budget: ProducerBudget::new(config.producer_state_bytes),
             config,
             copies: Arc::new(Copies::new(store.clone(), Arc::clone(&topics), me)),
             store,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::Log;
 use super::read::{behind_damage, read_anywhere};
-use super::topic::producers::Producers;
+use super::topic::producers::{Producers, RETRY_WINDOW};
 use super::topic::reader::{Limits, read};
 use super::topic::{Link, Route, Topic};
 use crate::bugs::{self, Bug};
@@ -19,9 +19,8 @@ use crate::metadata::state::Phase;
 use crate::records::{Form, kafka};
 use crate::types::Offset;
 
-/// A batch does not come again later than this. (Kafka's producers give up after two minutes, unless they are told
-/// otherwise.)
-const REPEATED_MS: u64 = 15 * 60_000;
+/// [`RETRY_WINDOW`] in milliseconds.
+const REPEATED_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 /// The end of a segment counts whatever its clock says: it may have been set forward.
@@ -39,16 +38,17 @@ pub async fn learn(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
     if route != Route::Here || topic.producers().follow(open) {
         return Ok(());
     }
-    let mut producers = match read_sealed(log, topic, open.base_offset).await {
+    match read_sealed(log, topic, open.base_offset).await {
         // Not the caller's fault: another node leads, or has led in between. It tries again, and hears who does.
         Err(_) if topic.chain().route() != Route::Here || topic.chain().opened().number != open.number => return Ok(()),
         read => read?,
-    };
-    if bugs::is_on(Bug::ProducersForgotten) {
-        producers = Producers::default();
     }
-    tracing::debug!(topic = %topic.name, segment = open.number, ?producers, "the log says who has written what");
-    topic.producers().learn(open.number, producers);
+    let mut producers = topic.producers();
+    if bugs::is_on(Bug::ProducersForgotten) {
+        *producers = Producers::default();
+    }
+    tracing::debug!(topic = %topic.name, segment = open.number, producers = producers.count(), "loaded producer state");
+    producers.finish_reading(open.number);
     Ok(())
 }
 
@@ -108,8 +108,8 @@ async fn read_ahead(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
         return Ok(());
     }
     // To the end, also if this node leads meanwhile: whoever has to learn then needs it, and goes on from there.
-    let producers = read_sealed(log, topic, open.base_offset).await?;
-    topic.producers().learn(open.number - 1, producers);
+    read_sealed(log, topic, open.base_offset).await?;
+    topic.producers().finish_reading(open.number - 1);
     Ok(())
 }
 
@@ -124,18 +124,22 @@ async fn is_numbered(topic: &Arc<Topic>, end: Offset) -> bool {
     last.chunks.iter().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
 }
 
-/// Who has written what before `end`, where a segment begins: as far as this node remembers, and from there on what the log
-/// says.
-async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<Producers, Refusal> {
+/// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that
+/// the budget covers it meanwhile. The caller holds `topic.learning`.
+async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<(), Refusal> {
     let recent = first_recent(log, topic).await.unwrap_or(end);
-    // What this node remembers from long ago saves nothing.
-    let recalled = topic.recall_producers().filter(|(_, offset)| *offset >= recent);
-    let (mut producers, mut offset) = recalled.unwrap_or_else(|| (Producers::default(), recent));
+    // If the start of the log is recent, the deleted records before it may be recent too.
+    let fresh_start = if recent <= topic.bounds().0 { Offset::default() } else { recent };
+    let mut offset = topic.resume_producers(recent).unwrap_or(fresh_start);
     loop {
         // Records can be deleted at any time, also those in the middle of a segment.
-        offset = offset.max(topic.bounds().0);
+        let log_start = topic.bounds().0.min(end);
+        if offset < log_start {
+            topic.producers().note_deletion();
+            offset = log_start;
+        }
         if offset >= end {
-            return Ok(producers);
+            return Ok(());
         }
         let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, Form::Kafka);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
@@ -145,20 +149,24 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
             Err(error) => {
                 // Nobody has it any more; what follows counts.
                 offset = behind_damage(log, topic, &error, offset).await.ok_or(error)?;
-                producers.note_loss();
+                topic.producers().note_loss();
                 continue;
             }
         };
+        let (mut producers, mut added) = (topic.producers(), 0);
         if read.count == 0 || read.first_offset() > offset {
             producers.note_loss();
         }
         for (head, _) in read.chunks.iter().flat_map(|chunk| kafka::batches(chunk)) {
             if let Some(stamp) = head.stamp {
-                producers.note(stamp, Offset(head.base_offset as u64), head.span(), Instant::now());
+                added +=
+                    usize::from(producers.note(stamp, Offset(head.base_offset as u64), head.span(), Instant::now()));
             }
         }
+        drop(producers);
+        log.producer_budget.charge(added, &log.topics);
         if read.count == 0 {
-            return Ok(producers);
+            return Ok(());
         }
         offset = read.next_offset;
     }

@@ -1,6 +1,7 @@
 //! A topic on this node: its chain of segments, and which of them takes appends.
 
 pub mod cursors;
+pub mod producer_budget;
 pub mod producers;
 pub mod read_ahead;
 pub mod reader;
@@ -257,13 +258,19 @@ impl Topic {
         lock::lock(&self.producers)
     }
 
-    /// What this node remembers from when it last led, to be read on from the offset beside it. `None`: nothing, or records
-    /// were cut off or lost since.
-    pub fn recall_producers(&self) -> Option<(Producers, Offset)> {
+    /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
+    /// and returns `None` if it ends before `recent`, or if records that it covers were truncated or lost.
+    pub fn resume_producers(&self, recent: Offset) -> Option<Offset> {
         let mut producers = self.producers();
         let chain = self.chain();
-        let next = (0..chain.links.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next))?;
-        Some((std::mem::take(&mut *producers), next.base_offset))
+        let next = (0..chain.links.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
+        drop(chain);
+        let offset = next.map(|next| next.base_offset).filter(|offset| *offset >= recent);
+        if offset.is_none() {
+            *producers = Producers::default();
+        }
+        producers.begin_reading();
+        offset
     }
 
     /// This node becomes the leader: the positions start from what metadata have.

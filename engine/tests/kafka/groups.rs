@@ -11,9 +11,10 @@ use kafka_protocol::messages::offset_delete_request::{OffsetDeleteRequestPartiti
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, GroupId,
-    HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest,
-    OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest,
+    ApiVersionsRequest, ConsumerGroupHeartbeatRequest, CreatePartitionsRequest, DeleteGroupsRequest,
+    DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse,
+    LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
+    SyncGroupRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
@@ -37,6 +38,7 @@ struct Member {
     generation: i32,
     /// What it says of itself.
     metadata: Bytes,
+    rebalance_ms: i32,
 }
 
 impl Member {
@@ -45,7 +47,7 @@ impl Member {
         let find = FindCoordinatorRequest::default().with_key(text("g"));
         eventually("there is a coordinator", || client.call(&find, 2).error_code == 0);
         let (id, instance, metadata) = (String::new(), instance.map(str::to_owned), Bytes::from("topics"));
-        Member { client, id, instance, generation: -1, metadata }
+        Member { client, id, instance, generation: -1, metadata, rebalance_ms: 10_000 }
     }
 
     fn try_join(&mut self, session_ms: i32) -> JoinGroupResponse {
@@ -54,7 +56,7 @@ impl Member {
         let request = JoinGroupRequest::default()
             .with_group_id(group())
             .with_session_timeout_ms(session_ms)
-            .with_rebalance_timeout_ms(10_000)
+            .with_rebalance_timeout_ms(self.rebalance_ms)
             .with_member_id(text(&self.id))
             .with_group_instance_id(self.instance.as_deref().map(text))
             .with_protocol_type(text("consumer"))
@@ -166,7 +168,7 @@ fn members_share_and_share_anew_when_one_comes_or_goes() {
 
 #[test]
 fn a_silent_member_is_let_go() {
-    let broker = TestBroker::start();
+    let broker = TestBroker::start_with(|config| config.group_min_session_timeout_ms = 1000);
     let mut silent = Member::new(&broker, None);
     silent.try_join(1000);
     silent.try_join(1000);
@@ -384,4 +386,37 @@ fn clients_cannot_write_to_or_resize_the_internal_topic() {
     let topic = CreatePartitionsTopic::default().with_name(name("__consumer_offsets")).with_count(32);
     let request = CreatePartitionsRequest::default().with_topics(vec![topic.with_assignments(None)]);
     assert_ne!(Client::connect(&broker).call(&request, 1).results[0].error_code, 0);
+}
+
+#[test]
+fn a_leader_that_heartbeats_but_never_syncs_is_evicted() {
+    let broker = TestBroker::start();
+    let mut leader = Member { rebalance_ms: 500, ..Member::new(&broker, None) };
+    leader.join();
+    eventually("its heartbeat gets UNKNOWN_MEMBER_ID", || leader.heartbeat() == 25);
+    Member::new(&broker, None).join_and_share();
+}
+
+#[test]
+fn session_timeouts_have_the_bounds_of_kafka() {
+    let broker = TestBroker::start();
+    // 26 is INVALID_SESSION_TIMEOUT, 79 is MEMBER_ID_REQUIRED.
+    for (session_ms, code) in [(-1, 26), (5_999, 26), (6_000, 79), (1_800_000, 79), (1_800_001, 26)] {
+        assert_eq!(Member::new(&broker, None).try_join(session_ms).error_code, code, "{session_ms} ms");
+    }
+}
+
+#[test]
+fn the_consumer_group_protocol_is_announced_and_rejected() {
+    let broker = TestBroker::start();
+    let client = &mut Client::connect(&broker);
+    let announced = client.call(&ApiVersionsRequest::default(), 3).api_keys;
+    let heartbeat = announced.iter().find(|api| api.api_key == 68).expect("ConsumerGroupHeartbeat is announced");
+    assert_eq!((heartbeat.min_version, heartbeat.max_version), (0, 1));
+    assert!(announced.iter().all(|api| api.api_key != 69), "admin clients must fall back to DescribeGroups");
+    for version in 0..=1 {
+        let response = client.call(&ConsumerGroupHeartbeatRequest::default().with_group_id(group()), version);
+        assert_eq!(response.error_code, 35, "UNSUPPORTED_VERSION");
+        assert!(response.error_message.is_some_and(|message| message.contains("group.protocol=classic")));
+    }
 }

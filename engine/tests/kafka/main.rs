@@ -11,6 +11,7 @@ mod fetch;
 mod frames;
 mod fuzz;
 mod groups;
+mod limits;
 mod offsets;
 mod produce;
 mod producers;

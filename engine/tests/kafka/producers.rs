@@ -1,8 +1,9 @@
 //! Producers that number their batches: however often one comes, it is stored once.
 
-use kafka_protocol::messages::{InitProducerIdRequest, TransactionalId};
+use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use kafka_protocol::messages::{DeleteRecordsRequest, InitProducerIdRequest, TransactionalId};
 
-use crate::client::{Client, numbered};
+use crate::client::{Client, name, numbered};
 use crate::support::TestBroker;
 
 fn new_producer(client: &mut Client) -> i64 {
@@ -62,4 +63,58 @@ fn transactions_are_refused() {
     let id = Some(TransactionalId(kafka_protocol::protocol::StrBytes::from_static_str("t")));
     let refused = Client::connect(&broker).call(&InitProducerIdRequest::default().with_transactional_id(id), 1);
     assert_eq!(refused.error_code, 53, "no client tries this again");
+}
+
+/// Sends one record with this sequence number. Returns the error code and the offset.
+fn send_one(client: &mut Client, topic: &str, producer: i64, sequence: i32) -> (i16, i64) {
+    let response = client.produce(topic, numbered(&["x"], (producer, 0, sequence)));
+    (response.error_code, response.base_offset)
+}
+
+/// The producer has two batches in flight and loses both responses. Only the second batch is still in the log.
+#[test]
+fn a_retry_of_a_deleted_batch_is_reported_as_a_duplicate() {
+    let mut broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let client = &mut Client::connect(&broker);
+    assert_eq!([send_one(client, "t", 7, 0), send_one(client, "t", 7, 1)], [(0, 0), (0, 1)]);
+    let partition = DeleteRecordsPartition::default().with_offset(1);
+    let topic = DeleteRecordsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+    let deleted = client.call(&DeleteRecordsRequest::default().with_topics(vec![topic]), 1);
+    assert_eq!(deleted.topics[0].partitions[0].error_code, 0);
+    broker.restart();
+    let client = &mut Client::connect(&broker);
+    assert_eq!(send_one(client, "t", 7, 0), (46, -1), "DUPLICATE_SEQUENCE_NUMBER, which clients treat as success");
+    assert_eq!([send_one(client, "t", 7, 1), send_one(client, "t", 7, 2)], [(0, 1), (0, 2)]);
+    assert_eq!(send_one(client, "t", 7, 4), (45, -1), "a gap is still an error");
+    assert_eq!([send_one(client, "t", 8, 1), send_one(client, "t", 8, 0)], [(0, 3), (45, -1)], "0 was never stored");
+}
+
+#[test]
+fn producer_state_stays_within_its_budget_and_idle_producers_are_evicted_first() {
+    const BUDGET: u64 = 64 << 10;
+    const IDLE: i64 = 1;
+    const ACTIVE: i64 = 2;
+    let mut broker = TestBroker::start_with(|config| config.producer_state_bytes = BUDGET as usize);
+    for topic in ["quiet", "a", "b"] {
+        broker.client().call(format!("REGISTER {topic}"));
+    }
+    let metric = |broker: &TestBroker, name: &str| broker.client().json("METRICS")["walrus"][name].as_u64();
+    let client = &mut Client::connect(&broker);
+    assert_eq!(send_one(client, "quiet", IDLE, 0), (0, 0));
+    for round in 0..10 {
+        let stored = send_one(client, "a", ACTIVE, round);
+        for producer in (100..150).map(|producer| producer + 50 * i64::from(round)) {
+            assert_eq!((send_one(client, "a", producer, 0).0, send_one(client, "b", producer, 0).0), (0, 0));
+        }
+        assert_eq!(send_one(client, "a", ACTIVE, round), stored, "an active producer is still deduplicated");
+        assert!((1..=BUDGET).contains(&metric(&broker, "producer_state_bytes").expect("a metric")));
+    }
+    assert!(metric(&broker, "producers_evicted") > Some(0));
+    assert_eq!(send_one(client, "quiet", IDLE, 1), (0, 1), "an evicted producer continues");
+    assert_eq!(send_one(client, "quiet", IDLE, 0), (46, -1), "and may retry a batch from before its eviction");
+    broker.restart();
+    let client = &mut Client::connect(&broker);
+    assert_eq!((send_one(client, "a", ACTIVE, 10).0, send_one(client, "b", ACTIVE, 0).0), (0, 0));
+    assert!(metric(&broker, "producer_state_bytes") <= Some(BUDGET), "state rebuilt from the log counts too");
 }

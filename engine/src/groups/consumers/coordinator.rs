@@ -15,7 +15,7 @@ use super::events::{Committed, Event};
 use super::group::Group;
 use super::messages::{Description, Joined, Joining};
 use super::state::State;
-use super::{GroupError, Positions, SEGMENT_BYTES};
+use super::{GroupError, PARTITIONS, Positions, SEGMENT_BYTES};
 use crate::log::Log;
 use crate::log::append::{Accepted, Blocked, try_append};
 use crate::log::read::{behind_damage, read_anywhere};
@@ -33,6 +33,8 @@ use crate::types::Offset;
 const READ_BYTES: usize = 1 << 20;
 /// Pause before an append is tried again for which nothing else says when.
 const TRY_AGAIN: Duration = Duration::from_millis(20);
+/// Maximum number of unused groups that are deleted with one append.
+const CLEANUP_BATCH: usize = 32;
 
 /// The groups of one internal partition.
 pub struct Coordinator {
@@ -58,9 +60,13 @@ impl Coordinator {
 
     /// A member joins; returns once all others have, too.
     pub async fn join(self: &Arc<Self>, name: &str, joining: &Joining) -> Result<Joined, GroupError> {
-        let new_id = || format!("{}-{:016x}", joining.client_id, random_u64().unwrap_or_default());
+        joining.validate(&self.log.config)?;
+        let new_id = || format!("{:.64}-{:016x}", joining.client_id, random_u64().unwrap_or_default());
         let joined = self.with(|state, now| {
-            let group = state.groups.entry(name.to_owned()).or_default();
+            if !state.has_capacity(name, &[]) {
+                return Err(GroupError::TooManyMembers);
+            }
+            let group = state.group_or_new(name.to_owned());
             group.look_at(now);
             group.join(joining, &self.memory, new_id, now)
         });
@@ -91,6 +97,7 @@ impl Coordinator {
                 group.awaits_partitions(member_id);
                 return Ok((Vec::new(), ()));
             }
+            group.check_assignment(given, &self.memory)?;
             let assigned = Event::Assigned { group: name.to_owned(), assignment: group.assignment(Some(given)) };
             Ok((vec![assigned], ()))
         })
@@ -158,6 +165,9 @@ impl Coordinator {
                 (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
                 (None, _) => {}
             }
+            if !state.has_capacity(name, offsets) {
+                return Err(GroupError::TooManyOffsets);
+            }
             Ok((vec![Event::Committed { group: name.to_owned(), offsets: offsets.to_vec() }], ()))
         })
         .await
@@ -204,6 +214,11 @@ impl Coordinator {
         lock(&self.state).as_mut().map(|state| state.positions(None, Instant::now())).unwrap_or_default()
     }
 
+    /// Returns the memory charged for the groups and their committed offsets.
+    pub(super) fn state_bytes(&self) -> usize {
+        lock(&self.state).as_ref().map_or(0, |state| state.bytes)
+    }
+
     /// The groups, with what they are for.
     pub async fn list(self: &Arc<Self>) -> Result<Vec<(String, Description)>, GroupError> {
         let list = |state: &mut State, now: Instant| {
@@ -233,9 +248,14 @@ impl Coordinator {
 
     /// Reads what the log says, if that has not been done yet, and writes down which groups have lost their last member:
     /// the next coordinator would wait for it. Those that have no positions either are forgotten.
+    /// Also drops the offsets of deleted partitions, and the whole state if another node has taken over.
     pub async fn look_after(self: &Arc<Self>) -> Result<(), GroupError> {
         let left: Vec<String> = self
             .with(|state, now| {
+                // A partition with a higher id is one that this node has not heard of yet.
+                let metadata = &self.log.metadata;
+                metadata
+                    .view(|known| state.retain_offsets(|id| id > known.commands || known.topic_by_id(id).is_some()));
                 let all = state.groups.iter_mut();
                 let left = all.filter_map(|(name, group)| {
                     group.look_at(now);
@@ -244,15 +264,9 @@ impl Coordinator {
                 Ok(left.collect())
             })
             .await?;
-        for name in &left {
+        for names in left.chunks(CLEANUP_BATCH) {
             self.change(|state, now| {
-                let Ok(group) = state.group(name, now) else { return Ok((Vec::new(), ())) };
-                let event = if group.is_unknown() {
-                    Some(Event::Deleted { group: name.clone() })
-                } else {
-                    group.settled_assignment().map(|assignment| Event::Assigned { group: name.clone(), assignment })
-                };
-                Ok((event.into_iter().collect(), ()))
+                Ok((names.iter().filter_map(|name| state.membership_event(name, now)).collect(), ()))
             })
             .await?;
         }
@@ -360,7 +374,7 @@ impl Coordinator {
             return Err(Blocked::OtherSegment);
         }
         (state.end, state.last) = (end, Some(Arc::new(accepted)));
-        events.into_iter().for_each(|event| state.apply(event, now));
+        events.into_iter().for_each(|event| state.apply(event, &self.memory, now));
         Ok(())
     }
 
@@ -411,7 +425,7 @@ impl Coordinator {
         let appended = segment.next_index();
         segment.wait_committed(appended).await.map_err(|_| GroupError::NotCoordinator)?;
         let end = open.base_offset + appended;
-        let mut state = State { segment: open.number, end, last: None, groups: HashMap::new() };
+        let mut state = State::new(open.number, end, self.log.config.group_state_bytes / PARTITIONS as usize);
         let (mut offset, now, mut bytes) = (self.partition.bounds().0, Instant::now(), 0);
         while offset < end {
             let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, Form::Plain);
@@ -433,7 +447,7 @@ impl Coordinator {
             bytes += read.bytes() as u64;
             for record in read.chunks.iter().filter_map(|chunk| Records::parse(chunk).ok()).flatten() {
                 match serde_json::from_slice(record) {
-                    Ok(event) => state.apply(event, now),
+                    Ok(event) => state.apply(event, &self.memory, now),
                     Err(error) => tracing::warn!(topic = %self.partition.name, %error, "not an event of a group"),
                 }
             }
@@ -459,7 +473,7 @@ impl Coordinator {
         let written = async {
             let names: Vec<String> = self.with(|state, _| Ok(state.groups.keys().cloned().collect())).await?;
             for name in &names {
-                self.change(|state, now| Ok((self.events_of(state, name, now), ()))).await?;
+                self.change(|state, now| Ok((state.events_of(name, now), ()))).await?;
             }
             Ok::<(), GroupError>(())
         };
@@ -470,23 +484,5 @@ impl Coordinator {
                 tracing::warn!(topic = %self.partition.name, %error, "the log of groups could not be trimmed");
             }
         }
-    }
-
-    /// The events that make a group what it is. Positions in partitions that are gone are left out.
-    fn events_of(&self, state: &mut State, name: &str, now: Instant) -> Vec<Event> {
-        let Ok(group) = state.group(name, now) else { return Vec::new() };
-        self.log.metadata.view(|metadata| {
-            group.offsets.retain(|id, _| *id > metadata.commands || metadata.topic_by_id(*id).is_some());
-        });
-        if group.is_unknown() {
-            return vec![Event::Deleted { group: name.to_owned() }];
-        }
-        let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.clone())).collect();
-        let mut events = vec![Event::Committed { group: name.to_owned(), offsets }];
-        // While the members join, the last assignment does not count any more, and the next one will be written.
-        if let Some(assignment) = group.settled_assignment() {
-            events.push(Event::Assigned { group: name.to_owned(), assignment });
-        }
-        events
     }
 }

@@ -7,22 +7,28 @@
 //!                             └────────────────────────────────────┴────────────────────────────────────────┘
 //! ```
 //! Nothing here waits, and no timer runs: each request first [looks at the clock](Group::look_at).
+//!
+//! *Invariant:* heartbeats alone cannot prolong a rebalance. A member has the rebalance timeout to send `JoinGroup`,
+//! and the same time again to send `SyncGroup`. Only a static member may miss the first deadline, and the group does
+//! not wait for it.
+
+mod assignment;
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::GroupError;
-use super::events::{Assigned, Assignment, Committed};
+use super::events::Committed;
+use super::member::{MEMBER_BYTES, Member, member_bytes};
 use super::messages::{Description, Joined, Joining, MemberDescription};
 use crate::memory::{MemoryBudget, Reservation};
 
 /// How long an empty group waits for more members after the first one: they would have to share anew at once.
 const GATHER_TIME: Duration = Duration::from_millis(300);
-/// A member id that was given out is to be used within this time.
+/// A pending member id expires after the session timeout, but at most after this time.
 const ID_TIME: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -37,33 +43,6 @@ enum Phase {
     Stable,
 }
 
-struct Member {
-    instance_id: Option<String>,
-    client_id: String,
-    address: Option<IpAddr>,
-    session: Duration,
-    rebalance: Duration,
-    protocols: Vec<(String, Vec<u8>)>,
-    partitions: Vec<u8>,
-    /// Last heard of.
-    seen: Instant,
-    /// It has joined, and waits for the others; or it waits to hear what it reads. Its heartbeats queue behind such a
-    /// request, so that it cannot fall silent meanwhile.
-    waits: bool,
-    /// Its part of the budget for all members; none if its assignment was read from the log.
-    memory: Option<Reservation>,
-}
-
-impl Member {
-    fn metadata(&self, protocol: &str) -> Vec<u8> {
-        self.protocols
-            .iter()
-            .find(|(name, _)| name == protocol)
-            .map(|(_, metadata)| metadata.clone())
-            .unwrap_or_default()
-    }
-}
-
 /// One group.
 #[derive(Default)]
 pub(super) struct Group {
@@ -72,11 +51,11 @@ pub(super) struct Group {
     protocol_type: String,
     protocol: String,
     leader: String,
-    members: BTreeMap<String, Member>,
+    members: BTreeMap<String, Box<Member>>,
     /// The log names members: the next coordinator would wait for them.
     has_members_in_log: bool,
-    /// Ids that were given out and not used yet.
-    given: HashMap<String, Instant>,
+    /// Pending member ids, with their expiry times.
+    given: BTreeMap<String, (Instant, Reservation)>,
     /// Positions by partition id.
     pub(super) offsets: HashMap<u64, Committed>,
 }
@@ -85,9 +64,9 @@ impl Group {
     /// Lets go who has been silent for too long, and ends a round of joining whose time has come. True: something has
     /// changed that others may wait for.
     pub(super) fn look_at(&mut self, now: Instant) -> bool {
-        self.given.retain(|_, since| now < *since + ID_TIME);
+        self.given.retain(|_, (expiry, _)| now < *expiry);
         let before = self.members.len();
-        self.members.retain(|_, member| member.waits || now < member.seen + member.session);
+        self.members.retain(|_, member| member.deadline().is_none_or(|deadline| now < deadline));
         let mut changed = self.members.len() < before;
         if changed && !matches!(self.phase, Phase::Joining { .. }) {
             self.begin_round(now, Duration::ZERO);
@@ -99,7 +78,8 @@ impl Group {
                 self.end_round(now);
                 changed = true;
             } else if now >= until {
-                // Nobody could share the partitions out.
+                // No member has rejoined, so there is no leader. Static members stay until their sessions expire.
+                self.members.retain(|_, member| member.instance_id.is_some());
                 self.begin_round(now, Duration::ZERO);
             }
         }
@@ -113,7 +93,7 @@ impl Group {
 
     /// When [`Group::look_at`] may find something new without any request.
     pub(super) fn next_look(&self) -> Option<Instant> {
-        let silent = self.members.values().filter(|member| !member.waits).map(|member| member.seen + member.session);
+        let silent = self.members.values().filter_map(|member| member.deadline());
         let round = match self.phase {
             Phase::Joining { not_before, until } => {
                 Some(if self.members.values().all(|m| m.waits) { not_before } else { until })
@@ -131,8 +111,12 @@ impl Group {
             self.generation += 1;
             return;
         }
-        let patience = self.members.values().map(|member| member.rebalance).max().unwrap_or_default();
-        self.phase = Phase::Joining { not_before: now + gather, until: now + patience.max(gather) };
+        self.members.values_mut().for_each(|member| member.sync_by = None);
+        self.phase = Phase::Joining { not_before: now + gather, until: now + self.rebalance_timeout().max(gather) };
+    }
+
+    fn rebalance_timeout(&self) -> Duration {
+        self.members.values().map(|member| member.rebalance).max().unwrap_or_default()
     }
 
     /// Whoever has not joined again is gone, unless it is known across restarts and merely late.
@@ -149,7 +133,8 @@ impl Group {
             self.leader = first.map(|(id, _)| id.clone()).unwrap_or_default();
         }
         self.answer_all(now);
-        self.members.values_mut().for_each(|member| member.partitions = Vec::new());
+        let sync_by = Some(now + self.rebalance_timeout());
+        self.members.values_mut().for_each(|member| (member.partitions, member.sync_by) = (Vec::new(), sync_by));
         self.phase = Phase::Sharing;
     }
 
@@ -192,11 +177,12 @@ impl Group {
         if joining.protocols.is_empty() || !self.can_share_with(joining) {
             return Err(GroupError::NoCommonProtocol);
         }
-        let id = self.identify(joining, new_id, now)?;
-        // Whoever is a member already keeps its place, however many others have come meanwhile.
-        let known = self.members.get_mut(&id);
-        let held = known.and_then(|member| member.memory.take_if(|held| held.bytes() >= joining.bytes()));
-        let memory = held.or_else(|| budget.try_reserve(joining.bytes())).ok_or(GroupError::TooManyMembers)?;
+        let id = self.identify(joining, budget, new_id, now)?;
+        let (held, assigned) =
+            self.members.get(&id).map_or((0, 0), |known| (known.memory.bytes(), known.partitions.len()));
+        let bytes = member_bytes(&joining.client_id, joining.instance_id.as_deref(), &joining.protocols) + assigned;
+        // An existing member keeps its reservation, so it can rejoin while the budget is full.
+        check_capacity(budget, bytes, held)?;
         self.given.remove(&id);
         let before = self.members.remove(&id);
         let says_the_same = before.as_ref().is_some_and(|before| before.protocols == joining.protocols);
@@ -208,12 +194,14 @@ impl Group {
             session: joining.session,
             rebalance: joining.rebalance,
             protocols: joining.protocols.clone(),
+            sync_by: before.as_ref().and_then(|before| before.sync_by),
             partitions: before.map(|before| before.partitions).unwrap_or_default(),
             seen: now,
             waits: false,
-            memory: Some(memory),
+            has_joined_here: true,
+            memory: budget.force_reserve(bytes.max(held)),
         };
-        self.members.insert(id.clone(), member);
+        self.members.insert(id.clone(), Box::new(member));
         self.protocol_type.clone_from(&joining.protocol_type);
         match self.phase {
             Phase::Empty => self.begin_round(now, GATHER_TIME),
@@ -237,6 +225,7 @@ impl Group {
     fn identify(
         &mut self,
         joining: &Joining,
+        budget: &Arc<MemoryBudget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<String, GroupError> {
@@ -261,8 +250,9 @@ impl Group {
             }
             (Some(before), id) if before != id => Err(GroupError::Fenced),
             (None, "") if joining.needs_id && joining.instance_id.is_none() => {
+                let memory = budget.try_reserve(MEMBER_BYTES).ok_or(GroupError::TooManyMembers)?;
                 let id = new_id();
-                self.given.insert(id.clone(), now);
+                self.given.insert(id.clone(), (now + joining.session.min(ID_TIME), memory));
                 Err(GroupError::TakeId(id))
             }
             (None, "") => Ok(new_id()),
@@ -338,8 +328,8 @@ impl Group {
 
     /// A member waits to hear what it reads.
     pub(super) fn awaits_partitions(&mut self, member_id: &str) {
-        if let Some(member) = self.members.get_mut(member_id).filter(|_| self.phase == Phase::Sharing) {
-            member.waits = true;
+        if let Some(member) = self.members.get_mut(member_id) {
+            (member.waits, member.sync_by) = (self.phase == Phase::Sharing, None);
         }
     }
 
@@ -392,65 +382,6 @@ impl Group {
         self.members.is_empty() && self.given.is_empty() && self.offsets.is_empty()
     }
 
-    /// The members as they are, with what the leader gives them, or with what they have.
-    pub(super) fn assignment(&self, given: Option<&HashMap<String, Vec<u8>>>) -> Assignment {
-        let member = |(id, member): (&String, &Member)| Assigned {
-            id: id.clone(),
-            instance_id: member.instance_id.clone(),
-            client_id: member.client_id.clone(),
-            address: member.address,
-            session_ms: member.session.as_millis() as u64,
-            rebalance_ms: member.rebalance.as_millis() as u64,
-            metadata: member.metadata(&self.protocol),
-            partitions: given
-                .map_or_else(|| member.partitions.clone(), |given| given.get(id).cloned().unwrap_or_default()),
-        };
-        Assignment {
-            generation: self.generation,
-            protocol_type: self.protocol_type.clone(),
-            protocol: self.protocol.clone(),
-            leader: self.leader.clone(),
-            members: self.members.iter().map(member).collect(),
-        }
-    }
-
-    /// What the members read, unless that is just being settled anew.
-    pub(super) fn settled_assignment(&self) -> Option<Assignment> {
-        matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
-    }
-
-    /// The log says who reads what. Whoever was not a member here before has been heard of just now.
-    pub(super) fn assign(&mut self, assignment: Assignment, now: Instant) {
-        self.answer_all(now);
-        let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
-        self.has_members_in_log = !members.is_empty();
-        self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
-        let mut before = std::mem::take(&mut self.members);
-        for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members
-        {
-            let (protocols, memory, seen) = match before.remove(&id) {
-                Some(known) if known.memory.is_some() => (known.protocols, known.memory, known.seen),
-                // It has joined elsewhere, and of its protocols the log has only the one that was chosen.
-                known => (vec![(protocol.clone(), metadata)], None, known.map_or(now, |known| known.seen)),
-            };
-            let member = Member {
-                instance_id,
-                client_id,
-                address,
-                session: Duration::from_millis(session_ms),
-                rebalance: Duration::from_millis(rebalance_ms),
-                protocols,
-                partitions,
-                seen,
-                waits: false,
-                memory,
-            };
-            self.members.insert(id, member);
-        }
-        (self.generation, self.protocol_type, self.protocol, self.leader) =
-            (generation, protocol_type, protocol, leader);
-    }
-
     /// For people.
     pub(super) fn describe(&self) -> Description {
         let state = match self.phase {
@@ -467,9 +398,14 @@ impl Group {
             metadata: member.metadata(&self.protocol),
             partitions: member.partitions.clone(),
         };
-        let members = self.members.iter().map(member).collect();
+        let members = self.members.iter().map(|(id, known)| member((id, known))).collect();
         Description { state, protocol_type: self.protocol_type.clone(), protocol: self.protocol.clone(), members }
     }
+}
+
+/// Checks that the budget allows reservations of `held` bytes to grow to `bytes`.
+fn check_capacity(budget: &Arc<MemoryBudget>, bytes: usize, held: usize) -> Result<(), GroupError> {
+    if bytes <= held || budget.try_reserve(bytes - held).is_some() { Ok(()) } else { Err(GroupError::TooManyMembers) }
 }
 
 #[cfg(test)]

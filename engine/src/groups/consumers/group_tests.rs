@@ -4,6 +4,20 @@ use super::*;
 
 const SESSION: Duration = Duration::from_secs(10);
 
+fn join_request(id: &str, instance_id: Option<&str>, metadata: &str) -> Joining {
+    Joining {
+        member_id: if instance_id.is_some() { String::new() } else { id.to_owned() },
+        instance_id: instance_id.map(str::to_owned),
+        client_id: "client".to_owned(),
+        address: None,
+        session: SESSION,
+        rebalance: 6 * SESSION,
+        protocol_type: "consumer".to_owned(),
+        protocols: vec![("range".to_owned(), metadata.as_bytes().to_vec())],
+        needs_id: true,
+    }
+}
+
 /// A group whose clock the test moves.
 struct Tried {
     group: Group,
@@ -18,18 +32,8 @@ impl Tried {
 
     /// A member that has had its id already, and says `metadata` of itself.
     fn join_saying(&mut self, id: &str, instance_id: Option<&str>, metadata: &str) -> (String, Option<i32>) {
-        let joining = Joining {
-            member_id: if instance_id.is_some() { String::new() } else { id.to_owned() },
-            instance_id: instance_id.map(str::to_owned),
-            client_id: "client".to_owned(),
-            address: None,
-            session: SESSION,
-            rebalance: 6 * SESSION,
-            protocol_type: "consumer".to_owned(),
-            protocols: vec![("range".to_owned(), metadata.as_bytes().to_vec())],
-            needs_id: true,
-        };
-        self.group.given.insert(id.to_owned(), self.now);
+        let joining = join_request(id, instance_id, metadata);
+        self.group.given.insert(id.to_owned(), (self.now + SESSION, self.budget.force_reserve(0)));
         self.group.join(&joining, &self.budget, || id.to_owned(), self.now).expect("it may join")
     }
 
@@ -45,7 +49,7 @@ impl Tried {
     /// The leader shares the partitions out.
     fn share(&mut self) {
         let given = self.group.assignment(Some(&HashMap::new()));
-        self.group.assign(given, self.now);
+        self.group.assign(given, &self.budget, self.now);
     }
 
     fn joined(&self, id: &str, before: Option<i32>) -> Result<Joined, GroupError> {
@@ -94,7 +98,7 @@ fn a_member_that_waited_while_the_log_was_read_anew_joins_again() {
     assert_eq!((before, tried.group.joined("a", None, before)), (Some(1), None));
     let in_log = tried.group.assignment(None);
     tried.group = Group::default();
-    tried.group.assign(in_log, tried.now);
+    tried.group.assign(in_log, &tried.budget, tried.now);
     assert_eq!(tried.joined("a", before), Err(GroupError::NotCoordinator));
 }
 
@@ -148,9 +152,9 @@ fn whoever_reads_the_log_knows_the_protocol_that_was_chosen_last() {
     there.share();
     let mut here = Tried::new();
     let mut assignment = there.group.assignment(None);
-    here.group.assign(assignment.clone(), here.now);
+    here.group.assign(assignment.clone(), &here.budget, here.now);
     assignment.protocol = "sticky".to_owned();
-    here.group.assign(assignment, here.now);
+    here.group.assign(assignment, &here.budget, here.now);
     let known = |group: &Group| group.members["a"].protocols[0].0.clone();
     assert_eq!((known(&there.group), known(&here.group)), ("range".to_owned(), "sticky".to_owned()));
 }
@@ -165,4 +169,77 @@ fn nobody_is_told_what_it_read_in_an_earlier_round() {
     let generation = tried.group.generation;
     assert!(matches!(tried.group.partitions("a", None, generation), Some(Ok(_))));
     assert_eq!(tried.group.partitions("a", None, generation + 1), Some(Err(GroupError::OldGeneration)));
+}
+
+/// Lets the rebalance timeout pass while these members send heartbeats.
+fn heartbeat_through_rebalance_timeout(tried: &mut Tried, ids: &[&str]) {
+    for _ in 0..12 {
+        ids.iter().for_each(|id| tried.hear_from(id));
+        tried.after(SESSION / 2);
+    }
+}
+
+/// Returns a group in which `a`, the leader, and `b` have joined and have not sent `SyncGroup` yet.
+fn joined_pair() -> Tried {
+    let mut tried = Tried::new();
+    tried.join("a");
+    tried.join("b");
+    tried.after(GATHER_TIME);
+    tried
+}
+
+#[test]
+fn a_leader_that_never_syncs_is_evicted_and_the_waiting_members_rejoin() {
+    let mut tried = joined_pair();
+    tried.group.awaits_partitions("b");
+    heartbeat_through_rebalance_timeout(&mut tried, &["a"]);
+    assert_eq!(tried.group.members.keys().collect::<Vec<_>>(), ["b"]);
+    assert_eq!(tried.group.partitions("b", None, tried.group.generation), Some(Err(GroupError::Rebalancing)));
+}
+
+#[test]
+fn a_follower_is_evicted_only_if_it_never_syncs() {
+    for (syncs, members) in [(true, 2), (false, 1)] {
+        let mut tried = joined_pair();
+        tried.share();
+        if syncs {
+            tried.group.awaits_partitions("b");
+        }
+        heartbeat_through_rebalance_timeout(&mut tried, &["a", "b"]);
+        assert_eq!((tried.group.members.len(), tried.group.is_joining()), (members, !syncs));
+    }
+}
+
+#[test]
+fn a_rebalance_ends_even_if_no_member_rejoins() {
+    let mut tried = joined_pair();
+    tried.share();
+    tried.group.leave("a", None, tried.now);
+    heartbeat_through_rebalance_timeout(&mut tried, &["b"]);
+    assert_eq!(tried.group.phase, Phase::Empty);
+}
+
+#[test]
+fn pending_member_ids_count_against_the_budget_until_the_session_timeout() {
+    let mut tried = Tried::new();
+    tried.budget = Arc::new(MemoryBudget::new(0, 10_000));
+    let request = Joining { member_id: String::new(), ..join_request("", None, "topics") };
+    let join = |tried: &mut Tried, id: u32| tried.group.join(&request, &tried.budget, || id.to_string(), tried.now);
+    assert!((0..1000).any(|id| join(&mut tried, id) == Err(GroupError::TooManyMembers)));
+    tried.after(SESSION);
+    assert_eq!(tried.budget.used_bytes(), 0);
+}
+
+#[test]
+fn assignments_and_members_loaded_from_the_log_count_against_the_budget() {
+    let mut tried = joined_pair();
+    let given = |bytes| HashMap::from([("a".to_owned(), vec![0; bytes])]);
+    assert_eq!(tried.group.check_assignment(&given(1 << 20), &tried.budget), Err(GroupError::TooManyMembers));
+    let assignment = tried.group.assignment(Some(&given(600_000)));
+    let mut successor = Tried::new();
+    for coordinator in [&mut tried, &mut successor] {
+        coordinator.group.assign(assignment.clone(), &coordinator.budget, coordinator.now);
+        assert!(coordinator.budget.used_bytes() > 600_000);
+        assert_eq!(coordinator.group.check_assignment(&given(600_000), &coordinator.budget), Ok(()), "it is replaced");
+    }
 }

@@ -3,8 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Memory of a member that says nothing of itself.
-const MEMBER_BYTES: usize = 512;
+use super::GroupError;
+use crate::config::Config;
+
+/// Maximum length of a protocol type or name. A group keeps them after its members have left.
+const PROTOCOL_NAME_BYTES_MAX: usize = 255;
 
 /// A member that joins.
 #[derive(Debug, Clone)]
@@ -30,10 +33,14 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// About the memory that the member takes.
-    pub(super) fn bytes(&self) -> usize {
-        let said: usize = self.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
-        MEMBER_BYTES + 2 * self.client_id.len() + said
+    /// Checks the parts of the request that do not depend on the group.
+    pub(super) fn validate(&self, config: &Config) -> Result<(), GroupError> {
+        let allowed_ms = config.group_min_session_timeout_ms..=config.group_max_session_timeout_ms;
+        if !allowed_ms.contains(&(self.session.as_millis() as u64)) {
+            return Err(GroupError::InvalidSessionTimeout);
+        }
+        let mut names = self.protocols.iter().map(|(name, _)| name).chain([&self.protocol_type]);
+        if names.any(|name| name.len() > PROTOCOL_NAME_BYTES_MAX) { Err(GroupError::NoCommonProtocol) } else { Ok(()) }
     }
 }
 

@@ -12,6 +12,7 @@
 mod coordinator;
 mod events;
 mod group;
+mod member;
 mod messages;
 mod state;
 
@@ -25,7 +26,7 @@ pub use self::coordinator::Coordinator;
 pub use self::events::Committed;
 pub use self::messages::{Description, Joined, Joining, MemberDescription};
 use crate::log::Log;
-use crate::log::topic::Topic;
+use crate::log::topic::{Route, Topic};
 use crate::machine::lock::lock;
 use crate::memory::MemoryBudget;
 use crate::types::{Rotation, Tier, TopicSettings, partition_name, split_partition};
@@ -37,7 +38,7 @@ const PARTITIONS: u32 = 16;
 /// Bytes of a segment: the log is written again, and trimmed, with each one.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
-/// What the members of all groups that a node coordinates may say of themselves together.
+/// Memory for the members of all groups that a node coordinates: subscriptions, assignments and pending member ids.
 const MEMBERS_BYTES_MAX: usize = 64 << 20;
 
 /// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
@@ -79,8 +80,12 @@ pub enum GroupError {
     NotEmpty,
     /// There is no such group.
     UnknownGroup,
-    /// There is no memory for one more member of any group.
+    /// There is no memory for another member, assignment or group.
     TooManyMembers,
+    /// There is no memory for another committed offset.
+    TooManyOffsets,
+    /// The session timeout is outside the configured bounds.
+    InvalidSessionTimeout,
 }
 
 /// How far a group has read.
@@ -130,6 +135,16 @@ impl Coordinators {
         partitions.map(|partition| self.for_partition(&partition)).collect()
     }
 
+    /// Returns the memory charged for groups and committed offsets.
+    pub fn state_bytes(&self) -> usize {
+        self.here().iter().map(|coordinator| coordinator.state_bytes()).sum()
+    }
+
+    /// Returns the memory charged for members.
+    pub fn member_bytes(&self) -> usize {
+        self.memory.used_bytes()
+    }
+
     /// Looks after the groups that this node coordinates, until the broker stops.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
@@ -141,7 +156,9 @@ impl Coordinators {
     async fn look_after_all(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(self.log.config.monitor_check_ms)).await;
-            for coordinator in self.here() {
+            // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
+            for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
+                let coordinator = self.for_partition(partition);
                 // Else another node coordinates them by now, or the next look succeeds.
                 let _ = coordinator.look_after().await;
             }

@@ -4,8 +4,13 @@
 //! It is nothing of its own but what the log says: whoever begins to lead reads it there ([`crate::log::producers`]), and
 //! so does a leader of whose records a recovery has cut something off. A node that has led before reads on from where it stopped.
 //! `tla/Producers.tla` specifies it.
+//!
+//! *Invariant:* a producer that sends its batches in order never gets a sequence error. A table can miss batches that
+//! were deleted before it read them, and producers that were [evicted](super::producer_budget). It therefore accepts
+//! any sequence number from an unknown producer and any later one after a deletion, and it reports a retry of a batch
+//! that it has missed as a duplicate if it knows a later batch of that producer.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -16,14 +21,11 @@ use crate::types::Offset;
 
 /// Batches that are recognised when they come again: as many as a producer may have in flight.
 const BATCHES_MAX: usize = 5;
-/// Who has written nothing for so long is forgotten: nobody sends a batch again after that time.
-const IDLE: Duration = Duration::from_hours(1);
-/// With fewer nobody looks who is idle.
-const LOOK_AT_MIN: usize = 64;
-/// Producers that a partition remembers.
-const PRODUCERS_MAX: usize = 100_000;
-/// So many are forgotten at once when there are more: those that were idle for longest.
-const FORGOTTEN: usize = PRODUCERS_MAX / 10;
+/// Maximum time between a batch and its retry. Kafka's producers stop retrying after two minutes by default.
+pub const RETRY_WINDOW: Duration = Duration::from_mins(15);
+/// Memory charged for one producer of one partition: its entry, its share of the map, and scratch space for eviction.
+pub const PRODUCER_BYTES: usize = 192;
+const _: () = assert!(size_of::<Producer>() + 80 <= PRODUCER_BYTES);
 
 /// The producers of a partition.
 #[derive(Debug, Default)]
@@ -32,26 +34,61 @@ pub struct Producers {
     current: Option<u64>,
     /// Offset behind the last numbered batch.
     end: Offset,
-    by_id: HashMap<i64, Producer>,
-    /// With so many it is looked who is idle.
-    look_at: usize,
+    /// A tree of boxes, because its memory follows the number of entries in both directions.
+    by_id: BTreeMap<i64, Box<Producer>>,
+    /// The table is being read from the log, and has skipped deleted records.
+    skipped_deleted: bool,
+    /// The latest time at which an evicted producer had written.
+    evicted_used: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Producer {
     epoch: i16,
-    /// The newest is the last one.
-    batches: VecDeque<Numbered>,
-    /// Records were lost behind the last of them, perhaps its own.
+    /// The first `len` are valid, in sequence order.
+    batches: [Numbered; BATCHES_MAX],
+    len: u8,
+    /// Records were lost or deleted after the last batch, and may include batches of this producer.
     may_skip: bool,
+    /// The batches before the first one were stored, but deleted or evicted, and may still be retried.
+    is_truncated: bool,
     /// When its last batch was noted.
     used: Instant,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Numbered {
-    stamp: Stamp,
+    first: i32,
+    last: i32,
     offset: Offset,
+}
+
+impl Producer {
+    fn new(epoch: i16, is_truncated: bool, used: Instant) -> Self {
+        Producer { epoch, batches: Default::default(), len: 0, may_skip: false, is_truncated, used }
+    }
+
+    fn batches(&self) -> &[Numbered] {
+        &self.batches[..usize::from(self.len)]
+    }
+
+    fn push(&mut self, batch: Numbered) {
+        // A leader that had missed a batch stores its retry again. The producer then continues from that batch.
+        while self.batches().last().is_some_and(|last| !precedes(last.last, batch.first)) {
+            self.len -= 1;
+        }
+        if usize::from(self.len) == BATCHES_MAX {
+            self.batches.rotate_left(1);
+            (self.len, self.is_truncated) = (self.len - 1, false);
+        }
+        self.batches[usize::from(self.len)] = batch;
+        self.len += 1;
+    }
+}
+
+/// Returns whether sequence number `a` comes before `b`. Sequence numbers wrap to zero after `i32::MAX`.
+fn precedes(a: i32, b: i32) -> bool {
+    (1..1 << 30).contains(&(b.wrapping_sub(a) & i32::MAX))
 }
 
 /// Where a batch belongs.
@@ -61,6 +98,8 @@ pub enum Place {
     New,
     /// It has come before, and its first record got this offset.
     Known(Offset),
+    /// It was stored at an unknown offset before this one.
+    Before(Offset),
 }
 
 /// The segment that takes records, for somebody who remembers the one before.
@@ -89,9 +128,14 @@ impl Producers {
         follows && next.base_offset >= self.end && !next.after_loss
     }
 
-    /// Takes what was read in the log up to where segment `number` begins.
-    pub fn learn(&mut self, number: u64, read: Producers) {
-        *self = Producers { current: Some(number), ..read };
+    /// Marks the table as unusable until [`Producers::finish_reading`].
+    pub fn begin_reading(&mut self) {
+        self.current = None;
+    }
+
+    /// Marks the table as valid for segment `number`.
+    pub fn finish_reading(&mut self, number: u64) {
+        (self.current, self.skipped_deleted) = (Some(number), false);
     }
 
     /// Where the batch with this stamp belongs, or why it cannot be taken.
@@ -109,15 +153,18 @@ impl Producers {
             // The first batches of the newer instance may be among what was lost.
             return if stamp.first == 0 || producer.may_skip { Ok(Place::New) } else { gap(0) };
         }
-        if let Some(known) = producer.batches.iter().find(|known| known.stamp == *stamp) {
+        let batches = producer.batches();
+        if let Some(known) = batches.iter().find(|known| (known.first, known.last) == (stamp.first, stamp.last)) {
             return Ok(Place::Known(known.offset));
         }
-        match producer.batches.back() {
-            Some(last) if last.stamp.next() != stamp.first => {
-                let is_ahead = stamp.first.wrapping_sub(last.stamp.next()) > 0;
-                if producer.may_skip && is_ahead { Ok(Place::New) } else { gap(last.stamp.next()) }
-            }
-            _ => Ok(Place::New),
+        let (oldest, newest) = (batches[0], batches[batches.len() - 1]);
+        let due = newest.last.checked_add(1).unwrap_or(0);
+        if stamp.first == due || producer.may_skip && precedes(due, stamp.first) {
+            Ok(Place::New)
+        } else if producer.is_truncated && precedes(stamp.last, oldest.first) {
+            Ok(Place::Before(oldest.offset))
+        } else {
+            gap(due)
         }
     }
 
@@ -126,44 +173,55 @@ impl Producers {
         self.by_id.get(&stamp.producer_id).is_some_and(|known| known.epoch == stamp.epoch && !known.may_skip)
     }
 
-    /// A batch of `count` records lies at `offset`.
-    pub fn note(&mut self, stamp: Stamp, offset: Offset, count: u64, now: Instant) {
-        let look_at = self.look_at.clamp(LOOK_AT_MIN, PRODUCERS_MAX);
-        if self.by_id.len() >= look_at && !self.by_id.contains_key(&stamp.producer_id) {
-            self.forget_idle(now);
+    /// Records that a batch of `count` records is stored at `offset`. Returns true if this added a producer.
+    pub fn note(&mut self, stamp: Stamp, offset: Offset, count: u64, now: Instant) -> bool {
+        let before = self.by_id.len();
+        let may_be_evicted = self.evicted_used.is_some_and(|used| now < used + RETRY_WINDOW);
+        let new = |has_missed: bool| Producer::new(stamp.epoch, has_missed && stamp.first != 0, now);
+        let producer = self
+            .by_id
+            .entry(stamp.producer_id)
+            .or_insert_with(|| Box::new(new(self.skipped_deleted || may_be_evicted)));
+        if producer.epoch != stamp.epoch || producer.may_skip && self.skipped_deleted {
+            **producer = new(self.skipped_deleted);
         }
-        let new = || Producer { epoch: stamp.epoch, batches: VecDeque::new(), may_skip: false, used: now };
-        let producer = self.by_id.entry(stamp.producer_id).or_insert_with(new);
-        if producer.epoch != stamp.epoch {
-            *producer = new();
-        }
-        if producer.batches.len() == BATCHES_MAX {
-            producer.batches.pop_front();
-        }
-        producer.batches.push_back(Numbered { stamp, offset });
+        producer.push(Numbered { first: stamp.first, last: stamp.last, offset });
         (producer.may_skip, producer.used) = (false, now);
         self.end = offset + count;
+        self.by_id.len() > before
     }
 
     /// Records were lost here. What is left is recognised when it comes again, and what is missing is no producer's fault.
     pub fn note_loss(&mut self) {
         self.by_id.values_mut().for_each(|producer| producer.may_skip = true);
+        // A lost batch must not be reported as a duplicate.
+        self.skipped_deleted = false;
     }
 
-    fn forget_idle(&mut self, now: Instant) {
-        let is_full = self.by_id.len() >= PRODUCERS_MAX;
-        self.by_id.retain(|_, producer| now.saturating_duration_since(producer.used) <= IDLE);
-        // Room for many, or the next one would have all of them looked at again.
-        if is_full && self.by_id.len() > PRODUCERS_MAX - FORGOTTEN {
-            // Offsets tell the order also of those that were read in the log at once.
-            let last = |producer: &Producer| producer.batches.back().map(|batch| batch.offset);
-            let mut written: Vec<Option<Offset>> = self.by_id.values().map(last).collect();
-            let (_, oldest_kept, _) = written.select_nth_unstable(FORGOTTEN);
-            let oldest_kept = *oldest_kept;
-            self.by_id.retain(|_, producer| last(producer) > oldest_kept);
-        }
-        self.look_at = 2 * self.by_id.len();
-        self.by_id.shrink_to(self.look_at);
+    /// Records that reading the log has skipped records that retention or `DeleteRecords` removed.
+    pub fn note_deletion(&mut self) {
+        self.note_loss();
+        self.skipped_deleted = true;
+    }
+
+    /// Returns the number of producers.
+    pub fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Returns the time of each producer's last batch.
+    pub fn last_used(&self) -> impl Iterator<Item = Instant> {
+        self.by_id.values().map(|producer| producer.used)
+    }
+
+    /// Removes the producers that have not written after `cutoff`.
+    pub fn evict(&mut self, cutoff: Instant) {
+        self.by_id.retain(|_, producer| {
+            if producer.used <= cutoff {
+                self.evicted_used = self.evicted_used.max(Some(producer.used));
+            }
+            producer.used > cutoff
+        });
     }
 }
 
@@ -227,7 +285,7 @@ mod tests {
     fn what_is_remembered_holds_for_the_next_segment_only_if_nothing_was_cut_off() {
         let learned = || {
             let mut producers = Producers::default();
-            producers.learn(4, Producers::default());
+            producers.finish_reading(4);
             producers.note(stamp(0, 0, 9), Offset(90), 10, Instant::now());
             producers
         };
@@ -245,24 +303,35 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_idle_are_forgotten() {
+    fn a_producer_may_skip_deleted_batches_across_the_largest_sequence_number() {
         let mut producers = Producers::default();
-        for id in 0..=PRODUCERS_MAX as i64 {
-            producers.note(Stamp { producer_id: id, ..stamp(0, 0, 0) }, Offset(id as u64), 1, Instant::now());
-        }
-        assert!(producers.by_id.len() <= PRODUCERS_MAX && producers.by_id.len() > PRODUCERS_MAX / 2);
-        assert!(producers.by_id.contains_key(&(PRODUCERS_MAX as i64)) && !producers.by_id.contains_key(&0));
+        producers.note(stamp(0, i32::MAX - 9, i32::MAX - 5), Offset(0), 5, Instant::now());
+        producers.note_deletion();
+        assert_eq!(producers.place(&stamp(0, 3, 3)), Ok(Place::New));
     }
 
-    /// Each start of a client is a new producer, and a leader may lead for months.
     #[test]
-    fn who_has_gone_is_forgotten_after_a_while() {
-        let (mut producers, mut now) = (Producers::default(), Instant::now());
-        for id in 0..10_000 {
-            now += IDLE / 100;
-            producers.note(Stamp { producer_id: id, ..stamp(0, 0, 0) }, Offset(id as u64), 1, now);
-            assert!(producers.by_id.len() <= 300, "a hundred are not idle");
+    fn a_retry_of_a_skipped_batch_is_a_duplicate_if_it_was_deleted_but_not_if_it_was_lost() {
+        let retry_after = |skip: fn(&mut Producers)| {
+            let mut producers = Producers::default();
+            producers.note(stamp(0, 0, 9), Offset(0), 10, Instant::now());
+            skip(&mut producers);
+            producers.note(stamp(0, 20, 29), Offset(20), 10, Instant::now());
+            producers.finish_reading(2);
+            producers.place(&stamp(0, 10, 19))
+        };
+        assert_eq!(retry_after(Producers::note_deletion), Ok(Place::Before(Offset(20))));
+        assert_eq!(kind(retry_after(Producers::note_loss)), ErrorKind::OutOfSequence);
+    }
+
+    /// Another leader had missed three batches, and stored the retry of the first one before it failed.
+    #[test]
+    fn a_producer_continues_from_a_batch_that_was_stored_twice() {
+        let mut producers = Producers::default();
+        for (offset, sequence) in (0..).zip([0, 1, 2, 0]) {
+            producers.note(stamp(0, sequence, sequence), Offset(offset), 1, Instant::now());
         }
-        assert!((9_900..10_000).all(|id| producers.by_id.contains_key(&id)));
+        assert_eq!(producers.place(&stamp(0, 0, 0)), Ok(Place::Known(Offset(3))));
+        assert_eq!(producers.place(&stamp(0, 1, 1)), Ok(Place::New), "or sequence 3 would look like a gap");
     }
 }

@@ -158,6 +158,10 @@ impl Connection {
             Api::JoinGroup => self.join_group(request).await,
             Api::SyncGroup => self.sync_group(request).await,
             Api::Heartbeat => self.heartbeat(request).await,
+            Api::ConsumerGroupHeartbeat => {
+                self.consumer_group_heartbeat(request.correlation_id);
+                Ok(())
+            }
             Api::LeaveGroup => self.leave_group(request).await,
             Api::OffsetCommit => self.offset_commit(request).await,
             Api::OffsetFetch => self.offset_fetch(request).await,

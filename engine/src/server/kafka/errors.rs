@@ -24,7 +24,9 @@ pub(super) enum Code {
     IllegalGeneration = 22,
     InconsistentGroupProtocol = 23,
     UnknownMemberId = 25,
+    InvalidSessionTimeout = 26,
     RebalanceInProgress = 27,
+    InvalidCommitOffsetSize = 28,
     InvalidTimestamp = 32,
     UnsupportedVersion = 35,
     TopicAlreadyExists = 36,
@@ -34,6 +36,7 @@ pub(super) enum Code {
     NotController = 41,
     InvalidRequest = 42,
     OutOfOrderSequenceNumber = 45,
+    DuplicateSequenceNumber = 46,
     InvalidProducerEpoch = 47,
     TransactionalIdAuthorizationFailed = 53,
     SecurityDisabled = 54,
@@ -72,6 +75,7 @@ impl From<ErrorKind> for Code {
             ErrorKind::OffsetOutOfRange { .. } => Code::OffsetOutOfRange,
             ErrorKind::NotReady => Code::NotLeaderOrFollower,
             ErrorKind::OutOfSequence => Code::OutOfOrderSequenceNumber,
+            ErrorKind::DuplicateSequence => Code::DuplicateSequenceNumber,
             ErrorKind::OldProducer => Code::InvalidProducerEpoch,
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
             // Mostly a disk that cannot be read or written. Clients try again, while an unknown error ends a producer.
@@ -94,6 +98,8 @@ impl From<&GroupError> for Code {
             GroupError::NotEmpty => Code::NonEmptyGroup,
             GroupError::UnknownGroup => Code::GroupIdNotFound,
             GroupError::TooManyMembers => Code::GroupMaxSizeReached,
+            GroupError::TooManyOffsets => Code::InvalidCommitOffsetSize,
+            GroupError::InvalidSessionTimeout => Code::InvalidSessionTimeout,
         }
     }
 }

@@ -10,7 +10,9 @@ use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::metadata::address_of;
 use super::producers::NO_TRANSACTIONS;
-use super::wire::{Malformed, Reader, begin_reply, end_reply, put_bytes, put_count, put_no_string, put_string};
+use super::wire::{
+    Encoding, Malformed, Reader, begin_reply, end_reply, put_bytes, put_count, put_no_string, put_string,
+};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::consumers::{self, Description, GroupError, Joined, Joining};
@@ -73,8 +75,8 @@ impl Connection {
             instance_id,
             client_id: client_id.unwrap_or("consumer").to_owned(),
             address: self.channel.client_address(),
-            session: Duration::from_millis(session_ms.max(1) as u64),
-            rebalance: Duration::from_millis(rebalance_ms.max(1) as u64),
+            session: Duration::from_millis(session_ms.max(0) as u64),
+            rebalance: Duration::from_millis(if rebalance_ms > 0 { rebalance_ms } else { session_ms.max(0) } as u64),
             protocol_type: body.string()?.to_owned(),
             protocols: body.list(|body| Ok((body.string()?.to_owned(), body.bytes()?.to_vec())))?,
             needs_id: version >= 4,
@@ -149,6 +151,23 @@ impl Connection {
         out.put_i16(code(&alive));
         end_reply(out, start, 0);
         Ok(())
+    }
+
+    /// Rejects the consumer group protocol of KIP-848, as Kafka does when only classic groups are enabled.
+    pub(super) fn consumer_group_heartbeat(&mut self, correlation_id: i32) {
+        let (out, encoding) = (&mut self.channel.output.small, Encoding::Compact);
+        let start = begin_reply(out, correlation_id);
+        encoding.put_end(out);
+        out.put_i32(0);
+        out.put_i16(Code::UnsupportedVersion as i16);
+        encoding.put_string(out, "Walrus does not support group.protocol=consumer; use group.protocol=classic");
+        // No member id, member epoch, heartbeat interval or assignment.
+        encoding.put_no_string(out);
+        out.put_i32(0);
+        out.put_i32(0);
+        out.put_i8(-1);
+        encoding.put_end(out);
+        end_reply(out, start, 0);
     }
 
     pub(super) async fn leave_group(&mut self, request: Request<'_>) -> Result<(), Close> {

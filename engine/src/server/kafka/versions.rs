@@ -36,13 +36,15 @@ pub(super) enum Api {
     DescribeLogDirs,
     CreatePartitions,
     IncrementalAlterConfigs,
+    /// Always rejected. It is announced because librdkafka otherwise waits for it without reporting an error.
+    ConsumerGroupHeartbeat,
     /// `ApiVersions`.
     Versions,
 }
 
 /// Each with its key, its oldest and its newest version. `Produce` is refused below 3, and named from 0 on all the same:
 /// some clients send compressed batches uncompressed otherwise.
-const SERVED: [(Api, i16, i16, i16); 26] = [
+const SERVED: [(Api, i16, i16, i16); 27] = [
     (Api::Produce, 0, 0, 8),
     (Api::Fetch, 1, 4, 11),
     (Api::ListOffsets, 2, 1, 5),
@@ -69,6 +71,7 @@ const SERVED: [(Api, i16, i16, i16); 26] = [
     (Api::DeleteGroups, 42, 0, 1),
     (Api::IncrementalAlterConfigs, 44, 0, 0),
     (Api::OffsetDelete, 47, 0, 0),
+    (Api::ConsumerGroupHeartbeat, 68, 0, 1),
 ];
 
 /// Newer versions that tools need, all in the compact encoding, each request with the newest. `ListGroups` tells the states
@@ -93,7 +96,8 @@ impl Api {
         let (api, _, oldest, newest) = SERVED.iter().copied().find(|(_, served, ..)| *served == key)?;
         let oldest = OLDER.iter().find(|(older, _)| *older == api).map_or(oldest, |(_, first)| *first);
         if api == Api::Versions || (oldest..=newest).contains(&version) {
-            return Some((api, Encoding::Plain));
+            let is_compact = api == Api::ConsumerGroupHeartbeat;
+            return Some((api, if is_compact { Encoding::Compact } else { Encoding::Plain }));
         }
         let is_served = |(newer, last): &(Api, i16)| *newer == api && (newest..=*last).contains(&version);
         NEWER.iter().chain(&UNNAMED).any(is_served).then_some((api, Encoding::Compact))

@@ -11,7 +11,9 @@ pub(super) fn put_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
 fn code(kind: ErrorKind) -> ErrorCode {
     match kind {
         // Batches are numbered by Kafka's clients only.
-        ErrorKind::BadRequest | ErrorKind::OutOfSequence | ErrorKind::OldProducer => ErrorCode::BadRequest,
+        ErrorKind::BadRequest | ErrorKind::OutOfSequence | ErrorKind::DuplicateSequence | ErrorKind::OldProducer => {
+            ErrorCode::BadRequest
+        }
         ErrorKind::FrameTooLarge => ErrorCode::FrameTooLarge,
         ErrorKind::UnknownTopic => ErrorCode::UnknownTopic,
         ErrorKind::TopicExists => ErrorCode::TopicExists,

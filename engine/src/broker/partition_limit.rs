@@ -1,0 +1,42 @@
+//! Enforces `--max-partitions`: every node holds the metadata of every partition in memory.
+//!
+//! The node that receives a request checks it against its metadata and its own requests in flight. Requests that race
+//! through different nodes can exceed the limit by at most [`PARTITIONS_MAX`] per node.
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::error::{ErrorKind, Refusal};
+use crate::log::Log;
+use crate::types::PARTITIONS_MAX;
+
+/// Counts the partitions that this node is creating.
+pub(super) struct PartitionLimit {
+    in_flight: Semaphore,
+}
+
+impl PartitionLimit {
+    pub(super) fn new() -> Self {
+        PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
+    }
+
+    /// Reserves capacity for `count` new partitions. The caller holds the permit until they are in the metadata.
+    pub(super) async fn reserve(&self, log: &Log, count: u32) -> Result<SemaphorePermit<'_>, Refusal> {
+        assert!(count <= PARTITIONS_MAX, "the caller checks the size of a topic");
+        let permit = self.in_flight.acquire_many(count).await.expect("the semaphore is never closed");
+        let limit = log.config.max_partitions;
+        let fits = || {
+            let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
+            in_flight + log.metadata.view(|state| state.topics.len()) <= limit
+        };
+        if !fits() {
+            // A topic may just have been deleted through another node.
+            log.catch_up().await?;
+            if !fits() {
+                let text =
+                    format!("the cluster is limited to {limit} partitions; delete topics, or raise --max-partitions");
+                return Err(Refusal::new(ErrorKind::BadRequest, text));
+            }
+        }
+        Ok(permit)
+    }
+}
