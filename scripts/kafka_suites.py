@@ -24,7 +24,8 @@ HERE = Path(__file__).resolve().parent
 HOST, PORT = "127.0.0.1", 19392
 FRANZ_GO = "github.com/twmb/franz-go/pkg/kgo"
 # Some tests write to the last of four partitions of a topic that they have not made.
-BROKER_FLAGS = ["--kafka-partitions", "4", "--log", "warn"]
+# The suites are written for test brokers, which may allow shorter sessions than Kafka's default.
+BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--log", "warn"]
 START_S = 30
 SUITE_S = 900
 
@@ -92,7 +93,7 @@ def librdkafka(work: Path, walrus: Path) -> set[str]:
 
 
 def franz_go(work: Path, walrus: Path) -> set[str]:
-    """Runs the tests of franz-go's client but those of transactions, which would wait for ever. Returns those that pass."""
+    """Runs the tests of franz-go's client except those that need transactions or KIP-848. Returns those that pass."""
     module, version = work / "franz-go", expected()["franz-go"]["version"]
     module.mkdir(parents=True, exist_ok=True)
     if not (module / "go.mod").exists():
@@ -103,7 +104,7 @@ def franz_go(work: Path, walrus: Path) -> set[str]:
     sources = run("go", "list", "-f", "{{.Dir}}", FRANZ_GO, where=module).stdout.strip()
     with broker(walrus) as address:
         environment = {**os.environ, "KGO_SEEDS": address, "KGO_TEST_RF": "1", "KGO_TEST_RECORDS": "20000"}
-        done = subprocess.run([module / "kgo.test", "-test.v", "-test.skip", "Txn"], cwd=sources, env=environment,
+        done = subprocess.run([module / "kgo.test", "-test.v", "-test.skip", "Txn|Test848"], cwd=sources, env=environment,
                               text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=SUITE_S)
     (work / "franz-go.log").write_text(done.stdout)
     return set(re.findall(r"^--- PASS: (\w+)", done.stdout, re.MULTILINE))
