@@ -28,7 +28,7 @@ impl Group {
         check_capacity(budget, bytes, held)
     }
 
-    /// The members as they are, with what the leader gives them, or with what they have.
+    /// Returns the members with the assignments that the leader sent, or with their current ones.
     pub(in super::super) fn assignment(&self, given: Option<&HashMap<String, Vec<u8>>>) -> Assignment {
         let member = |(id, member): (&String, &Member)| Assigned {
             id: id.clone(),
@@ -50,12 +50,12 @@ impl Group {
         }
     }
 
-    /// What the members read, unless that is just being settled anew.
+    /// Returns the current assignment, or `None` during a rebalance.
     pub(in super::super) fn settled_assignment(&self) -> Option<Assignment> {
         matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
     }
 
-    /// The log says who reads what. Whoever was not a member here before has been heard of just now.
+    /// Applies an assignment from the log. The sessions of members that were unknown here start now.
     pub(in super::super) fn assign(&mut self, assignment: Assignment, budget: &Arc<MemoryBudget>, now: Instant) {
         self.answer_all(now);
         let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
