@@ -1,5 +1,7 @@
 //! Budgets of memory, for all connections together, and read buffers to reuse.
 
+pub mod decompression;
+
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -39,6 +41,12 @@ impl MemoryBudget {
         self.used_bytes() > self.limit_bytes / 2
     }
 
+    /// Returns true if `bytes` more leave half of the budget free. Memory that is held during a wait for a client or for
+    /// a partition leader must pass this test, so that the other half stays available to requests that make progress.
+    pub fn has_spare(&self, bytes: usize) -> bool {
+        self.used_bytes() + bytes <= self.limit_bytes / 2
+    }
+
     /// Sets `bytes` of the budget aside, if it has that much left.
     pub fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let taken = self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
@@ -57,7 +65,11 @@ impl MemoryBudget {
     /// A buffer of at least `min_bytes`, if the budget allows it.
     pub fn try_take(self: &Arc<Self>, min_bytes: usize) -> Option<Buffer> {
         let usual = if self.is_scarce() { self.read_bytes.min(SCARCE_BYTES) } else { self.read_bytes };
-        let length = min_bytes.max(usual);
+        self.try_take_exact(min_bytes.max(usual))
+    }
+
+    /// Returns a buffer of exactly `length` bytes, if the budget allows it.
+    pub fn try_take_exact(self: &Arc<Self>, length: usize) -> Option<Buffer> {
         let reservation = self.try_reserve(length)?;
         let reused = if length == self.read_bytes { self.lock_free().pop() } else { None };
         // Zeroed once; later uses overwrite it.
@@ -103,13 +115,6 @@ impl Drop for Reservation {
 pub struct Buffer {
     bytes: Vec<u8>,
     reservation: Reservation,
-}
-
-impl Buffer {
-    /// Is it the one beyond the budget, for which others may wait?
-    pub fn is_beyond(&self) -> bool {
-        self.reservation.is_beyond
-    }
 }
 
 impl Deref for Buffer {
@@ -169,7 +174,7 @@ mod tests {
         let buffers = Arc::new(MemoryBudget::new(100, 250));
         let within = buffers.try_take(250).expect("fits");
         let beyond = buffers.try_take_beyond(300).expect("the first one");
-        assert!(beyond.is_beyond() && buffers.try_take_beyond(1).is_none());
+        assert!(buffers.try_take_beyond(1).is_none());
         assert_eq!((beyond.len(), buffers.used_bytes()), (300, 550));
         drop(within);
         assert!(buffers.try_take(250).is_some(), "the budget is there for the others");

@@ -135,7 +135,7 @@ impl Broker {
             let Limits { offset, max_records, max_bytes, form, .. } = search.limits(partition).await;
             let fetch = Ask::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms: None, form };
             let Answer::Records(read) = self.ask(fetch, asker).await? else { return Err(Refusal::no_leader()) };
-            if let ControlFlow::Break(found) = search.look_at(&read) {
+            if let ControlFlow::Break(found) = search.look_at(&self.log, read).await {
                 return Ok(found.map(|(_, offset)| offset));
             }
         }

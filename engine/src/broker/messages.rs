@@ -255,9 +255,11 @@ const REFUSED: u8 = 7;
 pub fn put_answer(out: &mut Vec<u8>, answer: &Result<Answer, Refusal>) {
     match answer {
         Ok(Answer::Done) => out.put_u8(DONE),
-        Ok(Answer::Record(record)) => {
+        Ok(Answer::Record { partition, offset, payload }) => {
             out.put_u8(RECORD);
-            out.put_slice(record);
+            out.put_u32_le(*partition);
+            out.put_u64_le(offset.0);
+            out.put_slice(payload);
         }
         Ok(Answer::NoRecord) => out.put_u8(NO_RECORD),
         Ok(Answer::Json(json)) => {
@@ -286,7 +288,10 @@ pub fn put_answer(out: &mut Vec<u8>, answer: &Result<Answer, Refusal>) {
 pub fn take_answer(mut body: Bytes) -> Option<Result<Answer, Refusal>> {
     let answer = match body.try_get_u8().ok()? {
         DONE => Answer::Done,
-        RECORD => Answer::Record(body),
+        RECORD => {
+            let (partition, offset) = (body.try_get_u32_le().ok()?, Offset(body.try_get_u64_le().ok()?));
+            Answer::Record { partition, offset, payload: body }
+        }
         NO_RECORD => Answer::NoRecord,
         JSON => Answer::Json(body),
         RECORDS => {
@@ -361,7 +366,7 @@ mod tests {
         let read = Read { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a")] };
         let answers = [
             Ok(Answer::Done),
-            Ok(Answer::Record(Bytes::from_static(b"record"))),
+            Ok(Answer::Record { partition: 3, offset: Offset(7), payload: Bytes::from_static(b"record") }),
             Ok(Answer::NoRecord),
             Ok(Answer::Json(Bytes::from_static(b"{}"))),
             Ok(Answer::Records(read)),

@@ -43,6 +43,7 @@ use crate::log::topic::reader::Read;
 use crate::log::topic::{Route, Topic};
 use crate::machine::descriptors;
 use crate::memory::MemoryBudget;
+use crate::types::{Offset, split_partition};
 
 /// Pause before a request is tried again while no change of the metadata says when.
 pub const TRY_AGAIN: Duration = Duration::from_millis(20);
@@ -108,7 +109,14 @@ pub enum Answer {
     /// It was done.
     Done,
     /// The next record of a group.
-    Record(Bytes),
+    Record {
+        /// Number of its partition.
+        partition: u32,
+        /// Its offset.
+        offset: Offset,
+        /// Its bytes.
+        payload: Bytes,
+    },
     /// The group has read everything.
     NoRecord,
     /// A description, as JSON.
@@ -251,7 +259,9 @@ impl Broker {
             Ask::DeleteGroup { group, .. } => cursors::delete_group(&self.groups, topic, group).await?,
             Ask::Next { group, .. } => {
                 let record = cursors::next(&self.groups, topic, group, reply_bytes_max).await?;
-                return Ok(record.map_or(Answer::NoRecord, Answer::Record));
+                let partition = split_partition(&topic.name).1;
+                let answer = |(offset, payload)| Answer::Record { partition, offset, payload };
+                return Ok(record.map_or(Answer::NoRecord, answer));
             }
             Ask::Positions { group, .. } => return self.positions_here(topic, group).await,
             Ask::SetPosition { group, partition_id, offset, .. } => {

@@ -77,13 +77,13 @@ fn commit_wait(groups: &Groups) -> Duration {
     Duration::from_millis(groups.log.config.write_wait_ms).max(2 * COMMIT_INTERVAL)
 }
 
-/// The next record of a group if it has at most `reply_bytes_max`, or `None` at the tail.
+/// The next record of a group, with its offset, if it has at most `reply_bytes_max`, or `None` at the tail.
 pub async fn next(
     groups: &Arc<Groups>,
     topic: &Arc<Topic>,
     group: &str,
     reply_bytes_max: usize,
-) -> Result<Option<Bytes>, CursorError> {
+) -> Result<Option<(Offset, Bytes)>, CursorError> {
     let cursors = topic.cursors();
     let cursor = groups.cursor(&cursors, topic, group)?;
     let deadline = Instant::now() + commit_wait(groups);
@@ -91,7 +91,7 @@ pub async fn next(
         let mut committed = std::pin::pin!(groups.committer.committed.notified());
         committed.as_mut().enable();
         match take_turn(groups, topic, &cursors, &cursor, reply_bytes_max, deadline).await? {
-            Turn::Record(record) => return Ok(Some(record)),
+            Turn::Record(offset, record) => return Ok(Some((offset, record))),
             Turn::Nothing { may_be_new } => {
                 drop(cursor);
                 if may_be_new {
@@ -110,7 +110,7 @@ pub async fn next(
 
 /// What a request for the next record finds.
 enum Turn {
-    Record(Bytes),
+    Record(Offset, Bytes),
     /// It is at the tail.
     Nothing {
         may_be_new: bool,
@@ -291,11 +291,11 @@ fn deliver(
         position.ahead = ReadAhead::default();
         return Err(CursorError::TooLarge { bytes });
     }
-    let record = position.take_ahead();
+    let (offset, record) = (position.at.offset, position.take_ahead());
     if fresh {
         position.ahead.keep(&groups.read_ahead);
     }
     groups.committer.note_move(topic, position);
     // There is one: what was read has records.
-    Ok(record.map_or(Turn::Nothing { may_be_new: false }, Turn::Record))
+    Ok(record.map_or(Turn::Nothing { may_be_new: false }, |record| Turn::Record(offset, record)))
 }

@@ -170,12 +170,15 @@ async fn records(log: &Log, call: &Call) -> (CallReply, Bytes) {
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
     let Some(topic) = log.topics.by_id(topic_id) else { return failed("there is no such topic here") };
     let reply_bytes_max = limits.reply_bytes_max;
-    match reader::read(&topic, Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits }).await {
+    match reader::read(&log.decoders, &topic, Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits })
+        .await
+    {
         Ok(read) if read.bytes() > reply_bytes_max => (CallReply::TooLarge { bytes: read.bytes() }, Bytes::new()),
         Ok(read) => {
             let reply = CallReply::Records { next_offset: read.next_offset, count: read.count };
             (reply, read.chunks.concat().into())
         }
+        Err(reader::ReadError::TooLarge { bytes }) => (CallReply::TooLarge { bytes }, Bytes::new()),
         Err(error) => failed(Refusal::from(error).text.to_string()),
     }
 }

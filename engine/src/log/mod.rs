@@ -33,6 +33,7 @@ use self::topic::registry::Topics;
 use crate::bugs::{self, Bug};
 use crate::config::Config;
 use crate::error::Refusal;
+use crate::memory::decompression::Decoders;
 use crate::metadata::Metadata;
 use crate::metadata::lease::Lease;
 use crate::metadata::state::{Phase, Replica, State};
@@ -75,6 +76,8 @@ pub struct Log {
     /// Turns to fetch records of sealed segments from other nodes: thousands of readers may want some at once, and their
     /// memory is only counted once they have them.
     pub fetches: Semaphore,
+    /// The memory budget for decompression.
+    pub decoders: Decoders,
     /// Metadata index with which the topics are in step.
     pub applied_here: watch::Sender<u64>,
     /// Files that earlier runs left of removed segments are gone.
@@ -107,6 +110,7 @@ impl Log {
             idle: IdleConnections::new(calls::IDLE_MAX),
             silence: Silence::default(),
             fetches: Semaphore::new(FETCHES_MAX),
+            decoders: Decoders::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
             has_copies: AtomicBool::new(false),
@@ -152,6 +156,14 @@ impl Log {
             })
         };
         self.lease.is_valid() && (bugs::is_on(Bug::TailByLeaseAlone) || self.metadata.view(is_ours))
+    }
+
+    /// Returns true if the partition has no leader because its last segment is being recovered. Unlike a rollover, that
+    /// can take arbitrarily long.
+    pub fn is_recovering(&self, topic: &Topic) -> bool {
+        self.metadata.view(|state| {
+            state.topic_by_id(topic.id).is_some_and(|(_, info)| matches!(info.last().phase, Phase::Sealing { .. }))
+        })
     }
 
     /// The topic of this name, or the refusal that says that there is none. Before it says so, this

@@ -54,7 +54,7 @@ pub async fn learn(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
 
 /// To be called before records are deleted, if they alone say who has written them: the last batch may come again.
 pub async fn learn_before_deletion(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
-    if is_numbered(topic, topic.bounds().1).await { learn(log, topic).await } else { Ok(()) }
+    if is_numbered(log, topic, topic.bounds().1).await { learn(log, topic).await } else { Ok(()) }
 }
 
 /// Reads what other nodes have sealed, topic by topic, until the broker stops: a node that takes over has only the last
@@ -91,7 +91,7 @@ async fn read_ahead(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
         let chain = topic.chain();
         (chain.opened(), matches!(chain.route(), Route::Node(_)))
     };
-    if !follows || topic.producers().reaches(open) || !is_numbered(topic, open.base_offset).await {
+    if !follows || topic.producers().reaches(open) || !is_numbered(log, topic, open.base_offset).await {
         return Ok(());
     }
     let recent = first_recent(log, topic).await;
@@ -114,13 +114,13 @@ async fn read_ahead(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
 }
 
 /// Does the last batch before `end` bear numbers?
-async fn is_numbered(topic: &Arc<Topic>, end: Offset) -> bool {
+async fn is_numbered(log: &Log, topic: &Arc<Topic>, end: Offset) -> bool {
     if end <= topic.bounds().0 {
         return false;
     }
     let limits =
         Limits { offset: end - 1, max_records: 1, max_bytes: 1, reply_bytes_max: usize::MAX, form: Form::Kafka };
-    let last = read(topic, limits).await.unwrap_or_default();
+    let last = read(&log.decoders, topic, limits).await.unwrap_or_default();
     last.chunks.iter().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
 }
 

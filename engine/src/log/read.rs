@@ -15,6 +15,7 @@ use crate::error::{ErrorKind, Refusal};
 use crate::log::calls::messages::{Call, CallReply};
 use crate::machine::clock::now_ms;
 use crate::machine::exec;
+use crate::memory::decompression::DecoderPermit;
 use crate::metadata::seal_times::Candidate;
 use crate::metadata::spec::segment_spec;
 use crate::metadata::state::{Phase, Replica, State};
@@ -29,7 +30,7 @@ const HOLDER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// As [`read`], from whichever node has the records.
 pub async fn read_anywhere(log: &Arc<Log>, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
-    match read(topic, limits).await {
+    match read(&log.decoders, topic, limits).await {
         Err(ReadError::Elsewhere { number, sealed: true, refusal }) => {
             read_elsewhere(log, topic, number, limits, refusal).await
         }
@@ -79,7 +80,7 @@ pub async fn first_since(log: &Arc<Log>, topic: &Arc<Topic>, time_ms: i64) -> Re
             }
             read => read?,
         };
-        if let ControlFlow::Break(found) = search.look_at(&read) {
+        if let ControlFlow::Break(found) = search.look_at(log, read).await {
             return Ok(found);
         }
     }
@@ -99,6 +100,8 @@ pub struct Search {
     end: Offset,
     /// Those behind it.
     left: VecDeque<Candidate>,
+    /// Has a decoder only while a read is repeated that needed one.
+    permit: DecoderPermit,
 }
 
 impl Search {
@@ -115,7 +118,7 @@ impl Search {
         {
             last.appended_ms = Candidate::appended_since(since_ms, Some(open.ahead_ms()));
         }
-        Search { time_ms, offset: Offset::default(), end: Offset::default(), left }
+        Search { time_ms, offset: Offset::default(), end: Offset::default(), left, permit: DecoderPermit::default() }
     }
 
     /// What to read next.
@@ -142,26 +145,41 @@ impl Search {
     }
 
     /// Looks at what was read. `Break`: the time and the offset of the record, or there is none.
-    pub fn look_at(&mut self, read: &Read) -> ControlFlow<Option<(i64, Offset)>> {
+    pub async fn look_at(&mut self, log: &Log, read: Read) -> ControlFlow<Option<(i64, Offset)>> {
         if read.count == 0 {
             return ControlFlow::Break(None);
         }
-        for (head, batch) in read.chunks.iter().flat_map(|chunk| kafka::batches(chunk)) {
-            if head.times.latest_ms().is_none_or(|latest_ms| latest_ms >= self.time_ms)
-                && let Some(found) = first_in_batch(&head, batch, self.time_ms)
-            {
-                return ControlFlow::Break(Some(found));
-            }
+        let found = self.find(&read);
+        if self.permit.needs_upgrade() {
+            // A search that waits for a decoder holds no records; it reads them again.
+            drop(read);
+            log.decoders.upgrade(&mut self.permit).await;
+            return ControlFlow::Continue(());
         }
+        self.permit = DecoderPermit::default();
         self.offset = read.next_offset;
-        ControlFlow::Continue(())
+        found.map_or(ControlFlow::Continue(()), |found| ControlFlow::Break(Some(found)))
+    }
+
+    fn find(&mut self, read: &Read) -> Option<(i64, Offset)> {
+        let (time_ms, decoder) = (self.time_ms, self.permit.decoder());
+        let batches = read.chunks.iter().flat_map(|chunk| kafka::batches(chunk));
+        let mut candidates =
+            batches.filter(|(head, _)| head.times.latest_ms().is_none_or(|latest_ms| latest_ms >= time_ms)).peekable();
+        candidates.peek()?;
+        exec::block_in_place(|| candidates.find_map(|(head, batch)| first_in_batch(&head, batch, time_ms, decoder)))
     }
 }
 
 /// The first record of a batch whose time is `time_ms` or later. If the batch cannot be uncompressed, that is its first.
-fn first_in_batch(head: &kafka::Head, batch: &[u8], time_ms: i64) -> Option<(i64, Offset)> {
+fn first_in_batch(
+    head: &kafka::Head,
+    batch: &[u8],
+    time_ms: i64,
+    decoder: &mut kafka::Decoder,
+) -> Option<(i64, Offset)> {
     let base = Offset(head.base_offset as u64);
-    let Ok(mut records) = kafka::RecordReader::new(head, batch) else { return Some((head.times.about_ms(), base)) };
+    let mut records = kafka::RecordReader::new(head, batch, decoder);
     loop {
         match records.next_record() {
             Ok(Some(record)) if record.time_ms >= time_ms => return Some((record.time_ms, base + record.delta)),

@@ -11,12 +11,13 @@ use std::os::fd::AsFd;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::{
     DetachedListener, DetachedStream, OwnedReadHalf, TcpListener, TcpStream, attach, attach_listener, bind,
-    bind_detached, connect, detach, read_into,
+    bind_detached, connect, detach, has_received, read_into,
 };
 
 #[cfg(not(feature = "sim"))]
 pub use real::{
-    DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, read_into,
+    DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_received,
+    read_into,
 };
 #[cfg(not(feature = "sim"))]
 pub use tokio::net::tcp::OwnedReadHalf;
@@ -49,7 +50,7 @@ pub fn unpace_loopback(socket: &impl AsFd, address: IpAddr) {
 mod real {
     use std::io;
     use std::net::SocketAddr;
-    use std::os::fd::AsFd;
+    use std::os::fd::{AsFd, AsRawFd};
     use std::time::Duration;
 
     use bytes::BufMut;
@@ -138,6 +139,28 @@ mod real {
         // SAFETY: the kernel has just written so many bytes.
         unsafe { buffer.advance_mut(bytes) };
         Ok((bytes, all))
+    }
+
+    /// Returns true if the kernel holds at least `bytes` unread bytes. If not, lets the socket's receive buffer grow to hold
+    /// them, within the system's limit (on Linux half of the maximum in `net.ipv4.tcp_rmem`).
+    pub fn has_received(stream: &TcpStream, bytes: usize) -> bool {
+        let mut queued: libc::c_int = 0;
+        // SAFETY: the descriptor is open, and `FIONREAD` writes one `c_int`.
+        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::FIONREAD, &raw mut queued) };
+        if result == 0 && queued as usize >= bytes {
+            return true;
+        }
+        // Linux grows the buffer to fit a low-water mark, and keeps that size. Unlike `SO_RCVBUF`, this leaves autotuning
+        // on. The factor covers the kernel's bookkeeping.
+        #[cfg(target_os = "linux")]
+        for mark in [libc::c_int::try_from(2 * bytes).unwrap_or(libc::c_int::MAX), 1] {
+            let (value, length) = ((&raw const mark).cast(), size_of_val(&mark) as libc::socklen_t);
+            // SAFETY: the descriptor is open, and `value` points to `length` bytes.
+            unsafe { libc::setsockopt(stream.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, length) };
+        }
+        // A read makes the kernel announce the larger window at once.
+        let _ = SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]);
+        false
     }
 
     /// Takes a stream over to the current runtime.

@@ -22,7 +22,7 @@ use crate::machine::net::TcpStream;
 
 const MAGIC: &[u8; 8] = b"WALRPEER";
 /// Of what nodes say to each other, and of what the commands of the metadata mean: all have to apply them alike.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
 const HELLO_BYTES: usize = 68;
 const ANSWER_BYTES: usize = 56;
 const ADDRESS_BYTES_MAX: usize = 300;

@@ -36,7 +36,7 @@ const FAREWELL_TIME: Duration = Duration::from_secs(1);
 /// Why a connection ends.
 #[derive(Debug)]
 pub(super) enum Close {
-    /// The socket failed.
+    /// The socket failed, or a reply that has started cannot be completed.
     Io,
     /// A deadline passed that the client should have met; it is not told.
     Deadline,
@@ -143,6 +143,8 @@ impl<O: Owed> Channel<O> {
         mut stopping: Pin<&mut impl Future<Output = ()>>,
         hurry: &mut bool,
     ) -> Result<Event, Close> {
+        // Short at first: the rest of a fast client's frame arrives within a millisecond or two.
+        let mut pause = Duration::from_millis(1);
         loop {
             if !poll_fn(|cx| self.poll_readable(cx, stopping.as_mut(), hurry)).await? {
                 return Ok(Event::End(End::Stop));
@@ -158,7 +160,8 @@ impl<O: Owed> Channel<O> {
                 }
                 Filled::NoMemory => {
                     self.forgive_waiting();
-                    self.settling(Box::pin(tokio::time::sleep(MEMORY_PAUSE))).await?;
+                    self.settling(Box::pin(tokio::time::sleep(pause))).await?;
+                    pause = (2 * pause).min(MEMORY_PAUSE);
                 }
                 Filled::End => return Ok(Event::End(End::Client)),
             }

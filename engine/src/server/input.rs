@@ -6,6 +6,9 @@
 //! ```
 //! A connection holds a buffer only while there is data: between requests it costs nothing, and
 //! in the midst of a frame only as much as has come of it.
+//!
+//! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays in
+//! the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests need.
 
 use std::io;
 use std::sync::Arc;
@@ -42,6 +45,8 @@ pub struct Input {
     end: usize,
     /// The last read has taken all that there was: the next one says so without asking the kernel.
     took_all: bool,
+    /// The buffer was taken for one frame, and is released after it.
+    is_for_one_frame: bool,
     /// An unfinished frame, or a few that come after a request that waits, while there is no buffer.
     aside: Vec<u8>,
 }
@@ -77,7 +82,8 @@ impl Input {
         if std::mem::take(&mut self.took_all) {
             return Ok(Filled::WouldBlock);
         }
-        if !self.make_room(buffers, missing) {
+        if !self.make_room(stream, buffers, missing) {
+            self.park();
             return Ok(Filled::NoMemory);
         }
         let Some(buffer) = &mut self.buffer else { return Ok(Filled::NoMemory) };
@@ -108,22 +114,25 @@ impl Input {
 
     /// Makes a buffer with room behind what it holds. A large frame's buffer grows as the frame
     /// comes, so that an announced length alone reserves nothing, but for one frame beyond the budget.
-    fn make_room(&mut self, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
-        if self.start == self.end && self.buffer.as_ref().is_some_and(Buffer::is_beyond) {
+    fn make_room(&mut self, stream: &TcpStream, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
+        if self.start == self.end && self.is_for_one_frame {
             // Its frame is done, and others wait for their turn.
             self.park();
         }
-        if self.buffer.is_none() {
-            return self.move_to(buffers.try_take(2 * self.aside.len()));
-        }
-        let (length, rest) = (self.buffer.as_ref().map_or(0, |buffer| buffer.len()), self.end - self.start);
+        let (length, rest) = (self.buffer.as_ref().map_or(0, |buffer| buffer.len()), self.bytes().len());
         let wanted = missing.clamp(1, ROOM_BYTES_MIN);
-        if rest + wanted > length {
-            let bytes = (2 * length).min(rest + missing).max(rest + wanted);
-            // The buffer is given back after the frame. Should all wait in the midst of one, then one goes on; its buffer
-            // ends with the frame, so that the next one does not begin there.
-            return self
-                .move_to(buffers.try_take(bytes).or_else(|| buffers.try_take_beyond(rest + missing.max(wanted))));
+        if self.buffer.is_none() || rest + wanted > length {
+            let bytes = (2 * length.max(rest)).min(rest + missing).max(rest + wanted);
+            let is_small = rest == 0 || rest + missing <= ASIDE_BYTES_MAX;
+            if (is_small || buffers.has_spare(bytes)) && self.move_to(buffers.try_take(bytes), false) {
+                return true;
+            }
+            // These buffers end with the frame, so that the next one does not begin there. If all connections wait in the
+            // middle of a frame that the kernel cannot hold, one of them continues beyond the budget.
+            let bytes = rest + missing.max(wanted);
+            let complete = net::has_received(stream, missing).then(|| buffers.try_take_exact(bytes)).flatten();
+            let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_beyond(bytes) });
+            return self.move_to(buffer, true);
         }
         // To the front: a frame at most, and only when the buffer's end is near.
         if self.start > 0 && (rest == 0 || length - self.end < wanted.max(length / 2)) {
@@ -136,12 +145,13 @@ impl Input {
         true
     }
 
-    fn move_to(&mut self, buffer: Option<Buffer>) -> bool {
+    fn move_to(&mut self, buffer: Option<Buffer>, is_for_one_frame: bool) -> bool {
         let Some(mut buffer) = buffer else { return false };
         let rest = self.bytes();
         let length = rest.len();
         buffer[..length].copy_from_slice(rest);
         self.buffer = Some(buffer);
+        self.is_for_one_frame = is_for_one_frame;
         self.aside = Vec::new();
         self.start = 0;
         self.end = length;

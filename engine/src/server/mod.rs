@@ -3,7 +3,7 @@
 //! ```text
 //! client ──▶ mod (accepts) ──▶ language ─┬─▶ text::Connection ───┬─▶ broker, log
 //!                                        └─▶ kafka::Connection ──┘
-//!                     channel: what every connection does (with input · output · reply_memory)
+//!                     channel: what every connection does (with input · output · reply_memory · stored_reply)
 //! node ────▶ peers ─┬─▶ forwarded requests of clients ──▶ broker
 //!                   └─▶ replication, recovery, repair ──▶ log
 //! ```
@@ -22,6 +22,7 @@ mod language;
 mod output;
 pub mod peers;
 pub(crate) mod reply_memory;
+mod stored_reply;
 mod text;
 
 use self::channel::{Channel, hang_up};

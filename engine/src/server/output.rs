@@ -16,6 +16,8 @@ const FULL_BYTES: usize = 256 << 10;
 const BLOCKED_BYTES: usize = 64 << 10;
 /// The same if there was nothing left to reserve.
 const UNCOUNTED_BYTES: usize = 16 << 10;
+/// Bytes of records that stay in the output when the rest is withdrawn.
+const KEPT_RECORD_BYTES: usize = 4 << 10;
 /// A client that has accepted this much is reading, however slowly.
 const TAKEN_BYTES_MIN: usize = 64 << 10;
 /// A larger buffer is given back while the connection is idle.
@@ -90,6 +92,22 @@ impl Output {
         self.next_record = 0;
     }
 
+    /// Drops the unsent records except for a copy of their first few bytes, and releases their memory. Returns the number
+    /// of bytes dropped.
+    pub fn withdraw_records(&mut self) -> usize {
+        let mut room = KEPT_RECORD_BYTES;
+        let mut dropped_bytes = 0;
+        for piece in self.records.drain(..).skip(self.next_record) {
+            let kept = piece.len().min(room);
+            self.small.extend_from_slice(&piece[..kept]);
+            room -= kept;
+            dropped_bytes += piece.len() - kept;
+        }
+        self.next_record = 0;
+        self.memory = None;
+        dropped_bytes
+    }
+
     /// Sends as much as the client takes. Ready when nothing is left; what is left counts in `budget`.
     pub fn poll_send(
         &mut self,
@@ -113,7 +131,11 @@ impl Output {
                         self.taken_bytes = 0;
                     }
                     if self.memory.is_none() && (self.unsent_bytes() >= UNCOUNTED_BYTES || !self.records.is_empty()) {
-                        self.memory = budget.try_reserve(self.unsent_bytes().max(BLOCKED_BYTES));
+                        // Without a reservation the connection stops reading requests earlier.
+                        let bytes = self.unsent_bytes().max(BLOCKED_BYTES);
+                        if bytes > FULL_BYTES || budget.has_spare(bytes) {
+                            self.memory = budget.try_reserve(bytes);
+                        }
                     }
                     ready!(stream.poll_write_ready(cx))?;
                 }

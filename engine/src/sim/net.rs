@@ -54,6 +54,11 @@ pub fn read_into(stream: &TcpStream, buffer: &mut impl BufMut) -> io::Result<(us
     Ok((stream.try_read_limited(buffer, room)?, false))
 }
 
+/// Returns false: the simulated network does not report queued bytes, like a system with small receive buffers.
+pub fn has_received(_stream: &TcpStream, _bytes: usize) -> bool {
+    false
+}
+
 /// Takes a stream over to the current runtime.
 pub fn attach(stream: DetachedStream) -> io::Result<TcpStream> {
     Ok(stream)

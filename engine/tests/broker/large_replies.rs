@@ -4,8 +4,7 @@ use crate::support::{Raw, TestBroker, eventually, parse_fetched};
 
 const FRAME_BYTES: usize = 8 << 20;
 const RECORD_BYTES: usize = 7 << 20;
-/// The smallest budget that may be set holds four of them.
-const AT_ONCE: usize = 4;
+/// The smallest budget that may be set holds half of them.
 const RECORDS: u8 = 8;
 
 /// A topic `t` with a few large records, each of one byte that no other one has.
@@ -13,7 +12,7 @@ fn broker_with_large_records() -> TestBroker {
     let broker = TestBroker::start_with(|config| {
         config.max_frame_bytes = FRAME_BYTES;
         config.connection_bytes = 4 * FRAME_BYTES;
-        config.write_wait_ms = 300;
+        config.write_wait_ms = 60_000;
     });
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -31,7 +30,7 @@ fn buffer_bytes(observer: &mut Raw) -> u64 {
     observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number")
 }
 
-/// Sends a request on as many connections as there are records, and takes no reply before the memory is used.
+/// Sends a request on as many connections as there are records, and reads nothing until every reply has started.
 fn ask_without_reading(broker: &TestBroker, request: &str) -> Vec<Raw> {
     let mut clients: Vec<Raw> = (0..RECORDS).map(|_| broker.client()).collect();
     for client in &mut clients {
@@ -40,8 +39,10 @@ fn ask_without_reading(broker: &TestBroker, request: &str) -> Vec<Raw> {
         client.send(request);
     }
     let mut observer = broker.client();
-    eventually("replies wait to be taken", || buffer_bytes(&mut observer) >= (AT_ONCE * RECORD_BYTES) as u64);
-    assert!(buffer_bytes(&mut observer) <= 4 * FRAME_BYTES as u64 + (4 << 20));
+    for client in &clients {
+        client.stream.peek(&mut [0]).expect("a reply comes");
+        assert!(buffer_bytes(&mut observer) <= 4 * FRAME_BYTES as u64 + (4 << 20));
+    }
     assert_eq!(observer.call("REGISTER others"), "OK");
     assert_eq!(observer.call("PUT others x"), "OK", "there is memory for requests");
     clients
@@ -51,31 +52,12 @@ fn ask_without_reading(broker: &TestBroker, request: &str) -> Vec<Raw> {
 fn a_get_without_memory_for_its_record_moves_nothing() {
     let broker = broker_with_large_records();
     let mut clients = ask_without_reading(&broker, "GET t");
-    let mut found: Vec<u8> = replies(&mut clients).iter().map(|reply| delivered(reply)).collect();
-    for _ in found.len()..usize::from(RECORDS) {
-        clients[0].send("GET t");
-        found.push(delivered(&clients[0].receive()));
-    }
+    let mut found: Vec<u8> = clients.iter_mut().map(|client| delivered(&client.receive())).collect();
     found.sort_unstable();
     assert_eq!(found, (0..RECORDS).collect::<Vec<_>>(), "each record once");
     assert_eq!(clients[0].call("GET t"), "EMPTY");
     let mut observer = broker.client();
     eventually("the memory is given back", || buffer_bytes(&mut observer) < 1 << 20);
-}
-
-/// The replies of those who were served; the others have waited in vain, as the first took nothing meanwhile.
-fn replies(clients: &mut [Raw]) -> Vec<Vec<u8>> {
-    let (mut refused, served): (Vec<_>, Vec<_>) = clients.iter_mut().partition(|client| is_refused(client));
-    assert_eq!(served.len(), AT_ONCE);
-    refused.iter_mut().for_each(|client| assert!(client.receive_text().starts_with("ERR Overloaded ")));
-    served.into_iter().map(Raw::receive).collect()
-}
-
-/// Waits for the reply, and takes nothing of it.
-fn is_refused(client: &Raw) -> bool {
-    let mut first = [0; 8];
-    client.stream.peek(&mut first).expect("a reply comes");
-    &first[4..] == b"ERR "
 }
 
 /// Which record it is.
@@ -89,8 +71,8 @@ fn delivered(reply: &[u8]) -> u8 {
 fn a_fetch_of_one_byte_counts_as_what_it_brings() {
     let broker = broker_with_large_records();
     let mut clients = ask_without_reading(&broker, "FETCH t 0 1 1");
-    for reply in replies(&mut clients) {
-        assert_eq!(parse_fetched(&reply), (1, vec![large_record(0)]));
+    for client in &mut clients {
+        assert_eq!(parse_fetched(&client.receive()), (1, vec![large_record(0)]));
     }
 }
 

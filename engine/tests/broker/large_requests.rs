@@ -25,8 +25,8 @@ fn requests_that_have_come_in_part_do_not_wait_for_each_other() {
         client.send_bytes(&request(n)[..FIRST_PART]);
     }
     let mut used = || observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number");
-    // All but one have 4 MiB, and nothing is left for 7.
-    eventually("the memory is used up", || used() >= 28 << 20);
+    // Half of the budget is for unfinished frames, and one more may go beyond it.
+    eventually("the memory for unfinished frames is used up", || used() >= 16 << 20);
     let rest: Vec<_> = (0..)
         .zip(clients)
         .map(|(n, mut client)| {

@@ -20,7 +20,11 @@ pub struct Client {
 
 impl Client {
     pub fn connect(broker: &TestBroker) -> Self {
-        Client { raw: broker.client(), sent: 0 }
+        Client::over(broker.client())
+    }
+
+    pub fn over(raw: Raw) -> Self {
+        Client { raw, sent: 0 }
     }
 
     /// One request and its reply, which must end where its last field does.

@@ -6,7 +6,7 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::records::Compression;
 
 use crate::client::{Client, batch, fetch_request, records};
-use crate::support::{TestBroker, eventually, parse_fetched};
+use crate::support::{TestBroker, parse_fetched};
 
 #[test]
 fn a_consumer_at_the_end_waits_for_the_next_record_and_no_longer_than_it_asked() {
@@ -128,40 +128,6 @@ fn a_consumer_may_take_its_time_for_a_reply_that_is_on_its_way() {
     // More than the sockets hold is left, so that the time of the client begins.
     std::thread::sleep(Duration::from_millis(300));
     assert!(!records(&client.receive::<FetchRequest>(11).responses[0].partitions[0]).is_empty());
-}
-
-#[test]
-fn clients_that_do_not_take_their_records_get_no_other_one_disconnected() {
-    let broker = TestBroker::start_with(|config| {
-        config.connection_bytes = 4 * config.max_frame_bytes;
-        config.write_wait_ms = 100;
-    });
-    broker.client().call("REGISTER t");
-    let mut client = Client::connect(&broker);
-    let value = "x".repeat(1 << 20);
-    for _ in 0..8 {
-        assert_eq!(client.produce("t", batch(&[value.as_str()], Compression::None)).error_code, 0);
-    }
-    let mut request = fetch_request("t", 0, 0).with_max_bytes(8 << 20);
-    request.topics[0].partitions[0].partition_max_bytes = 8 << 20;
-    let slow: Vec<Client> = (0..8).map(|_| Client::connect(&broker)).collect();
-    let slow: Vec<Client> = slow
-        .into_iter()
-        .map(|mut client| {
-            // The system takes some of them.
-            (0..4).for_each(|_| client.send(&request, 11));
-            client
-        })
-        .collect();
-    let mut fetched = || {
-        let reply = client.call(&request, 11);
-        let partition = &reply.responses[0].partitions[0];
-        assert_eq!(partition.error_code, 0);
-        records(partition).len()
-    };
-    eventually("no memory is left", || fetched() == 0);
-    drop(slow);
-    eventually("there is memory again", || fetched() > 0);
 }
 
 /// Whatever a reply may hold: it ends between segments or within one, and the next one goes on from there.

@@ -1,6 +1,7 @@
 //! Reading by offset, across segments, up to the committed tail.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::{Chain, Link, Route, Topic};
 use crate::error::{ErrorKind, Refusal};
 use crate::machine::exec;
+use crate::memory::decompression::{DecoderPermit, Decoders};
+use crate::records::kafka::{Decoder, PayloadError, PayloadLimits};
 use crate::records::{Form, kafka};
 use crate::store::{ReadBatch, Segment, StoreError};
 use crate::types::Offset;
@@ -59,7 +62,7 @@ pub enum ReadError {
     },
     /// The offset lies past the tail as this node, which leads, knows it.
     PastTail(Refusal),
-    /// Another node has the records, and they are larger than the reply may be.
+    /// The records are larger than the reply may be, and are on another node or have to be decompressed.
     TooLarge {
         /// Bytes of the records.
         bytes: usize,
@@ -82,7 +85,7 @@ impl From<ReadError> for Refusal {
 }
 
 /// Reads on a thread that may block, since the disk may be involved.
-pub async fn read(topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
+pub async fn read(decoders: &Decoders, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
     let offset = limits.offset;
     wait_for_own_copy(topic, offset).await?;
     // At the tail there is nothing to read, and it is where most readers are.
@@ -90,10 +93,21 @@ pub async fn read(topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError>
     if link.end_offset() == next_offset {
         return Ok(Read { next_offset, ..Read::default() });
     }
-    let topic = Arc::clone(topic);
-    exec::spawn_blocking(move || read_blocking(&topic, limits))
-        .await
-        .unwrap_or_else(|_| Err(ReadError::Refused(Refusal::new(ErrorKind::Internal, "a read was given up"))))
+    let mut permit = DecoderPermit::default();
+    loop {
+        let topic = Arc::clone(topic);
+        let attempt = exec::spawn_blocking(move || match read_blocking(&topic, limits, permit.decoder()) {
+            Err(_) if permit.needs_upgrade() => ControlFlow::Continue(permit),
+            read => ControlFlow::Break(read),
+        });
+        // A read that waits for a decoder holds no records; it reads them again.
+        permit = match attempt.await {
+            Ok(ControlFlow::Continue(permit)) => permit,
+            Ok(ControlFlow::Break(read)) => return read,
+            Err(_) => return Err(ReadError::Refused(Refusal::new(ErrorKind::Internal, "a read was given up"))),
+        };
+        decoders.upgrade(&mut permit).await;
+    }
 }
 
 /// Other copies can have a record before this node, which leads, has it on its own disk. It is acknowledged then, so a
@@ -132,7 +146,7 @@ pub struct Limits {
     pub max_records: u64,
     /// About so many bytes; one record is read however large it is.
     pub max_bytes: usize,
-    /// Most bytes of records that another node may send.
+    /// Most bytes of records that another node may send, or that one record may be decompressed to beyond `max_bytes`.
     pub reply_bytes_max: usize,
     /// How they are to be written.
     pub form: Form,
@@ -140,7 +154,7 @@ pub struct Limits {
 
 /// Reads from an offset on: about `max_bytes`, at least one record if there is one. Damage at
 /// the offset is an error; damage further on ends the read before it, and so does a gap.
-fn read_blocking(topic: &Topic, limits: Limits) -> Result<Read, ReadError> {
+fn read_blocking(topic: &Topic, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
     let mut read = Read { next_offset: limits.offset, ..Read::default() };
     for _ in 0..SEGMENTS_MAX {
         if read.count >= limits.max_records {
@@ -158,9 +172,9 @@ fn read_blocking(topic: &Topic, limits: Limits) -> Result<Read, ReadError> {
         if link.end_offset() == next_offset {
             break;
         }
-        match read_link(&link, &mut read, limits) {
+        match read_link(&link, &mut read, limits, decoder) {
             Ok(()) => {}
-            Err(refusal) if read.count == 0 => {
+            Err(ReadError::Refused(refusal)) if read.count == 0 => {
                 let (first, tail) = topic.bounds();
                 // Retention may have removed it just now.
                 let gone = first > next_offset;
@@ -170,6 +184,7 @@ fn read_blocking(topic: &Topic, limits: Limits) -> Result<Read, ReadError> {
                     unsound(&link, refusal)
                 });
             }
+            Err(error) if read.count == 0 => return Err(error),
             Err(_) => break,
         }
         // Another look at the same segment would take one record more, also if it is too much.
@@ -187,20 +202,20 @@ fn unsound(link: &Link, refusal: Refusal) -> ReadError {
     ReadError::Elsewhere { number: link.number, sealed: link.sealed_count.is_some(), refusal }
 }
 
-fn read_link(link: &Link, read: &mut Read, limits: Limits) -> Result<(), Refusal> {
+fn read_link(link: &Link, read: &mut Read, limits: Limits, decoder: &mut Decoder) -> Result<(), ReadError> {
     let from = read.next_offset - link.base_offset;
     let number = link.number;
-    let corrupt = |text: String| Refusal::new(ErrorKind::Corrupt, text);
+    let corrupt = |text: String| ReadError::Refused(Refusal::new(ErrorKind::Corrupt, text));
     // A sealed copy may be short after a crash: repair fetches the rest, or finds that no node has it.
     let lacking = || {
         let text = format!("segment {number} lacks record {from} here, and other copies are being asked; try again");
-        Refusal::new(ErrorKind::NotReady, text)
+        ReadError::Refused(Refusal::new(ErrorKind::NotReady, text))
     };
     let segment = link.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = limits.max_bytes.saturating_sub(read.bytes());
     let batches = match segment.read(from, limits.max_records - read.count, bytes_left) {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
-        batches => batches?,
+        batches => batches.map_err(|error| ReadError::Refused(error.into()))?,
     };
     let Some(first) = batches.first() else { return Err(lacking()) };
     // Only the first batch of all may be larger than what was asked for.
@@ -214,8 +229,11 @@ fn read_link(link: &Link, read: &mut Read, limits: Limits) -> Result<(), Refusal
             // A gap would skip records, which no reader may ever see.
             return Err(corrupt(format!("segment {number}: record {expected} is missing")));
         }
-        let is_whole = read.add(batch, link.base_offset, limits).map_err(|error| {
-            corrupt(format!("record {} was sent compressed, and cannot be uncompressed: {error}", read.next_offset))
+        let is_whole = read.add(batch, link.base_offset, limits, decoder).map_err(|error| match error {
+            PayloadError::TooLarge(bytes) => ReadError::TooLarge { bytes },
+            PayloadError::Unreadable(error) => {
+                corrupt(format!("record {} was sent compressed, and cannot be uncompressed: {error}", read.next_offset))
+            }
         })?;
         if !is_whole {
             break;
@@ -227,13 +245,19 @@ fn read_link(link: &Link, read: &mut Read, limits: Limits) -> Result<(), Refusal
 
 impl Read {
     /// Adds a batch in the form that is wanted; false if not all of it was taken. `base_offset`: of the segment.
-    fn add(&mut self, batch: ReadBatch, base_offset: Offset, limits: Limits) -> io::Result<bool> {
+    fn add(
+        &mut self,
+        batch: ReadBatch,
+        base_offset: Offset,
+        limits: Limits,
+        decoder: &mut Decoder,
+    ) -> Result<bool, PayloadError> {
         let start = base_offset + batch.base_index;
         let records = match (batch.form, limits.form) {
             (Form::Plain, Form::Kafka) => {
                 kafka::from_payloads(&batch.records, batch.count, start, batch.time_ms).into()
             }
-            (Form::Kafka, Form::Plain) => return self.add_payloads(&batch, start, limits),
+            (Form::Kafka, Form::Plain) => return self.add_payloads(&batch, start, limits, decoder),
             _ => batch.records,
         };
         self.count += batch.count;
@@ -244,12 +268,20 @@ impl Read {
 
     /// Adds the payloads of record batches, which begin at `start`; false if not all of them were taken. A read ends
     /// before offsets that have no record.
-    fn add_payloads(&mut self, batch: &ReadBatch, start: Offset, limits: Limits) -> io::Result<bool> {
+    fn add_payloads(
+        &mut self,
+        batch: &ReadBatch,
+        start: Offset,
+        limits: Limits,
+        decoder: &mut Decoder,
+    ) -> Result<bool, PayloadError> {
         let (skip, max_bytes) = (self.next_offset - start, limits.max_bytes.saturating_sub(self.bytes()));
         if self.count > 0 && max_bytes == 0 {
             return Ok(false);
         }
-        let found = kafka::payloads(&batch.records, skip, limits.max_records - self.count, max_bytes)?;
+        let reserved_bytes = if self.count == 0 { limits.reply_bytes_max } else { 0 };
+        let limits = PayloadLimits { max_records: limits.max_records - self.count, max_bytes, reserved_bytes };
+        let found = kafka::payloads(&batch.records, skip, limits, decoder)?;
         if self.count > 0 && found.next - found.count > skip {
             return Ok(false);
         }
@@ -340,6 +372,10 @@ mod tests {
             chain.writing = AppendState::Open;
         });
         (topic, segment)
+    }
+
+    async fn read(topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
+        super::read(&Decoders::default(), topic, limits).await
     }
 
     fn ten_from(offset: u64) -> Limits {

@@ -15,7 +15,8 @@ mod codec;
 mod read;
 mod write;
 
-pub use read::{Payloads, Record, RecordReader, payloads};
+pub use codec::{Decoder, DecoderLimits};
+pub use read::{PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
 pub use write::from_payloads;
 
 use crate::types::Offset;
@@ -30,7 +31,7 @@ const LENGTH_END: usize = 12;
 const CRC_END: usize = 21;
 /// The leader epoch of a batch that has none.
 const NO_EPOCH: i32 = -1;
-/// Records that one batch may claim to have. Compressed ones are not counted, and each takes seven bytes at least.
+/// Maximum number of records in one batch.
 const COUNT_MAX: i32 = 1 << 24;
 
 /// Most that a record's time may be ahead of the broker's clock. So what was stored long before a time need not be
@@ -171,6 +172,9 @@ pub enum BadBatch {
     /// Not one of gzip, snappy, lz4 and zstd.
     #[error("the record batch is compressed in an unknown way")]
     UnknownCodec,
+    /// It needs more memory or work than the decoder allows.
+    #[error("the record batch is too large when decompressed; send smaller batches")]
+    TooLarge,
 }
 
 /// One batch of a producer, checked.
@@ -185,7 +189,8 @@ pub struct RecordBatch<'a> {
 }
 
 impl<'a> RecordBatch<'a> {
-    /// Checks what a producer has sent for one partition. Compressed records are not looked at.
+    /// Checks what a producer has sent for one partition. A compressed batch also needs
+    /// [`RecordBatch::validate_records`].
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BadBatch> {
         // The magic of older formats stands at the same place.
         if bytes.get(16).is_some_and(|magic| *magic != 2) {
@@ -212,10 +217,25 @@ impl<'a> RecordBatch<'a> {
         }
         let is_dense = (1..=COUNT_MAX).contains(&head.count) && head.last_delta == head.count - 1;
         let is_compressed = head.attributes & CODEC_MASK != 0;
-        if !is_dense || !(is_compressed || read::holds(&bytes[HEAD_BYTES..], head.count)) {
+        if !is_dense || !(is_compressed || read::validate(&bytes[HEAD_BYTES..], head.count).is_ok()) {
             return Err(BadBatch::WrongRecords);
         }
         Ok(RecordBatch { stamp: head.stamp, times: head.times, bytes, count: head.count as u64 })
+    }
+
+    /// Returns true if its records are compressed.
+    pub fn is_compressed(&self) -> bool {
+        i16_at(self.bytes, 21) & CODEC_MASK != 0
+    }
+
+    /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with consecutive
+    /// offsets. Returns their decompressed size.
+    pub fn validate_records(&self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
+        let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEAD_BYTES..], output_bytes);
+        read::validate(records, self.count as i32).map_err(|error| match error.kind() {
+            std::io::ErrorKind::OutOfMemory => BadBatch::TooLarge,
+            _ => BadBatch::WrongRecords,
+        })
     }
 
     /// Is it compressed with zstd? Older clients cannot read that.

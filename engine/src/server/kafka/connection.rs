@@ -3,7 +3,9 @@
 //! `Produce` requests are taken without waiting for one another. Any other request runs once everything before it is
 //! settled, as with Kafka's own broker.
 
+use super::leader_wait::ProducedPartitions;
 use super::produce::{Awaited, Patience, Produced};
+use super::validation::Validator;
 use super::versions::{Api, put_versions};
 use super::wire::{Malformed, Reader};
 use super::{frame_bytes, frame_bytes_max};
@@ -62,13 +64,21 @@ pub(in crate::server) struct Connection {
     pub(super) patience: Patience,
     /// Numbered batches that have to come again.
     pub(super) awaited: Awaited,
+    pub(super) produced_to: ProducedPartitions,
+    pub(super) validator: Validator,
 }
 
 impl Connection {
     pub(in crate::server) fn new(mut channel: Channel<Produced>) -> Self {
         // Consumers ask ahead, and take the reply when their application wants more.
         channel.is_patient = true;
-        Connection { channel, patience: Patience::default(), awaited: Awaited::default() }
+        Connection {
+            channel,
+            patience: Patience::default(),
+            awaited: Awaited::default(),
+            produced_to: ProducedPartitions::default(),
+            validator: Validator::default(),
+        }
     }
 
     /// Serves the client until it leaves, misbehaves, or the broker stops.

@@ -109,6 +109,7 @@ impl From<BadBatch> for Code {
         match bad {
             BadBatch::Corrupt => Code::CorruptMessage,
             BadBatch::UnknownCodec => Code::UnsupportedCompressionType,
+            BadBatch::TooLarge => Code::MessageTooLarge,
             BadBatch::OldFormat
             | BadBatch::NotOne
             | BadBatch::NotNumbered

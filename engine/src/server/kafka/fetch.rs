@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::leader_wait::LeaderWait;
 use super::partition;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_string};
 use crate::broker::messages::Ask;
@@ -21,10 +22,13 @@ use crate::log::topic::{Route, Topic};
 use crate::records::Form;
 use crate::server::channel::Close;
 use crate::server::reply_memory::ReplyMemory;
+use crate::server::stored_reply::{Part, Source};
 use crate::types::Offset;
 
 /// A leader that goes over to the next segment mostly leads again within this time.
 const ROLLOVER_TIME: Duration = Duration::from_millis(200);
+/// While reply memory is scarce, a reply of this size takes no further partitions: a slow client would only release them.
+const SCARCE_REPLY_BYTES: usize = 1 << 20;
 
 /// One partition that is asked for.
 struct Wanted<'a> {
@@ -50,25 +54,34 @@ struct Found {
     tail: i64,
     first: i64,
     records: Vec<Bytes>,
+    /// How to read `records` again.
+    source: Option<Source>,
     /// There may be more later, from here on.
     next: Option<(Arc<Topic>, Offset)>,
 }
 
 impl Found {
     fn error(code: Code) -> Self {
-        Found { code, tail: -1, first: -1, records: Vec::new(), next: None }
+        Found { code, tail: -1, first: -1, records: Vec::new(), source: None, next: None }
     }
 
     /// What was read from `offset` on.
-    fn read(topic: Arc<Topic>, offset: Offset, read: Read) -> Self {
+    fn read(topic: Arc<Topic>, offset: Offset, max_bytes: usize, read: Read) -> Self {
         let (first, end) = {
             let chain = topic.chain();
             (chain.first_offset, chain.end_of_records(chain.last().end_offset()))
         };
         // The client may have read what is lost by now: it is not behind, and not ahead.
         let tail = end.max(if read.count > 0 { read.next_offset } else { offset });
+        let source = (read.count > 0).then(|| Source {
+            partition: Arc::clone(&topic.name),
+            offset,
+            count: read.count,
+            max_bytes,
+            form: Form::Kafka,
+        });
         let next = Some((topic, read.next_offset));
-        Found { code: Code::None, tail: tail.0 as i64, first: first.0 as i64, records: read.chunks, next }
+        Found { code: Code::None, tail: tail.0 as i64, first: first.0 as i64, records: read.chunks, source, next }
     }
 
     fn bytes(&self) -> usize {
@@ -142,16 +155,13 @@ impl Connection {
                 }
                 continue;
             }
-            self.put_fetched(request, &fetch, found);
-            if self.channel.output.is_full() {
-                self.channel.output.hold(memory.into_reservation());
-                self.channel.settle_and_send().await?;
-            }
-            return Ok(());
+            let parts = self.put_fetched(request, &fetch, found);
+            return self.channel.send_parts(parts, memory).await;
         }
     }
 
-    fn put_fetched(&mut self, request: Request<'_>, fetch: &Fetch<'_>, found: Vec<Found>) {
+    /// Writes the start of the reply and returns the rest.
+    fn put_fetched(&mut self, request: Request<'_>, fetch: &Fetch<'_>, found: Vec<Found>) -> Vec<Part> {
         let version = request.version;
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, request.correlation_id);
@@ -171,16 +181,15 @@ impl Connection {
             put_count(&mut between, *count);
             for (wanted, found) in all.by_ref().take(*count) {
                 put_partition_head(&mut between, wanted.index, &found, version);
-                if !found.records.is_empty() {
-                    pieces.push(std::mem::take(&mut between).into());
-                    pieces.extend(found.records);
+                if let Some(source) = found.source {
+                    pieces.push(Part::literal(std::mem::take(&mut between).into()));
+                    pieces.push(Part::records(found.records, 0, source));
                 }
             }
         }
-        pieces.push(between.into());
-        let bytes = pieces.iter().map(Bytes::len).sum();
-        end_reply(out, start, bytes);
-        self.channel.output.push_records(pieces);
+        pieces.push(Part::literal(between.into()));
+        end_reply(out, start, pieces.iter().map(Part::unsent_bytes).sum());
+        pieces
     }
 }
 
@@ -208,7 +217,7 @@ fn put_partition_head(out: &mut Vec<u8>, index: i32, found: &Found, version: i16
 async fn read_all(broker: &Arc<Broker>, fetch: &Fetch<'_>, mut has_room: bool, memory: &mut ReplyMemory) -> Vec<Found> {
     // However much the client takes: a reply is no larger than a frame of ours may be, but for a single batch.
     let mut bytes_left = fetch.max_bytes.min(broker.log.config.max_frame_bytes);
-    let patience = Instant::now() + ROLLOVER_TIME;
+    let patience = LeaderWait::new(ROLLOVER_TIME, fetch.partitions.len());
     let mut all = Vec::with_capacity(fetch.partitions.len());
     let mut bytes = 0;
     for wanted in &fetch.partitions {
@@ -227,13 +236,14 @@ async fn read_all(broker: &Arc<Broker>, fetch: &Fetch<'_>, mut has_room: bool, m
         bytes += found.bytes();
         bytes_left = bytes_left.saturating_sub(found.bytes());
         has_room &= bytes_left > 0 || found.records.is_empty();
+        has_room &= bytes < SCARCE_REPLY_BYTES || !broker.replies.is_scarce();
         all.push(found);
     }
     all
 }
 
 /// `room`: how many bytes the reply has for its records; `None` once it is full.
-async fn read(broker: &Arc<Broker>, wanted: &Wanted<'_>, room: Option<usize>, patience: Instant) -> Found {
+async fn read(broker: &Arc<Broker>, wanted: &Wanted<'_>, room: Option<usize>, patience: LeaderWait) -> Found {
     let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else { return Found::error(Code::OffsetOutOfRange) };
     let Some(name) = partition(wanted.topic, wanted.index) else {
         return Found::error(Code::UnknownTopicOrPartition);
@@ -242,13 +252,13 @@ async fn read(broker: &Arc<Broker>, wanted: &Wanted<'_>, room: Option<usize>, pa
         Ok(topic) => topic,
         Err(refusal) => return Found::error(code_of(refusal.kind)),
     };
-    if offset >= topic.tail() && (!broker.log.lease.is_valid() || !is_led_here(&topic, patience).await) {
+    if offset >= topic.tail() && (!broker.log.lease.is_valid() || !is_led_here(broker, &topic, patience).await) {
         // Another node may know more. Nobody waits for long: the other partitions may have records.
         return Found::error(Code::NotLeaderOrFollower);
     }
     let Some(bytes_left) = room else {
         // It may lie on other nodes, which would be asked in vain.
-        return Found::read(topic, offset, Read { next_offset: offset, count: 0, chunks: Vec::new() });
+        return Found::read(topic, offset, 0, Read { next_offset: offset, count: 0, chunks: Vec::new() });
     };
     let (max_records, max_bytes) = (u64::MAX, wanted.max_bytes.min(bytes_left));
     let ask = Ask::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: Form::Kafka };
@@ -264,7 +274,7 @@ async fn read(broker: &Arc<Broker>, wanted: &Wanted<'_>, room: Option<usize>, pa
         // Whoever waits for records does so at the leader.
         return Found::error(Code::NotLeaderOrFollower);
     }
-    Found::read(topic, offset, read)
+    Found::read(topic, offset, max_bytes, read)
 }
 
 /// Java's consumers end at any code that they do not expect here, also at one that says "try again" elsewhere.
@@ -277,9 +287,12 @@ fn code_of(kind: ErrorKind) -> Code {
 
 /// Does this node lead the partition? If nobody does, there is a little time for it. Another leader could be asked from here,
 /// but the client would never learn of it, nor how far behind it is.
-async fn is_led_here(topic: &Topic, patience: Instant) -> bool {
+async fn is_led_here(broker: &Broker, topic: &Topic, patience: LeaderWait) -> bool {
+    if topic.chain().route() == Route::Wait && patience.is_over(&broker.log, topic) {
+        return false;
+    }
     let route = topic.wait_for(|chain| Some(chain.route()).filter(|route| *route != Route::Wait));
-    timeout_at(patience, route).await.is_ok_and(|route| route == Route::Here)
+    timeout_at(patience.deadline, route).await.is_ok_and(|route| route == Route::Here)
 }
 
 /// Returns once there may be more in one of the partitions. If there is `some`, but not as much as the client wants, it
@@ -333,7 +346,7 @@ mod tests {
         let leader = eventually("a node leads", || nodes.iter().position(|node| topic(node).is_led_here()));
         let code_of = |node: &Running| {
             let wanted = Wanted { topic: "t", index: 0, offset: 0, max_bytes: 1000 };
-            let patience = Instant::now() + ROLLOVER_TIME;
+            let patience = LeaderWait::new(ROLLOVER_TIME, 1);
             node.runtime.block_on(read(node.broker(), &wanted, Some(1000), patience)).code
         };
         assert_eq!(code_of(&nodes[leader]), Code::None);

@@ -15,12 +15,14 @@ mod connection;
 mod errors;
 mod fetch;
 mod groups;
+mod leader_wait;
 mod metadata;
 mod offsets;
 mod produce;
 mod producers;
 mod records;
 mod topics;
+mod validation;
 mod versions;
 mod wire;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BufMut;
-use tokio::time::Instant;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::leader_wait::LeaderWait;
 use super::partition;
 use super::wire::{begin_reply, end_reply, put_count, put_string};
 use crate::broker::{Broker, TRY_AGAIN};
@@ -70,7 +70,8 @@ type Found = Result<(i64, i64), Code>;
 
 async fn find_all(broker: &Arc<Broker>, asked: &[(&str, Vec<(i32, i64)>)]) -> Vec<Found> {
     // For all of them together: the client has a time limit, too.
-    let deadline = Instant::now() + Duration::from_millis(broker.log.config.write_wait_ms);
+    let timeout = Duration::from_millis(broker.log.config.write_wait_ms);
+    let deadline = LeaderWait::new(timeout, asked.iter().map(|(_, partitions)| partitions.len()).sum());
     let mut all = Vec::new();
     for (name, partitions) in asked {
         for (index, time_ms) in partitions {
@@ -84,7 +85,7 @@ async fn find_all(broker: &Arc<Broker>, asked: &[(&str, Vec<(i32, i64)>)]) -> Ve
 }
 
 /// The first record at or after a time: its time and its offset, both −1 if there is none.
-async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: Instant) -> Found {
+async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWait) -> Found {
     let code = |refusal: Refusal| Code::from(refusal.kind);
     let topic = broker.log.topic(name).await.map_err(code)?;
     match time_ms {
@@ -101,13 +102,14 @@ async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: Instant)
     Ok(found.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.max(first).0 as i64)))
 }
 
-async fn tail(broker: &Broker, topic: &Topic, deadline: Instant) -> Result<i64, Code> {
+async fn tail(broker: &Broker, topic: &Topic, deadline: LeaderWait) -> Result<i64, Code> {
     loop {
         if let Some((_, tail)) = broker.offsets(topic) {
             return Ok(topic.chain().end_of_records(tail).0 as i64);
         }
-        match topic.chain().route() {
-            Route::Here | Route::Wait if Instant::now() < deadline => {}
+        let route = topic.chain().route();
+        match route {
+            Route::Here | Route::Wait if !deadline.is_over(&broker.log, topic) => {}
             Route::Deleted => return Err(Code::UnknownTopicOrPartition),
             // The client asks the leader then.
             _ => return Err(Code::NotLeaderOrFollower),

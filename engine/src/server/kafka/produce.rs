@@ -6,12 +6,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BufMut;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::leader_wait::ProducedPartitions;
 use super::partition;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_no_string, put_string};
+use crate::broker::TRY_AGAIN;
 use crate::error::{ErrorKind, Refusal};
 use crate::groups::consumers;
 use crate::log::Log;
@@ -98,6 +100,9 @@ impl Connection {
         self.patience.begin_request(now);
         self.awaited.begin_request(now);
         self.channel.owed.failed_at.take_if(|failed| now >= *failed + SENT_BEHIND);
+        for (name, batches) in &sent {
+            batches.iter().for_each(|(index, _)| self.produced_to.add(name, *index));
+        }
         let mut partitions = Vec::new();
         for (name, batches) in &sent {
             for (index, batch) in batches {
@@ -141,6 +146,12 @@ impl Connection {
         };
         if batch.times.about_ms() > now_ms() as i64 + TIME_AHEAD_MS_MAX {
             return refused(Code::InvalidTimestamp);
+        }
+        if batch.is_compressed()
+            && let Err(bad) = self.validator.validate(&self.channel.broker.log.decoders, batch).await
+        {
+            tracing::debug!(topic = %name, %bad, "rejected a compressed record batch");
+            return refused(bad.into());
         }
         let Some(stamp) = batch.stamp else { return self.append_batch(&name, index, batch, false).await };
         let is_behind = self.awaited.is_before(&name, stamp);
@@ -189,6 +200,16 @@ impl Connection {
                     if self.patience.is_over(Instant::now(), limit) =>
                 {
                     return refused(Code::NotLeaderOrFollower);
+                }
+                Err(Blocked::RollingOver) => {
+                    // See `leader_wait`. A waiting request also holds its buffer, which other clients may need.
+                    let delays_others = matches!(self.produced_to, ProducedPartitions::Several)
+                        || self.channel.broker.buffers.is_scarce();
+                    if delays_others && log.is_recovering(&topic) {
+                        return refused(Code::NotLeaderOrFollower);
+                    }
+                    // In short steps, because a rollover that cannot finish turns into a recovery.
+                    let _ = self.channel.settling(Box::pin(timeout(TRY_AGAIN, topic.wait_writable()))).await?;
                 }
                 Err(Blocked::Refused(refusal)) if is_behind && refusal.kind == ErrorKind::NotReady => {
                     return refused(Code::NotLeaderOrFollower);

@@ -10,10 +10,11 @@ use crate::error::Refusal;
 use crate::log::topic::cursors::SHARED_GROUP;
 use crate::protocol::command::DEFAULT_FETCH_BYTES;
 use crate::protocol::{Request, reply};
-use crate::records::{Form, put_prefix};
+use crate::records::{Form, PREFIX_BYTES, put_prefix};
 use crate::server::channel::Close;
 use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
-use crate::types::Offset;
+use crate::server::stored_reply::{Part, Source};
+use crate::types::{Offset, partition_name, split_partition};
 
 /// Has the broker carry out a request.
 async fn carry_out(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> Result<Answer, Refusal> {
@@ -29,9 +30,7 @@ async fn carry_out(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> 
         Request::Seek { topic, group, to } => Ask::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => Ask::DeleteGroup { topic, group },
         Request::Fetch { topic, offset, max_records, max_bytes, wait_ms } => {
-            // A reply is a frame, and no larger than a frame may be (a single record always fits).
-            let frame_bytes = broker.log.config.max_frame_bytes / 2;
-            let max_bytes = (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(frame_bytes);
+            let max_bytes = fetch_bytes(broker, max_bytes);
             Ask::Fetch { topic, offset: Offset(offset), max_records, max_bytes, wait_ms, form: Form::Plain }
         }
         Request::State { topic } => Ask::State { topic },
@@ -42,12 +41,19 @@ async fn carry_out(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> 
     broker.ask(ask, asker).await
 }
 
+/// Returns the size limit of a `FETCH`. A reply is a frame, and no larger than a frame may be (a single record always fits).
+fn fetch_bytes(broker: &Broker, max_bytes: Option<u64>) -> usize {
+    (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(broker.log.config.max_frame_bytes / 2)
+}
+
 impl Connection {
     /// Carries out a request once everything before it is settled, and owes its reply.
     pub(super) async fn execute(&mut self, request: Request<'_>) -> Result<(), Close> {
         let mut memory = ReplyMemory::default();
         let answer = self.answer(request, &mut memory).await?;
-        self.put_answer(answer);
+        if let Some(records) = self.put_answer(request, answer) {
+            return self.channel.send_parts(vec![records], memory).await;
+        }
         if self.channel.output.is_full() {
             self.channel.output.hold(memory.into_reservation());
             self.channel.settle_and_send().await?;
@@ -68,9 +74,10 @@ impl Connection {
             _ => (0, false),
         };
         let announced_bytes = (announced_bytes as usize).min(self.channel.broker.log.config.max_frame_bytes);
-        // What waits for data has none yet.
-        if !waits && let Err(refusal) = self.channel.wait_for_memory(memory, announced_bytes).await? {
-            return Ok(Err(refusal));
+        // Reserving ahead lets another node send a full reply. It is optional, because the request may have to wait for a
+        // leader; a request that waits for data reserves nothing.
+        if !waits && self.channel.broker.replies.has_spare(announced_bytes) {
+            let _ = memory.grow(&self.channel.broker, announced_bytes);
         }
         loop {
             let broker = Arc::clone(&self.channel.broker);
@@ -93,28 +100,42 @@ impl Connection {
         }
     }
 
-    fn put_answer(&mut self, answer: Result<Answer, Refusal>) {
+    /// Writes the reply, except for records from the log, which it returns.
+    fn put_answer(&mut self, request: Request<'_>, answer: Result<Answer, Refusal>) -> Option<Part> {
         let out = &mut self.channel.output.small;
         match answer {
             Ok(Answer::Done) => reply::put_ok(out),
             Ok(Answer::NoRecord) => reply::put_empty(out),
-            Ok(Answer::Record(record)) if record.len() > SMALL_BYTES => {
-                reply::put_payload_head(out, record.len());
-                self.channel.output.push_records(vec![record]);
+            Ok(Answer::Record { partition, offset, payload }) if payload.len() > SMALL_BYTES => {
+                let Request::Get { topic, .. } = request else { unreachable!("only GET returns one record") };
+                reply::put_payload_head(out, payload.len());
+                // A read by offset returns the record with its length in front.
+                let mut prefix = Vec::new();
+                put_prefix(&mut prefix, payload.len());
+                let partition = partition_name(split_partition(topic).0, partition).into();
+                let source = Source { partition, offset, count: 1, max_bytes: 1, form: Form::Plain };
+                return Some(Part::records(vec![prefix.into(), payload], PREFIX_BYTES, source));
             }
-            Ok(Answer::Record(record)) => reply::put_payload(out, &record),
+            Ok(Answer::Record { payload, .. }) => reply::put_payload(out, &payload),
             Ok(Answer::Json(json)) if json.len() > SMALL_BYTES => {
                 put_prefix(out, json.len());
                 self.channel.output.push_records(vec![json]);
             }
             Ok(Answer::Json(json)) => reply::put_json(out, &json),
             Ok(Answer::Records(read)) => {
+                let Request::Fetch { topic, max_bytes, .. } = request else {
+                    unreachable!("only FETCH returns records")
+                };
                 reply::put_fetched_head(out, read.next_offset.0, read.count, read.bytes());
-                self.channel.output.push_records(read.chunks);
+                let (offset, max_bytes) = (read.first_offset(), fetch_bytes(&self.channel.broker, max_bytes));
+                let source =
+                    Source { partition: topic.into(), offset, count: read.count, max_bytes, form: Form::Plain };
+                return (read.count > 0).then(|| Part::records(read.chunks, 0, source));
             }
             // The broker answers so to other nodes only, or before another attempt.
             Ok(Answer::NotLeader | Answer::TooLarge { .. }) => put_refusal(out, &Refusal::no_leader()),
             Err(refusal) => put_refusal(out, &refusal),
         }
+        None
     }
 }

@@ -1,0 +1,44 @@
+//! Validates the records of compressed batches without stalling the other connections of a thread.
+
+use crate::machine::exec;
+use crate::memory::decompression::{DecoderPermit, Decoders};
+use crate::records::kafka::{BadBatch, RecordBatch};
+
+/// Maximum size of a batch that is validated on the connection's own thread, compressed and decompressed. That takes
+/// a millisecond or two; for a typical batch, changing threads would cost more than the validation.
+const INLINE_INPUT_BYTES: usize = 64 << 10;
+const INLINE_OUTPUT_BYTES: usize = 512 << 10;
+
+/// The validation state of one connection.
+#[derive(Default)]
+pub(super) struct Validator {
+    /// Bytes decompressed on the connection's thread since it last yielded.
+    inline_bytes: usize,
+}
+
+impl Validator {
+    /// Checks that a compressed batch holds the records that its header declares.
+    pub(super) async fn validate(&mut self, decoders: &Decoders, batch: RecordBatch<'_>) -> Result<(), BadBatch> {
+        // One read from the socket may hold thousands of batches.
+        if self.inline_bytes >= INLINE_OUTPUT_BYTES {
+            self.inline_bytes = 0;
+            tokio::task::yield_now().await;
+        }
+        let mut permit = DecoderPermit::default();
+        decoders.upgrade(&mut permit).await;
+        if batch.total_bytes() <= INLINE_INPUT_BYTES {
+            let result = batch.validate_records(permit.decoder(), INLINE_OUTPUT_BYTES);
+            self.inline_bytes += batch.total_bytes() + result.unwrap_or(INLINE_OUTPUT_BYTES);
+            if !permit.needs_upgrade() {
+                return result.map(drop);
+            }
+        }
+        loop {
+            let result = exec::block_in_place(|| batch.validate_records(permit.decoder(), usize::MAX));
+            if !permit.needs_upgrade() {
+                return result.map(drop);
+            }
+            decoders.upgrade(&mut permit).await;
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Sends replies that contain records, without letting slow clients occupy the reply memory.
+//!
+//! Invariant: replies that wait for their clients hold at most half of the reply budget, apart from a grace period of a
+//! few milliseconds. A blocked reply releases its records, which are still in the log, and reads them again one part at
+//! a time when the client has made progress. Any number of slow clients therefore leaves memory for the others.
+//!
+//! The reply's length has been sent by then, so the second read must return the same bytes. If it does not, because the
+//! records were deleted in the meantime, the connection is closed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+
+use super::channel::{Channel, Close, Owed};
+use super::reply_memory::ReplyMemory;
+use crate::broker::messages::Ask;
+use crate::broker::{Answer, Asker, Broker, Origin};
+use crate::memory::Reservation;
+use crate::records::Form;
+use crate::types::Offset;
+
+/// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
+const GRACE_PER_MIB: Duration = Duration::from_millis(5);
+/// How long a blocked reply keeps its records while memory is not scarce.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The read that returned some records.
+pub(super) struct Source {
+    /// Name of the partition.
+    pub(super) partition: Arc<str>,
+    pub(super) offset: Offset,
+    /// Number of records that it returned.
+    pub(super) count: u64,
+    pub(super) max_bytes: usize,
+    pub(super) form: Form,
+}
+
+/// Consecutive bytes of a reply.
+pub(super) struct Part {
+    /// Empty while the part is released.
+    chunks: Vec<Bytes>,
+    bytes: usize,
+    /// Bytes at the front that are sent already, or do not belong to the reply.
+    skip: usize,
+    /// `None` if the part cannot be read again.
+    source: Option<Source>,
+    /// Set when the part is first released.
+    checksum: Option<u64>,
+}
+
+impl Part {
+    /// Creates a part that stays in memory.
+    pub(super) fn literal(bytes: Bytes) -> Self {
+        Part { bytes: bytes.len(), chunks: vec![bytes], skip: 0, source: None, checksum: None }
+    }
+
+    /// Creates a part from the result of a read. The first `skip` bytes are not sent.
+    pub(super) fn records(chunks: Vec<Bytes>, skip: usize, source: Source) -> Self {
+        Part { bytes: chunks.iter().map(Bytes::len).sum(), chunks, skip, source: Some(source), checksum: None }
+    }
+
+    /// Returns the number of bytes that remain to be sent.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.bytes - self.skip
+    }
+
+    fn is_released(&self) -> bool {
+        self.chunks.is_empty() && self.bytes > 0
+    }
+
+    fn unsent(&self) -> impl Iterator<Item = Bytes> {
+        let mut skip = self.skip;
+        self.chunks.iter().map(move |chunk| {
+            let start = skip.min(chunk.len());
+            skip -= start;
+            chunk.slice(start..)
+        })
+    }
+
+    fn release(&mut self) {
+        if self.source.is_some() {
+            self.checksum.get_or_insert_with(|| checksum(&self.chunks));
+            self.chunks = Vec::new();
+        }
+    }
+
+    /// Reads the records again. Returns `None` if the log no longer has the same bytes.
+    async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
+        let Source { ref partition, offset, count, max_bytes, form } = *self.source.as_ref()?;
+        let ask = Ask::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
+        let reply_bytes_max = self.bytes.max(2 * broker.log.config.max_frame_bytes);
+        let asker = Asker { origin: Origin::Client, reply_bytes_max, patience: None };
+        let Ok(Answer::Records(read)) = broker.ask(ask, asker).await else { return None };
+        // Records that were appended since may follow.
+        let (mut chunks, mut bytes_left) = (read.chunks, self.bytes);
+        for chunk in &mut chunks {
+            chunk.truncate(bytes_left);
+            bytes_left -= chunk.len();
+        }
+        (bytes_left == 0 && self.checksum == Some(checksum(&chunks))).then(|| self.chunks = chunks)
+    }
+}
+
+fn checksum(chunks: &[Bytes]) -> u64 {
+    // Not CRC32C, which could cancel out against the CRC32C that each record batch contains.
+    let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
+    chunks.iter().for_each(|chunk| digest.update(chunk));
+    digest.finalize()
+}
+
+impl<O: Owed> Channel<O> {
+    /// Sends `parts` after the output so far, and returns once all is sent. `memory` covers their records.
+    pub(super) async fn send_parts(&mut self, parts: Vec<Part>, mut memory: ReplyMemory) -> Result<(), Close> {
+        let mut parts = VecDeque::from(parts);
+        loop {
+            let loaded = || parts.iter().take_while(|part| !part.is_released());
+            let pushed_bytes: usize = loaded().map(Part::unsent_bytes).sum();
+            self.output.push_records(loaded().flat_map(Part::unsent).collect());
+            let reservation = std::mem::take(&mut memory).into_reservation();
+            let reserved_bytes = reservation.as_ref().map(Reservation::bytes);
+            self.output.hold(reservation);
+            let withdrawn_bytes = match reserved_bytes {
+                Some(bytes) if self.send_until_blocked(bytes).await? => self.output.withdraw_records(),
+                _ => 0,
+            };
+            advance(&mut parts, pushed_bytes - withdrawn_bytes);
+            parts.iter_mut().for_each(Part::release);
+            // The few bytes that stay in the output show when the client reads again, and keep its deadline running.
+            self.settle_and_send().await?;
+            if parts.is_empty() {
+                return Ok(());
+            }
+            if let Some(part) = parts.iter_mut().find(|part| part.is_released()) {
+                self.reload(part, &mut memory).await?;
+            }
+        }
+    }
+
+    /// Sends the output. Returns true if the client is too slow to keep `reserved_bytes` of the budget.
+    async fn send_until_blocked(&mut self, reserved_bytes: usize) -> Result<bool, Close> {
+        let grace = GRACE_PER_MIB * reserved_bytes.div_ceil(1 << 20) as u32;
+        loop {
+            if let Ok(sent) = tokio::time::timeout(grace, self.settle_and_send()).await {
+                return sent.map(|()| false);
+            }
+            let limit = if self.broker.replies.is_scarce() { grace } else { BLOCKED_TIMEOUT };
+            if self.output.blocked_since().is_some_and(|since| since.elapsed() >= limit) {
+                return Ok(true);
+            }
+        }
+    }
+
+    async fn reload(&mut self, part: &mut Part, memory: &mut ReplyMemory) -> Result<(), Close> {
+        let broker = Arc::clone(&self.broker);
+        // The reply has started, so it is too late to report `Overloaded`.
+        while self.wait_for_memory(memory, part.bytes).await?.is_err() {
+            if broker.log.shutdown.is_stopping() {
+                return Err(Close::Io);
+            }
+        }
+        self.settling(Box::pin(part.reload(&broker))).await?.ok_or_else(|| {
+            tracing::info!("failed to read the rest of a slow client's reply again; closing the connection");
+            Close::Io
+        })
+    }
+}
+
+/// Removes the first `bytes` from the parts.
+fn advance(parts: &mut VecDeque<Part>, mut bytes: usize) {
+    while let Some(part) = parts.pop_front_if(|part| part.unsent_bytes() <= bytes) {
+        bytes -= part.unsent_bytes();
+    }
+    match parts.front_mut() {
+        Some(part) => part.skip += bytes,
+        None => assert_eq!(bytes, 0, "no more is sent than the reply has"),
+    }
+}
