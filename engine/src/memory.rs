@@ -41,8 +41,9 @@ impl MemoryBudget {
         self.used_bytes() > self.limit_bytes / 2
     }
 
-    /// Returns true if `bytes` more leave half of the budget free. Memory that is held during a wait for a client or for
-    /// a partition leader must pass this test, so that the other half stays available to requests that make progress.
+    /// Returns true if `bytes` more leave half of the budget free. Memory that is held during a wait for a client or
+    /// for a partition leader must pass this test, so that the other half stays available to requests that make
+    /// progress.
     pub fn has_spare(&self, bytes: usize) -> bool {
         self.used_bytes() + bytes <= self.limit_bytes / 2
     }

@@ -32,7 +32,7 @@ impl Broker {
         let patience = deadline + Duration::from_millis(self.log.config.write_wait_ms);
         loop {
             let looked_at = topic.route_and_last();
-            let read = reader::read(&self.log.decoders, topic, limits).await;
+            let read = reader::read(&self.log.read_budget, topic, limits).await;
             let at_tail = match &read {
                 Ok(read) => read.count == 0 && max_records > 0,
                 Err(error) => matches!(error, ReadError::PastTail(_)),

@@ -170,7 +170,7 @@ async fn records(log: &Log, call: &Call) -> (CallReply, Bytes) {
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
     let Some(topic) = log.topics.by_id(topic_id) else { return failed("there is no such topic here") };
     let reply_bytes_max = limits.reply_bytes_max;
-    match reader::read(&log.decoders, &topic, Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits })
+    match reader::read(&log.read_budget, &topic, Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits })
         .await
     {
         Ok(read) if read.bytes() > reply_bytes_max => (CallReply::TooLarge { bytes: read.bytes() }, Bytes::new()),

@@ -29,11 +29,11 @@ use self::replication::recoveries::Recoveries;
 use self::replication::silence::Silence;
 use self::topic::Topic;
 use self::topic::producer_budget::ProducerBudget;
+use self::topic::reader::ReadBudget;
 use self::topic::registry::Topics;
 use crate::bugs::{self, Bug};
 use crate::config::Config;
 use crate::error::Refusal;
-use crate::memory::decompression::Decoders;
 use crate::metadata::Metadata;
 use crate::metadata::lease::Lease;
 use crate::metadata::state::{Phase, Replica, State};
@@ -76,8 +76,8 @@ pub struct Log {
     /// Turns to fetch records of sealed segments from other nodes: thousands of readers may want some at once, and their
     /// memory is only counted once they have them.
     pub fetches: Semaphore,
-    /// The memory budget for decompression.
-    pub decoders: Decoders,
+    /// Memory for local reads and for decompression.
+    pub read_budget: ReadBudget,
     /// Metadata index with which the topics are in step.
     pub applied_here: watch::Sender<u64>,
     /// Files that earlier runs left of removed segments are gone.
@@ -110,7 +110,7 @@ impl Log {
             idle: IdleConnections::new(calls::IDLE_MAX),
             silence: Silence::default(),
             fetches: Semaphore::new(FETCHES_MAX),
-            decoders: Decoders::default(),
+            read_budget: ReadBudget::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
             has_copies: AtomicBool::new(false),

@@ -120,7 +120,7 @@ async fn is_numbered(log: &Log, topic: &Arc<Topic>, end: Offset) -> bool {
     }
     let limits =
         Limits { offset: end - 1, max_records: 1, max_bytes: 1, reply_bytes_max: usize::MAX, form: Form::Kafka };
-    let last = read(&log.decoders, topic, limits).await.unwrap_or_default();
+    let last = read(&log.read_budget, topic, limits).await.unwrap_or_default();
     last.chunks.iter().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
 }
 

@@ -30,7 +30,7 @@ const HOLDER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// As [`read`], from whichever node has the records.
 pub async fn read_anywhere(log: &Arc<Log>, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
-    match read(&log.decoders, topic, limits).await {
+    match read(&log.read_budget, topic, limits).await {
         Err(ReadError::Elsewhere { number, sealed: true, refusal }) => {
             read_elsewhere(log, topic, number, limits, refusal).await
         }
@@ -153,7 +153,7 @@ impl Search {
         if self.permit.needs_upgrade() {
             // A search that waits for a decoder holds no records; it reads them again.
             drop(read);
-            log.decoders.upgrade(&mut self.permit).await;
+            log.read_budget.decoders.upgrade(&mut self.permit).await;
             return ControlFlow::Continue(());
         }
         self.permit = DecoderPermit::default();

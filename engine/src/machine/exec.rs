@@ -13,8 +13,8 @@ pub fn spawn_blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'stat
     })
 }
 
-/// Runs CPU-heavy work that borrows from its task. The other tasks of the thread move to another thread meanwhile, unless
-/// the runtime has only one, as in the simulation.
+/// Runs CPU-heavy work that borrows from its task. The other tasks of the thread move to another thread meanwhile,
+/// unless the runtime has only one, as in the simulation.
 pub fn block_in_place<R>(work: impl FnOnce() -> R) -> R {
     match tokio::runtime::Handle::current().runtime_flavor() {
         tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

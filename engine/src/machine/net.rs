@@ -141,8 +141,8 @@ mod real {
         Ok((bytes, all))
     }
 
-    /// Returns true if the kernel holds at least `bytes` unread bytes. If not, lets the socket's receive buffer grow to hold
-    /// them, within the system's limit (on Linux half of the maximum in `net.ipv4.tcp_rmem`).
+    /// Returns true if the kernel holds at least `bytes` unread bytes. If not, lets the socket's receive buffer grow to
+    /// hold them, within the system's limit (on Linux half of the maximum in `net.ipv4.tcp_rmem`).
     pub fn has_received(stream: &TcpStream, bytes: usize) -> bool {
         let mut queued: libc::c_int = 0;
         // SAFETY: the descriptor is open, and `FIONREAD` writes one `c_int`.
@@ -150,8 +150,8 @@ mod real {
         if result == 0 && queued as usize >= bytes {
             return true;
         }
-        // Linux grows the buffer to fit a low-water mark, and keeps that size. Unlike `SO_RCVBUF`, this leaves autotuning
-        // on. The factor covers the kernel's bookkeeping.
+        // Linux grows the buffer to fit a low-water mark, and keeps that size. Unlike `SO_RCVBUF`, this leaves
+        // autotuning on. The factor covers the kernel's bookkeeping.
         #[cfg(target_os = "linux")]
         for mark in [libc::c_int::try_from(2 * bytes).unwrap_or(libc::c_int::MAX), 1] {
             let (value, length) = ((&raw const mark).cast(), size_of_val(&mark) as libc::socklen_t);

@@ -7,8 +7,9 @@
 //! A connection holds a buffer only while there is data: between requests it costs nothing, and
 //! in the midst of a frame only as much as has come of it.
 //!
-//! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays in
-//! the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests need.
+//! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays
+//! in the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests
+//! need.
 
 use std::io;
 use std::sync::Arc;
@@ -127,8 +128,8 @@ impl Input {
             if (is_small || buffers.has_spare(bytes)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;
             }
-            // These buffers end with the frame, so that the next one does not begin there. If all connections wait in the
-            // middle of a frame that the kernel cannot hold, one of them continues beyond the budget.
+            // These buffers end with the frame, so that the next one does not begin there. If all connections wait in
+            // the middle of a frame that the kernel cannot hold, one of them continues beyond the budget.
             let bytes = rest + missing.max(wanted);
             let complete = net::has_received(stream, missing).then(|| buffers.try_take_exact(bytes)).flatten();
             let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_beyond(bytes) });

@@ -92,8 +92,8 @@ impl Output {
         self.next_record = 0;
     }
 
-    /// Drops the unsent records except for a copy of their first few bytes, and releases their memory. Returns the number
-    /// of bytes dropped.
+    /// Drops the unsent records except for a copy of their first few bytes, and releases their memory. Returns the
+    /// number of bytes dropped.
     pub fn withdraw_records(&mut self) -> usize {
         let mut room = KEPT_RECORD_BYTES;
         let mut dropped_bytes = 0;

@@ -1,12 +1,12 @@
 //! Reading by offset, across segments, up to the committed tail.
 
 use std::io;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
 use super::{Chain, Link, Route, Topic};
 use crate::error::{ErrorKind, Refusal};
@@ -22,6 +22,21 @@ use crate::types::Offset;
 const SEGMENTS_MAX: usize = 16;
 /// How long a reader waits until this node's disk has what other copies have.
 const LAGGING_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of reads from this node's disk whose results have not been handed to their callers yet.
+const READS_MAX: usize = 64;
+
+/// Bounds the memory of reads on a node, until their callers account for the results.
+pub struct ReadBudget {
+    /// The memory budget for decompression.
+    pub decoders: Decoders,
+    reads: Semaphore,
+}
+
+impl Default for ReadBudget {
+    fn default() -> Self {
+        ReadBudget { decoders: Decoders::default(), reads: Semaphore::new(READS_MAX) }
+    }
+}
 
 /// Consecutive records in the form that was asked for.
 #[derive(Debug, Default)]
@@ -85,7 +100,7 @@ impl From<ReadError> for Refusal {
 }
 
 /// Reads on a thread that may block, since the disk may be involved.
-pub async fn read(decoders: &Decoders, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
+pub async fn read(budget: &ReadBudget, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
     let offset = limits.offset;
     wait_for_own_copy(topic, offset).await?;
     // At the tail there is nothing to read, and it is where most readers are.
@@ -93,20 +108,21 @@ pub async fn read(decoders: &Decoders, topic: &Arc<Topic>, limits: Limits) -> Re
     if link.end_offset() == next_offset {
         return Ok(Read { next_offset, ..Read::default() });
     }
+    // The semaphore is never closed.
+    let mut slot = budget.reads.acquire().await.ok();
     let mut permit = DecoderPermit::default();
     loop {
         let topic = Arc::clone(topic);
-        let attempt = exec::spawn_blocking(move || match read_blocking(&topic, limits, permit.decoder()) {
-            Err(_) if permit.needs_upgrade() => ControlFlow::Continue(permit),
-            read => ControlFlow::Break(read),
-        });
-        // A read that waits for a decoder holds no records; it reads them again.
-        permit = match attempt.await {
-            Ok(ControlFlow::Continue(permit)) => permit,
-            Ok(ControlFlow::Break(read)) => return read,
-            Err(_) => return Err(ReadError::Refused(Refusal::new(ErrorKind::Internal, "a read was given up"))),
-        };
-        decoders.upgrade(&mut permit).await;
+        let attempt = exec::spawn_blocking(move || (read_blocking(&topic, limits, permit.decoder()), permit)).await;
+        let read;
+        (read, permit) =
+            attempt.map_err(|_| ReadError::Refused(Refusal::new(ErrorKind::Internal, "a read was given up")))?;
+        if read.is_ok() || !permit.needs_upgrade() {
+            return read;
+        }
+        // A read that waits for a decoder holds no records; it reads them again. The decoders limit it from here on.
+        drop(slot.take());
+        budget.decoders.upgrade(&mut permit).await;
     }
 }
 
@@ -375,7 +391,7 @@ mod tests {
     }
 
     async fn read(topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
-        super::read(&Decoders::default(), topic, limits).await
+        super::read(&ReadBudget::default(), topic, limits).await
     }
 
     fn ten_from(offset: u64) -> Limits {

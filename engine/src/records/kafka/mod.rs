@@ -228,8 +228,8 @@ impl<'a> RecordBatch<'a> {
         i16_at(self.bytes, 21) & CODEC_MASK != 0
     }
 
-    /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with consecutive
-    /// offsets. Returns their decompressed size.
+    /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with
+    /// consecutive offsets. Returns their decompressed size.
     pub fn validate_records(&self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
         let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEAD_BYTES..], output_bytes);
         read::validate(records, self.count as i32).map_err(|error| match error.kind() {

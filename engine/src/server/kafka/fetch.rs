@@ -27,8 +27,9 @@ use crate::types::Offset;
 
 /// A leader that goes over to the next segment mostly leads again within this time.
 const ROLLOVER_TIME: Duration = Duration::from_millis(200);
-/// While reply memory is scarce, a reply of this size takes no further partitions: a slow client would only release them.
-const SCARCE_REPLY_BYTES: usize = 1 << 20;
+/// While reply memory is scarce, a reply of this size takes no further partitions: a slow client would only release
+/// them.
+const SCARCE_REPLY_BYTES: usize = 512 << 10;
 
 /// One partition that is asked for.
 struct Wanted<'a> {

@@ -1,9 +1,9 @@
 //! How long a request waits for a partition to get a leader.
 //!
 //! Replies are sent in order, so a wait for one partition delays all others on the connection. That is acceptable for a
-//! rollover, which normally takes milliseconds and would otherwise surface as an error at each new segment. It is not for
-//! a recovery, which may last until a dead node returns: such a partition fails at once with `NOT_LEADER_OR_FOLLOWER`,
-//! unless it is the only one.
+//! rollover, which normally takes milliseconds and would otherwise surface as an error at each new segment. It is not
+//! for a recovery, which may last until a dead node returns: such a partition fails at once with
+//! `NOT_LEADER_OR_FOLLOWER`, unless it is the only one.
 
 use std::time::Duration;
 

@@ -148,7 +148,7 @@ impl Connection {
             return refused(Code::InvalidTimestamp);
         }
         if batch.is_compressed()
-            && let Err(bad) = self.validator.validate(&self.channel.broker.log.decoders, batch).await
+            && let Err(bad) = self.validator.validate(&self.channel.broker.log.read_budget.decoders, batch).await
         {
             tracing::debug!(topic = %name, %bad, "rejected a compressed record batch");
             return refused(bad.into());

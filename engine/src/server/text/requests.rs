@@ -41,7 +41,8 @@ async fn carry_out(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> 
     broker.ask(ask, asker).await
 }
 
-/// Returns the size limit of a `FETCH`. A reply is a frame, and no larger than a frame may be (a single record always fits).
+/// Returns the size limit of a `FETCH`. A reply is a frame, and no larger than a frame may be (a single record always
+/// fits).
 fn fetch_bytes(broker: &Broker, max_bytes: Option<u64>) -> usize {
     (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(broker.log.config.max_frame_bytes / 2)
 }
@@ -74,8 +75,8 @@ impl Connection {
             _ => (0, false),
         };
         let announced_bytes = (announced_bytes as usize).min(self.channel.broker.log.config.max_frame_bytes);
-        // Reserving ahead lets another node send a full reply. It is optional, because the request may have to wait for a
-        // leader; a request that waits for data reserves nothing.
+        // Reserving ahead lets another node send a full reply. It is optional, because the request may have to wait for
+        // a leader; a request that waits for data reserves nothing.
         if !waits && self.channel.broker.replies.has_spare(announced_bytes) {
             let _ = memory.grow(&self.channel.broker, announced_bytes);
         }
