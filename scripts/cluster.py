@@ -360,7 +360,9 @@ def state_of(pid: int | None, row: dict) -> str:
         return "down"
     if not row.get("reachable"):
         return "no answer"
-    return "ready" if row["ready"] else "not ready"
+    if not row["ready"]:
+        return "not ready"
+    return "catching up" if row["lagging_partitions"] else "ready"
 
 
 def raft_of(status: dict | None, row: dict) -> str:

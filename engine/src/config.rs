@@ -115,6 +115,10 @@ pub struct Config {
     /// How often data of the page-cache tier is flushed to the device, in milliseconds. Default 5,000.
     #[arg(long, default_value_t = Config::default().flush_interval_ms)]
     pub flush_interval_ms: u64,
+    /// Maximum rate at which this node fetches sealed segments to repair replicas, in bytes per second. Default
+    /// 50,000,000.
+    #[arg(long, default_value_t = Config::default().repair_bytes_per_second)]
+    pub repair_bytes_per_second: u64,
 
     /// Longest frame that is accepted, in bytes. Default 8 MiB.
     #[arg(long, default_value_t = Config::default().max_frame_bytes)]
@@ -179,6 +183,7 @@ impl Default for Config {
             disable_io_uring: false,
             pool_bytes: 64 << 20,
             flush_interval_ms: 5_000,
+            repair_bytes_per_second: 50_000_000,
             max_frame_bytes: 8 << 20,
             read_buffer_bytes: 256 << 10,
             connection_bytes: 128 << 20,
@@ -224,6 +229,7 @@ impl Config {
         require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
         require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
         require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
+        require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
         require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
         require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
         require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;

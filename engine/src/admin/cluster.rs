@@ -14,8 +14,10 @@ use tokio::task::JoinSet;
 use crate::broker::{Broker, status};
 use crate::client::{Client, ClientConfig};
 use crate::groups::consumers;
+use crate::log::in_sync::ReplicaStates;
+use crate::log::topic::Topic;
 use crate::machine::clock::now_ms;
-use crate::metadata::state::{NodeInfo, Phase, State};
+use crate::metadata::state::{NodeInfo, Phase, State, TopicInfo};
 use crate::types::split_partition;
 
 /// An answer is reused for this long.
@@ -66,6 +68,7 @@ impl ClusterView {
             let is_meant = move |answer: &Value| answer["id"].as_u64().is_some_and(|id| id & NODE_ID_MASK == node_id);
             asked.spawn_blocking(move || (node_id, ask(&addr).filter(is_meant)));
         }
+        let states = self.broker.replica_states().await;
         let mut answers = vec![(me, Some(own.clone()))];
         let deadline = tokio::time::Instant::now() + ANSWERS_TIMEOUT;
         while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, asked.join_next()).await {
@@ -77,10 +80,11 @@ impl ClusterView {
         let not_ready = status::not_ready(&self.broker);
         self.broker.log.metadata.view(|state| {
             let nodes: Vec<Value> =
-                known.iter().map(|(&id, info)| node(state, &own, id, info, answer_of(id))).collect();
+                known.iter().map(|(&id, info)| node(state, &states, &own, id, info, answer_of(id))).collect();
             // Where groups keep their positions is nobody's topic.
             let shown = || state.topics.iter().filter(|(name, _)| split_partition(name).0 != consumers::TOPIC);
-            let topics: Vec<Value> = shown().take(TOPICS_MAX).map(|(name, info)| self.topic(name, info)).collect();
+            let topics: Vec<Value> =
+                shown().take(TOPICS_MAX).map(|(name, info)| self.topic(state, &states, name, info)).collect();
             json!({
                 "node_id": me,
                 "at_ms": now_ms(),
@@ -98,16 +102,19 @@ impl ClusterView {
                 "partitions_total": shown().count(),
                 "segments_total": own["walrus"]["segments"],
                 "under_replicated": own["walrus"]["under_replicated"],
+                "under_replicated_partitions": status::under_replicated_partitions(state, &states),
                 "possible_losses": own["walrus"]["possible_losses"],
             })
         })
     }
 
-    fn topic(&self, name: &str, info: &crate::metadata::state::TopicInfo) -> Value {
+    fn topic(&self, state: &State, states: &ReplicaStates, name: &str, info: &TopicInfo) -> Value {
         let last = info.last();
         // A node without a copy of the open segment knows its start only, which looks like a topic that stands still and jumps.
-        let topic = self.broker.log.topics.get(name);
-        let next_offset = topic.and_then(|topic| topic.chain().last().segment.is_some().then(|| topic.tail()));
+        let is_known =
+            |topic: &Arc<Topic>| states.high_watermark(topic.id).is_some() || topic.chain().last().segment.is_some();
+        let topic = self.broker.log.topics.get(name).filter(is_known);
+        let next_offset = topic.map(|topic| status::high_watermark(states, &topic));
         json!({
             "topic": name,
             "leader": last.leader,
@@ -123,6 +130,8 @@ impl ClusterView {
             "next_offset": next_offset,
             "records": next_offset.map(|next| info.records_between(info.first_offset(), next)),
             "replicas": last.replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>(),
+            "in_sync": states.in_sync(state, info),
+            "fully_replicated": !states.is_under_replicated(state, info),
             "replicas_wanted": info.config.replicas,
             "write_quorum": last.write_quorum,
             "tier": info.config.tier,
@@ -142,7 +151,7 @@ fn consumer_groups(answers: &[(u64, Option<Value>)]) -> Vec<Value> {
 }
 
 /// One row of the table of nodes. `answer` is what the node says of itself, if it says anything.
-fn node(state: &State, own: &Value, id: u64, info: &NodeInfo, answer: Option<&Value>) -> Value {
+fn node(state: &State, states: &ReplicaStates, own: &Value, id: u64, info: &NodeInfo, answer: Option<&Value>) -> Value {
     let leads = state.topics.values().filter(|topic| topic.last().leader == id).count();
     let stores = |replicas: &[crate::metadata::state::Replica]| replicas.iter().any(|replica| replica.node_id == id);
     let segments: usize = state
@@ -158,6 +167,7 @@ fn node(state: &State, own: &Value, id: u64, info: &NodeInfo, answer: Option<&Va
         "peer_address": info.peer_address,
         "reachable": answer.is_some(),
         "ready": of("ready"),
+        "lagging_partitions": states.lagging_partitions(state, id).len(),
         "raft_role": role(own, id),
         "raft_state": answer.map_or(Value::Null, |answer| answer["state"].clone()),
         "applied": answer.and_then(applied),

@@ -6,7 +6,7 @@
 //! | `/status.json` | the same as data |
 //! | `/metrics` | counters and gauges in Prometheus' text format |
 //! | `/healthz` | 200 while the process serves |
-//! | `/readyz` | 200 while the node takes requests and the next one may be restarted, else 503 and the reason |
+//! | `/readyz` | 200 while the node takes requests and holds all the data it should, else 503 and the reason |
 //!
 //! Read-only, without authentication: it listens on loopback unless `--admin-host` says otherwise.
 
@@ -151,10 +151,11 @@ impl Admin {
             "/metrics" => {
                 let mut metrics = status::metrics_aside(&self.broker).await;
                 metrics["walrus"]["silent_nodes"] = self.broker.silent.look(&self.broker.log).await.len().into();
+                status::add_replica_metrics(&self.broker, &mut metrics["walrus"]).await;
                 reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", prometheus::render(&metrics).into())
             }
             "/healthz" => text(StatusCode::OK, "ok\n"),
-            "/readyz" => match status::not_ready(&self.broker).or_else(|| status::not_counted(&self.broker)) {
+            "/readyz" => match status::readiness_problem(&self.broker).await {
                 None => text(StatusCode::OK, "ready\n"),
                 Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
             },

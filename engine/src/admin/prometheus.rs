@@ -51,6 +51,12 @@ const METRICS: &[Metric] = &[
     gauge("walrus_segments", "/walrus/segments", "Segments of the cluster."),
     gauge("walrus_topics_led", "/walrus/topics_led", "Partitions whose open segment this node leads."),
     gauge("walrus_under_replicated", "/walrus/under_replicated", "Segments that lack copies."),
+    gauge(
+        "walrus_under_replicated_partitions",
+        "/walrus/under_replicated_partitions",
+        "Partitions with fewer in-sync replicas than they should have.",
+    ),
+    gauge("walrus_lagging_partitions", "/walrus/lagging_partitions", "Partitions in which this node lacks records."),
     gauge("walrus_silent_nodes", "/walrus/silent_nodes", "Members of the cluster that do not answer this node."),
     gauge(
         "walrus_unreadable_copies",

@@ -16,6 +16,7 @@ pub mod generations;
 pub mod messages;
 mod partition_limit;
 mod partitions;
+mod replica_states;
 pub mod scattered;
 pub mod silent;
 pub mod status;
@@ -66,6 +67,8 @@ pub struct Broker {
     pub silent: SilentNodes,
     /// Limits the number of partitions that clients create.
     partition_limit: PartitionLimit,
+    /// The last reports of all nodes on their replicas.
+    replica_states: replica_states::Cache,
     /// Clients that are served at once: what was configured, or fewer, if the process may not have so many
     /// descriptors.
     pub connections_max: usize,
@@ -154,6 +157,7 @@ impl Broker {
             senders: Senders::default(),
             silent: SilentNodes::default(),
             partition_limit: PartitionLimit::new(),
+            replica_states: replica_states::Cache::default(),
             connections_max,
             buffers,
             replies,

@@ -8,13 +8,15 @@ use serde_json::{Map, Value, json};
 use super::Broker;
 use crate::error::Refusal;
 use crate::log::topic::{AppendState, Chain, Route, Topic, producer_budget};
+use crate::log::in_sync::ReplicaStates;
 use crate::machine::exec;
 use crate::metadata::state::{Phase, Replica, SegmentInfo, State, TopicInfo};
+use crate::types::Offset;
 
 /// `STATE`: first the fields that the original has, then ours.
 pub fn topic_state(broker: &Broker, topic: &Topic) -> Result<Vec<u8>, Refusal> {
     let name = &*topic.name;
-    let value = broker.log.metadata.view(|state| state.topics.get(name).map(|info| describe(topic, info)));
+    let value = broker.log.metadata.view(|state| state.topics.get(name).map(|info| describe(state, topic, info)));
     let value = value.map(|mut value| {
         let of_topic = broker.log.copies.unreadable().into_iter().filter(|uid| uid.topic_id == topic.id);
         value["unreadable_copies"] = of_topic.map(|uid| uid.number).collect();
@@ -29,7 +31,7 @@ pub fn topic_state(broker: &Broker, topic: &Topic) -> Result<Vec<u8>, Refusal> {
     value.map(|value| value.to_string().into_bytes()).ok_or_else(|| Refusal::unknown_topic(name))
 }
 
-fn describe(topic: &Topic, info: &TopicInfo) -> Value {
+fn describe(state: &State, topic: &Topic, info: &TopicInfo) -> Value {
     let last = info.last();
     let mut sealed = Map::new();
     let mut leaders = Map::new();
@@ -56,6 +58,7 @@ fn describe(topic: &Topic, info: &TopicInfo) -> Value {
         "epoch": last.epoch,
         "phase": phase(&last.phase, &chain.writing),
         "replicas": last.replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>(),
+        "under_replicated": under_replicated_segments(state, info),
         "write_quorum": last.write_quorum,
         "first_offset": chain.first_offset,
         "next_offset": next_offset,
@@ -86,21 +89,34 @@ fn leader(broker: &Broker, chain: &Chain) -> Value {
     }
 }
 
-/// `TOPICS`: names, heads, tails, leaders, in order of name.
-pub fn topics(broker: &Broker) -> Vec<u8> {
+/// Returns a partition's high watermark: the leader's, or what this node knows if the leader did not report.
+pub fn high_watermark(states: &ReplicaStates, topic: &Topic) -> Offset {
+    topic.acknowledged_bounds().1.max(states.high_watermark(topic.id).unwrap_or_default())
+}
+
+/// `TOPICS`: names, heads, tails, leaders and in-sync replicas, in order of name.
+pub async fn topics(broker: &Broker) -> Vec<u8> {
+    let states = broker.replica_states().await;
     let mut topics = broker.log.topics.all();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
     let rows: Vec<Value> = topics
         .iter()
         .map(|topic| {
-            let (first_offset, next_offset) = topic.acknowledged_bounds();
+            let next_offset = high_watermark(&states, topic);
+            let replication = broker.log.metadata.view(|state| {
+                let (_, info) = state.topic_by_id(topic.id)?;
+                Some((states.in_sync(state, info), states.is_under_replicated(state, info)))
+            });
+            let (in_sync, is_under_replicated) = replication.unwrap_or_default();
             let chain = topic.chain();
             json!({
                 "topic": &*topic.name,
-                "first_offset": first_offset,
+                "first_offset": chain.first_offset,
                 "next_offset": next_offset,
                 "leader_node": leader(broker, &chain),
                 "segments": chain.links.len(),
+                "in_sync": in_sync,
+                "fully_replicated": !is_under_replicated,
             })
         })
         .collect();
@@ -137,23 +153,25 @@ struct Totals {
 
 impl Totals {
     fn of(state: &State) -> Self {
-        let lacks = |info: &TopicInfo| {
-            let wanted = state.wanted_copies(&info.config);
-            let stays = |replica: &&Replica| state.exists(replica) && !state.leaving.contains(&replica.node_id);
-            let is_weak = |segment: &&SegmentInfo| {
-                let whole = segment.replicas.iter().filter(|replica| !segment.short.contains(&replica.node_id));
-                whole.filter(stays).count() < wanted
-            };
-            info.segments.iter().filter(is_weak).count()
-        };
         Totals {
             topics: state.topics.keys().filter(|name| !name.contains('/')).count(),
             partitions: state.topics.len(),
             segments: state.topics.values().map(|info| info.segments.len()).sum(),
-            under_replicated: state.topics.values().map(lacks).sum(),
+            under_replicated: state.topics.values().map(|info| under_replicated_segments(state, info)).sum(),
             losses: state.topics.values().map(|info| info.losses).sum(),
         }
     }
+}
+
+/// Counts the segments of a partition for [`Totals::under_replicated`].
+fn under_replicated_segments(state: &State, info: &TopicInfo) -> usize {
+    let wanted = state.wanted_copies(&info.config);
+    let stays = |replica: &&Replica| state.exists(replica) && !state.leaving.contains(&replica.node_id);
+    let has_too_few = |segment: &&SegmentInfo| {
+        let complete = segment.replicas.iter().filter(|replica| !segment.short.contains(&replica.node_id));
+        complete.filter(stays).count() < wanted
+    };
+    info.segments.iter().filter(has_too_few).count()
 }
 
 /// Why the node takes no requests now; `None` if it does.
@@ -175,11 +193,36 @@ pub fn not_ready(broker: &Broker) -> Option<&'static str> {
     (!broker.settled.load(Ordering::Relaxed)).then_some("topics are being opened")
 }
 
-/// Why the others cannot do without one of them yet, though this node takes requests.
-pub fn not_counted(broker: &Broker) -> Option<&'static str> {
-    let is_member = broker.log.metadata.view(|state| state.nodes.len() > 1);
-    let lacks = is_member && !broker.log.has_copies.load(Ordering::Relaxed);
-    lacks.then_some("the node takes requests, but lacks records that were written while it was away")
+/// Returns why `/readyz` fails, or `None` if this node serves requests and another node may be taken down.
+pub async fn readiness_problem(broker: &Broker) -> Option<String> {
+    if let Some(reason) = not_ready(broker) {
+        return Some(reason.to_owned());
+    }
+    if !broker.log.metadata.is_voter() {
+        return Some("the node is not a Raft voter".to_owned());
+    }
+    let states = broker.replica_states().await;
+    let catching_up = broker.log.metadata.view(|state| {
+        let lagging = states.lagging_partitions(state, broker.log.config.node_id);
+        let (count, first) = (lagging.len(), lagging.first()?);
+        Some(format!("the node serves requests, but lacks records of {count} partition(s), including `{first}`"))
+    });
+    // Checked again: without a lease, no leader was asked.
+    catching_up.or_else(|| not_ready(broker).map(str::to_owned))
+}
+
+/// Counts the partitions that have fewer in-sync replicas than they should.
+pub fn under_replicated_partitions(state: &State, states: &ReplicaStates) -> usize {
+    state.topics.values().filter(|info| states.is_under_replicated(state, info)).count()
+}
+
+/// Adds the metrics that need the other nodes' reports. `METRICS` omits them, because it must not wait for a peer.
+pub async fn add_replica_metrics(broker: &Broker, metrics: &mut Value) {
+    let states = broker.replica_states().await;
+    broker.log.metadata.view(|state| {
+        metrics["lagging_partitions"] = states.lagging_partitions(state, broker.log.config.node_id).len().into();
+        metrics["under_replicated_partitions"] = under_replicated_partitions(state, &states).into();
+    });
 }
 
 /// Topics whose open segment this node leads.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::in_sync;
 use super::replication::messages::{Purpose, Spec};
 use super::replication::quorum::Answer;
 use super::topic::reader::{self, Limits};
@@ -115,6 +116,7 @@ async fn answer(log: &Arc<Log>, call: Call, batches: &Bytes) -> (CallReply, Byte
     match call {
         Call::Follow { index } => log.wait_applied(index).await,
         Call::Records { .. } => return records(log, &call).await,
+        Call::Report => return (CallReply::Report(in_sync::report(log)), Bytes::new()),
         // So that it can tell what is yet to come. If it cannot, what it promises and holds counts all the same.
         Call::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
@@ -124,7 +126,7 @@ async fn answer(log: &Arc<Log>, call: Call, batches: &Bytes) -> (CallReply, Byte
     }
     let (log, batches) = (Arc::clone(log), batches.clone());
     let answered = exec::spawn_blocking(move || match call {
-        Call::Follow { .. } | Call::Records { .. } => Ok((CallReply::Pong, Bytes::new())),
+        Call::Follow { .. } | Call::Records { .. } | Call::Report => Ok((CallReply::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader names none without a lease.
         Call::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
         Call::Ping => {

@@ -10,6 +10,7 @@
 
 pub mod append;
 pub mod calls;
+pub mod in_sync;
 pub mod lifecycle;
 pub mod producers;
 pub mod read;
@@ -22,6 +23,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Semaphore, watch};
 
+use self::lifecycle::catching_up::Backlog;
 use self::replication::copies::Copies;
 use self::replication::leader::LedSegments;
 use self::replication::queue::ReplicaQueue;
@@ -82,8 +84,8 @@ pub struct Log {
     pub applied_here: watch::Sender<u64>,
     /// Files that earlier runs left of removed segments are gone.
     pub cleaned: AtomicBool,
-    /// This run has had a copy of everything that was being written: see [`lifecycle::catching_up`].
-    pub has_copies: AtomicBool,
+    /// Segments that this node has yet to catch up with.
+    pub backlog: Backlog,
     /// How far the node has stopped.
     pub shutdown: Shutdown,
 }
@@ -113,7 +115,7 @@ impl Log {
             read_budget: ReadBudget::default(),
             applied_here,
             cleaned: AtomicBool::new(false),
-            has_copies: AtomicBool::new(false),
+            backlog: Backlog::default(),
             shutdown: Shutdown::default(),
         }
     }

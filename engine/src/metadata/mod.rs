@@ -279,6 +279,14 @@ impl Metadata {
         self.agent.leader()
     }
 
+    /// Returns whether this node votes. A node with a new disk does so only once its previous identity no longer counts
+    /// for any Raft quorum.
+    pub fn is_voter(&self) -> bool {
+        let metrics = self.agent.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.membership_config.membership().get_joint_config().iter().all(|voters| voters.contains(&metrics.id))
+    }
+
     /// Returns once everything that was committed before the call is applied here. Concurrent
     /// callers share one question to the Raft leader. `NoLeader`: nobody answered in time.
     pub async fn catch_up(&self) -> Result<(), MetadataError> {

@@ -12,7 +12,7 @@ use crate::support::cluster::Cluster;
 use crate::support::eventually;
 
 /// What a node tells a client of all nodes and topics.
-fn metadata(cluster: &Cluster, asked: u64) -> MetadataResponse {
+pub fn metadata(cluster: &Cluster, asked: u64) -> MetadataResponse {
     let mut stream = TcpStream::connect(cluster.node(asked).client_address()).expect("connects");
     let request = MetadataRequest::default().with_topics(None);
     stream.write_all(&frame(&request, 7, 1)).expect("is sent");

@@ -37,6 +37,8 @@ mod paused_leader;
 mod power_cuts;
 mod power_loss;
 mod raft_entries;
+mod replace_nodes;
+mod replica_health;
 mod rolling_restart;
 mod rollover_pause;
 mod rotation;

@@ -4,6 +4,8 @@
 //! frame      │ u32 length of the rest │ u8 kind │ u32 JSON bytes │ JSON: a request or a reply │ whole batches, or records ...
 //! ```
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +14,7 @@ use crate::log::replication::quorum::Answer;
 use crate::log::topic::reader::Limits;
 use crate::records::PREFIX_BYTES;
 use crate::store::{Certainty, FencedCopy};
-use crate::types::Offset;
+use crate::types::{Offset, SegmentUid};
 
 const CALL: u8 = 8;
 
@@ -63,6 +65,30 @@ pub enum Call {
         /// Records that it should have.
         count: u64,
     },
+    /// Requests a [`NodeReport`].
+    Report,
+}
+
+/// The state of one node's replicas: see [`crate::log::in_sync`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The process that reports.
+    pub run_id: u64,
+    /// Ids of the partitions in which the node lacks data.
+    pub lagging: BTreeSet<u64>,
+    /// The partitions that the node leads.
+    pub led: Vec<LedPartition>,
+}
+
+/// A leader's report on one partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LedPartition {
+    /// The open segment.
+    pub uid: SegmentUid,
+    /// The first offset that is not committed.
+    pub high_watermark: Offset,
+    /// Node ids of the followers that lag in the open segment.
+    pub lagging: Vec<u64>,
 }
 
 /// In the place of an epoch that was promised: this copy is still being read, and will be answered for.
@@ -105,6 +131,8 @@ pub enum CallReply {
     },
     /// So many records, from the first one on; none if it is another disk than the one that was meant.
     Held(u64),
+    /// The response to [`Call::Report`].
+    Report(NodeReport),
     /// It could not be done.
     Failed {
         /// Why.

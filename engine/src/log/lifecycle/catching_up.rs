@@ -1,109 +1,170 @@
-//! Whether this node has, after its start, a copy of everything that is being written.
+//! Tracks which data this node should hold but does not hold yet. Readiness and the ISR are derived from it.
 //!
-//! Whoever restarts one node after the other stops the next one as soon as this one is ready. What was written while it was
-//! away may have only two copies, and would have to wait for one of them then.
+//! An operator stops the next node, or replaces its disk, as soon as this one reports ready.
+//!
+//! **Invariant:** a partition counts as caught up only on evidence, never after a timeout. At startup, every segment
+//! that lists this node as a replica or is under-replicated enters the [`Backlog`]. It leaves in one of these ways:
+//!
+//! | segment | evidence |
+//! |---|---|
+//! | sealed | repair has verified or fetched the local replica |
+//! | open | its leader reports that the local replica has caught up since it reconnected |
+//! | under-replicated | it has all its replicas again, on any nodes |
+//! | any | it was deleted, or recorded as lost because no replica can supply it |
+//!
+//! The backlog is rebuilt from the metadata at every start, so a restart during a repair forgets nothing. A running
+//! node falls behind again if repair finds one of its replicas incomplete, or if it has missed a segment of a topic
+//! that needs a replica on every node.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use crate::log::Log;
-use crate::metadata::state::{Phase, Replica, SegmentAt};
+use crate::log::in_sync::ReplicaStates;
+use crate::machine::lock::lock;
+use crate::metadata::state::{Phase, Replica, SegmentAt, SegmentInfo, State, TopicInfo};
 use crate::types::SegmentUid;
 
-/// How often it looks.
+/// Interval between updates while the backlog has entries.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// For so long nothing must be lacking: a leader connects first, and tells a moment later what there is.
-const STEADY: Duration = Duration::from_secs(1);
-/// A slow disk may never keep up, and a full one takes nothing.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Interval between checks of an empty backlog.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Waits for it, and notes it.
+/// Segments that this node may have to hold and is not known to hold completely. `None` until the node has current
+/// metadata. Lock order: the metadata first.
+#[derive(Debug, Default)]
+pub struct Backlog(Mutex<Option<HashSet<SegmentUid>>>);
+
+impl Backlog {
+    /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
+    pub fn initialize(&self, state: &State, me: &Replica, run_id: u64) {
+        let mut segments = HashSet::new();
+        for topic in state.topics.values() {
+            let led_by_this_process = |info: &SegmentInfo| (info.leader, info.leader_run) == (me.node_id, run_id);
+            let due =
+                topic.segments.iter().filter(|info| !led_by_this_process(info) && concerns(state, topic, info, me));
+            segments.extend(due.map(|info| uid(topic, info)));
+        }
+        let previous = lock(&self.0).replace(segments);
+        assert!(previous.is_none(), "the backlog is initialized once");
+    }
+
+    /// Records that the local replica of a segment is incomplete.
+    pub fn insert(&self, uid: SegmentUid) {
+        if let Some(segments) = &mut *lock(&self.0) {
+            segments.insert(uid);
+        }
+    }
+
+    /// Records that nothing is left to fetch for a segment.
+    pub fn remove(&self, uid: SegmentUid) {
+        if let Some(segments) = &mut *lock(&self.0) {
+            segments.remove(&uid);
+        }
+    }
+
+    /// Returns the ids of the partitions in which this node lacks data.
+    pub fn lagging_partitions(&self, state: &State, me: &Replica) -> BTreeSet<u64> {
+        // A single node has no source to catch up from.
+        if state.nodes.len() <= 1 {
+            return BTreeSet::new();
+        }
+        let backlog = lock(&self.0);
+        let lacks = |topic: &TopicInfo, info: &SegmentInfo| {
+            if backlog.as_ref().is_none_or(|segments| segments.contains(&uid(topic, info))) {
+                concerns(state, topic, info, me)
+            } else if info.replicas.contains(me) {
+                info.short.contains(&me.node_id)
+            } else {
+                is_required(state, topic, info, me)
+            }
+        };
+        let lagging = state.topics.values().filter(|topic| topic.segments.iter().any(|info| lacks(topic, info)));
+        lagging.map(|topic| topic.id).collect()
+    }
+
+    /// Drops the segments that are gone or no longer concern this node. Returns the open segments that remain, or
+    /// `None` if the backlog is empty.
+    fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
+        let mut backlog = lock(&self.0);
+        let mut open = Vec::new();
+        let Some(segments) = &mut *backlog else { return Some(open) };
+        segments.retain(|uid| {
+            let Some((_, topic)) = state.topic_by_id(uid.topic_id) else { return false };
+            let Ok(index) = topic.segments.binary_search_by_key(&uid.number, |info| info.number) else { return false };
+            let info = &topic.segments[index];
+            if info.phase == Phase::Open && info.replicas.contains(me) {
+                open.push(SegmentAt { uid: *uid, epoch: info.epoch });
+            }
+            concerns(state, topic, info, me)
+        });
+        if segments.is_empty() {
+            segments.shrink_to_fit();
+            return None;
+        }
+        Some(open)
+    }
+}
+
+fn uid(topic: &TopicInfo, info: &SegmentInfo) -> SegmentUid {
+    SegmentUid { topic_id: topic.id, number: info.number }
+}
+
+/// Returns whether this node is a replica of the segment, or could become one because the segment has too few.
+fn concerns(state: &State, topic: &TopicInfo, info: &SegmentInfo, me: &Replica) -> bool {
+    info.replicas.contains(me)
+        || (!state.leaving.contains(&me.node_id) && has_too_few(state, topic, info, &state.leaving))
+}
+
+/// Returns whether the segment is missing a replica that no other node can provide. The replicas of a node that is
+/// being decommissioned count here, or a planned decommission would make all remaining nodes unready at once.
+fn is_required(state: &State, topic: &TopicInfo, info: &SegmentInfo, me: &Replica) -> bool {
+    state.members() <= topic.config.replicas as usize
+        && !state.leaving.contains(&me.node_id)
+        && has_too_few(state, topic, info, &state.given_up)
+}
+
+fn has_too_few(state: &State, topic: &TopicInfo, info: &SegmentInfo, excluded: &BTreeSet<u64>) -> bool {
+    let counts = |replica: &&Replica| state.exists(replica) && !excluded.contains(&replica.node_id);
+    info.replicas.iter().filter(counts).count() < state.wanted_copies(&topic.config)
+}
+
+/// Removes from the backlog what repair does not: open segments, and segments that no longer concern this node. Runs
+/// until the broker stops.
 pub async fn run(log: Arc<Log>) {
-    let caught_up = async {
-        log.metadata.was_ready().await;
-        log.in_step().await;
-        wait(&log).await;
+    let update = async {
+        loop {
+            match log.metadata.view(|state| log.backlog.prune(state, &log.copies.me)) {
+                Some(open) => {
+                    confirm(&log, open).await;
+                    tokio::time::sleep(INTERVAL).await;
+                }
+                None => tokio::time::sleep(IDLE_INTERVAL).await,
+            }
+        }
     };
     tokio::select! {
-        () = caught_up => log.has_copies.store(true, Ordering::Relaxed),
+        () = update => {}
         () = log.shutdown.stopping() => {}
     }
 }
 
-async fn wait(log: &Log) {
-    let began = Instant::now();
-    let (mut lacked_at, mut committed) = (began, HashMap::new());
-    while began.elapsed() < PATIENCE {
-        let followed = followed(log);
-        if followed.is_empty() {
-            return;
-        }
-        // All of them, so that the next look knows how far each was committed.
-        if followed.iter().filter(|copy| is_lacking(log, copy, &mut committed)).count() > 0 {
-            lacked_at = Instant::now();
-        } else if lacked_at.elapsed() >= STEADY {
-            return;
-        }
-        tokio::time::sleep(INTERVAL).await;
+/// Removes the open segments whose leaders report the local replica as caught up.
+async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
+    // Checked before the leaders are asked: until a leader has reconnected, it reports on the previous process.
+    open.retain(|at| log.copies.get(at.uid).is_some_and(|replica| replica.reports.is_connected(*at)));
+    if open.is_empty() {
+        return;
     }
-    tracing::warn!("some of this node's copies still lack records; it counts as ready all the same");
-}
-
-/// An open segment that this run does not lead, and of which there is or should be a copy here.
-struct Followed {
-    at: SegmentAt,
-    /// There is one, as the metadata say.
-    is_named: bool,
-}
-
-fn followed(log: &Log) -> Vec<Followed> {
-    let (me, run_id) = (log.config.node_id, log.metadata.run_id());
-    log.metadata.view(|state| {
-        let stays = !state.leaving.contains(&me);
-        let counts = |copy: &&Replica| state.exists(copy) && !state.leaving.contains(&copy.node_id);
-        let all = state.topics.values().map(|info| (info, info.last()));
-        // What an earlier run of this node has led is yet to be recovered. What is being recovered waits for others.
-        let all = all.filter(|(_, last)| last.phase == Phase::Open && (last.leader, last.leader_run) != (me, run_id));
-        all.filter_map(|(info, last)| {
-            let is_named = log.copies.is_named(&last.replicas);
-            let is_weak = last.replicas.iter().filter(counts).count() < state.wanted_copies(&info.config);
-            let uid = SegmentUid { topic_id: info.id, number: last.number };
-            (is_named || (is_weak && stays)).then_some(Followed { at: SegmentAt { uid, epoch: last.epoch }, is_named })
-        })
-        .collect()
-    })
-}
-
-/// Is the copy missing, not fed yet, or behind what was committed at the last look?
-fn is_lacking(log: &Log, followed: &Followed, committed: &mut HashMap<SegmentUid, u64>) -> bool {
-    let Some(copy) = log.copies.get(followed.at.uid).filter(|_| followed.is_named) else { return true };
-    let before = committed.insert(followed.at.uid, copy.segment.committed()).unwrap_or(0);
-    !copy.reports.is_connected(followed.at) || copy.segment.watermark() < before
-}
-
-#[cfg(all(test, not(feature = "sim")))]
-mod tests {
-    use crate::node::test_nodes::{RECORDS, Running, eventually};
-    use crate::types::TopicSettings;
-
-    #[test]
-    fn a_node_that_comes_back_counts_once_it_has_a_copy_of_what_is_being_written() {
-        let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-        let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
-        let mut client = nodes[0].client();
-        client.register("t", TopicSettings::default()).expect("is registered");
-        drop(nodes.pop());
-        let copies = |node: &Running| node.log().metadata.view(|state| state.topics["t"].last().replicas.len());
-        eventually("a segment has no copy there", || {
-            (0..RECORDS).for_each(|_| drop(client.put("t", b"a record")));
-            (copies(&nodes[0]) == 2).then_some(())
-        });
-        let back = Running::start(3, dirs[2].path(), &[&nodes[0]]);
-        back.runtime.block_on(super::run(std::sync::Arc::clone(back.log())));
-        assert_eq!(copies(&back), 3);
+    let states = ReplicaStates::collect(log, &BTreeSet::new()).await;
+    for at in open {
+        if states.lagging_followers(at.uid).is_some_and(|lagging| !lagging.contains(&log.config.node_id)) {
+            log.backlog.remove(at.uid);
+        }
     }
 }
+
+#[cfg(test)]
+#[path = "catching_up_tests.rs"]
+pub(crate) mod tests;

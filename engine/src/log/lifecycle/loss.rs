@@ -15,7 +15,7 @@ use crate::log::calls::messages::{Call, CallReply};
 use crate::log::calls::{call, given_up};
 use crate::log::topic::Topic;
 use crate::metadata::spec::segment_spec;
-use crate::metadata::state::{Command, Phase, SegmentInfo};
+use crate::metadata::state::{Command, Outcome, Phase, SegmentInfo};
 use crate::types::SegmentUid;
 
 /// Has the loss recorded if no copy of a sealed segment is whole. False: one is. An error: not every disk
@@ -42,9 +42,13 @@ pub async fn record(log: &Arc<Log>, topic: &Topic, info: &SegmentInfo) -> io::Re
         return Ok(false);
     }
     let (from, next) = (info.base_offset + left, info.base_offset + count);
-    tracing::error!(topic = %topic.name, segment = %uid, %from, %next, "acknowledged records are lost: no copy holds them");
     let command = Command::RecordLoss { uid, replicas: info.replicas.clone(), count, left };
-    log.metadata.propose(command).await.map_err(io::Error::other)?;
+    let outcome = log.metadata.propose(command).await;
+    // Stale: the replicas were deleted or moved since the repair was planned.
+    if !matches!(outcome, Ok(Outcome::Stale)) {
+        tracing::error!(topic = %topic.name, segment = %uid, %from, %next, "acknowledged records are lost: no copy holds them");
+    }
+    outcome.map_err(io::Error::other)?;
     log.in_step().await;
     Ok(true)
 }

@@ -9,6 +9,12 @@
 //!
 //! Copies are checked batch by batch as they come. Nodes that could take a copy take turns: the
 //! first one in the ring at once, the next one only if that has not happened for a while.
+//!
+//! The segments of a round are repaired concurrently, within [`limits`]. A segment gives up its slot once its bytes
+//! are written, so the store fsyncs many files together and the Raft leader puts many `SetReplicas` into one entry.
+
+mod limits;
+mod transfer;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -16,37 +22,33 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::limits::Limits;
+use self::transfer::{blocking, mend, mend_damage, open, pull};
 use super::{decommission, loss, removal};
 use crate::bugs::{self, Bug};
 use crate::log::Log;
-use crate::log::calls::messages::{Call, CallReply};
-use crate::log::calls::{call, given_up};
 use crate::log::topic::Topic;
 use crate::machine::exec;
-use crate::metadata::spec::segment_spec;
 use crate::metadata::state::{Command, NodeInfo, Outcome, Phase, Replica, SegmentInfo, State, TopicInfo};
-use crate::store::{BatchError, Segment, StoreError};
+use crate::store::{Segment, StoreError};
 use crate::types::SegmentUid;
 
 /// How often it looks.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node that has just started looks whether its leftovers are gone.
 const CLEANED_CHECK: Duration = Duration::from_millis(10);
-/// How long a segment must lack copies before the first node adds one, and each further one. (The simulation
+/// Delay before a failed repair is retried, and before the next node in turn adds a missing replica. (The simulation
 /// is over after some seconds, and wants to see repairs among other troubles.)
 const GRACE: Duration = if cfg!(feature = "sim") { Duration::from_millis(300) } else { Duration::from_secs(5) };
-/// Bytes fetched at once, and the pause afterwards: about 50 MB/s at most.
-const FETCH_BYTES: usize = 1 << 20;
-const FETCH_PAUSE: Duration = Duration::from_millis(20);
 /// Least number of topics and segments to remember at which it is worth to look for those that are gone.
 const FORGET_AT_MIN: usize = 1024;
 /// A node takes no further copy if that would leave less than another segment and this.
 const ROOM_BYTES: u64 = 4 << 20;
 /// Segments that are worked on in one round.
-const JOBS_MAX: usize = 64;
+const JOBS_MAX: usize = 128;
 
 /// What this node knows from earlier rounds.
 #[derive(Default)]
@@ -97,6 +99,16 @@ struct Job {
     kind: Kind,
 }
 
+impl Job {
+    fn uid(&self) -> SegmentUid {
+        SegmentUid { topic_id: self.topic_id, number: self.info.number }
+    }
+
+    fn bytes(&self) -> u64 {
+        if let Phase::Sealed { bytes, .. } = self.info.phase { bytes } else { 0 }
+    }
+}
+
 /// The work of one round, at most [`JOBS_MAX`] of each.
 #[derive(Default)]
 struct Jobs {
@@ -117,35 +129,62 @@ enum Kind {
 pub async fn run(log: Arc<Log>) {
     let stopping = log.shutdown.stopping();
     tokio::pin!(stopping);
-    let mut memory = Memory::default();
-    // After a crash readers wait for the first look.
-    let mut pause = Duration::ZERO;
-    loop {
+    // A copy that is fetched before the metadata name it must not pass for a leftover.
+    while !log.cleaned.load(Ordering::Acquire) {
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = &mut stopping => return,
-        }
-        // A copy that is fetched before the metadata name it must not pass for a leftover.
-        if !log.cleaned.load(Ordering::Acquire) {
-            pause = CLEANED_CHECK;
-            continue;
-        }
-        let round = async {
-            mend_damage(&log).await;
-            let jobs = log.metadata.view(|state| plan(&log, state, &mut memory));
-            discard(&log, std::mem::take(&mut memory.given_up)).await;
-            let mut more = jobs.len() >= JOBS_MAX;
-            for job in jobs {
-                more &= perform(&log, job, &mut memory).await;
-            }
-            decommission::round(&log, &memory.whole).await;
-            more
-        };
-        tokio::select! {
-            more = round => pause = if more { Duration::ZERO } else { INTERVAL },
+            () = tokio::time::sleep(CLEANED_CHECK) => {}
             () = &mut stopping => return,
         }
     }
+    log.metadata.view(|state| log.backlog.initialize(state, &log.copies.me, log.metadata.run_id()));
+    let limits = Arc::new(Limits::new(log.config.repair_bytes_per_second));
+    let mut memory = Memory::default();
+    let rounds = async {
+        loop {
+            let more = round(&log, &limits, &mut memory).await;
+            tokio::time::sleep(if more { Duration::ZERO } else { INTERVAL }).await;
+        }
+    };
+    tokio::select! {
+        () = rounds => {}
+        () = stopping => {}
+    }
+}
+
+/// Repairs up to [`JOBS_MAX`] segments. Returns whether the next round should start at once.
+async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut Memory) -> bool {
+    mend_damage(log, limits).await;
+    let jobs = log.metadata.view(|state| plan(log, state, memory));
+    // The reconciler removes a replica that a seal has left out. That must not hit the one fetched in its place.
+    log.in_step().await;
+    discard(log, std::mem::take(&mut memory.given_up)).await;
+    let is_full = jobs.len() >= JOBS_MAX;
+    let mut running = JoinSet::new();
+    for job in jobs {
+        let (log, limits) = (Arc::clone(log), Arc::clone(limits));
+        running.spawn(async move { (job.uid(), perform(&log, &limits, &job).await) });
+    }
+    let mut progressed = false;
+    // A task is cancelled only when the runtime shuts down, and one that panicked is planned again.
+    while let Some(joined) = running.join_next().await {
+        let Ok((uid, done)) = joined else { continue };
+        progressed |= done.is_ok();
+        memory.failed_at.remove(&uid);
+        match done {
+            Ok(true) => {
+                memory.whole.insert(uid);
+                memory.lacking_since.remove(&uid);
+                log.backlog.remove(uid);
+            }
+            Ok(false) => {}
+            Err(error) => {
+                tracing::info!(segment = %uid, %error, "failed to repair a replica; will retry");
+                memory.failed_at.insert(uid, Instant::now());
+            }
+        }
+    }
+    decommission::round(log, &memory.whole).await;
+    is_full && progressed
 }
 
 /// Removes what was fetched in vain: it would stay until the next start.
@@ -223,72 +262,58 @@ fn plan_topic(log: &Log, state: &State, topic: &TopicInfo, memory: &mut Memory, 
     settled
 }
 
-/// Whose turn it is to take a copy: 1 for the first node in the ring that has none.
+/// Whose turn it is to take a copy: 0 for the first node in the ring that has none.
 fn turn(log: &Log, state: &State, sound: &[Replica], uid: SegmentUid) -> u32 {
     let has = |node_id: &&u64| sound.iter().any(|replica| replica.node_id == **node_id);
     let takes = |node_id: &&u64| !has(node_id) && !state.leaving.contains(*node_id);
     let others: Vec<u64> = state.nodes.keys().filter(takes).copied().collect();
     let first = (uid.topic_id + uid.number) as usize % others.len().max(1);
     let mut ring = others.iter().cycle().skip(first).take(others.len());
-    1 + ring.position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
+    ring.position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
 }
 
-/// False: it could not be done yet.
-async fn perform(log: &Arc<Log>, job: Job, memory: &mut Memory) -> bool {
-    let uid = SegmentUid { topic_id: job.topic_id, number: job.info.number };
-    let Some(topic) = log.topics.by_id(job.topic_id) else { return false };
-    let done = match job.kind {
-        Kind::Check => match check(log, &topic, &job).await {
-            Ok(true) if job.info.short.contains(&log.config.node_id) => say_whole(log, &job).await,
+/// Repairs one segment. Returns whether the local replica is complete; if not, the segment has changed.
+async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool> {
+    let Some(topic) = log.topics.by_id(job.topic_id) else { return Err(io::ErrorKind::NotFound.into()) };
+    match job.kind {
+        Kind::Check => match check(log, limits, &topic, job).await {
+            Ok(true) if job.info.short.contains(&log.config.node_id) => say_whole(log, job).await,
             checked => checked,
         },
-        Kind::Adopt => match adopt(log, &topic, &job).await {
-            // Every disk that had it was replaced or is lost, so nobody is left to notice.
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound
-                    && job.sound.iter().all(|replica| given_up(log).contains(&replica.node_id)) =>
-            {
-                loss::record(log, &topic, &job.info).await.map(|_| false)
+        Kind::Adopt => match adopt(log, limits, &topic, job).await {
+            // No replica could supply it. If none holds it, recording the loss ends the wait.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && loss::record(log, &topic, &job.info).await? => {
+                Ok(false)
             }
             adopted => adopted.map(|()| true),
         },
-    };
-    memory.failed_at.remove(&uid);
-    match &done {
-        Ok(true) => {
-            memory.whole.insert(uid);
-            memory.lacking_since.remove(&uid);
-        }
-        Ok(false) => {}
-        // Its flush is under way, which is no reason for the others to wait.
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            memory.failed_at.insert(uid, Instant::now());
-            return true;
-        }
-        Err(error) => {
-            tracing::info!(segment = %uid, %error, "a copy could not be repaired yet");
-            memory.failed_at.insert(uid, Instant::now());
-        }
     }
-    done.is_ok()
 }
 
 /// Completes a copy that metadata name here. False: the segment has changed, and is to be looked at again.
-async fn check(log: &Arc<Log>, topic: &Arc<Topic>, job: &Job) -> io::Result<bool> {
+async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, job: &Job) -> io::Result<bool> {
     let Some(segment) = topic.segment(job.info.number) else { return Err(io::ErrorKind::NotFound.into()) };
     if segment.is_being_finished() {
-        return Err(io::ErrorKind::WouldBlock.into());
+        // Until its fsync has succeeded, it may look complete and not be.
+        segment.finished().await;
     }
+    let slot = limits.admit(job.bytes()).await;
     let looked_at = segment.clone();
     let is_whole = blocking(move || looked_at.is_whole()).await;
     if matches!(is_whole, Ok(true)) {
         return Ok(true);
     }
+    let uid = job.uid();
+    // Readiness waits for this replica only if there is another one to repair it from.
+    if job.sound.iter().any(|replica| replica.node_id != log.config.node_id) {
+        log.backlog.insert(uid);
+    } else {
+        log.backlog.remove(uid);
+    }
     if let Some(damaged) = damaged_only(&segment).await? {
         // The next look finds out whether the rest is on the device.
-        return mend(log, topic, &segment, &job.info, damaged).await.map(|()| false);
+        return mend(log, limits, topic, &segment, &job.info, damaged).await.map(|()| false);
     }
-    let uid = SegmentUid { topic_id: topic.id, number: job.info.number };
     tracing::info!(segment = %uid, "this node's copy is not whole; the rest is fetched");
     let mut copy = segment;
     if !copy.has_other_copies() || copy.failure().is_some() || is_whole.is_err() {
@@ -302,7 +327,9 @@ async fn check(log: &Arc<Log>, topic: &Arc<Topic>, job: &Job) -> io::Result<bool
         });
         copy = fresh;
     }
-    match complete(log, topic, &copy, job).await {
+    let completed = complete(log, limits, topic, &copy, job).await;
+    drop(slot);
+    match completed {
         Err(_) if loss::record(log, topic, &job.info).await? => Ok(false),
         Ok(()) if copy.finished().await => Ok(true),
         Ok(()) => Err(not_ended()),
@@ -312,7 +339,7 @@ async fn check(log: &Arc<Log>, topic: &Arc<Topic>, job: &Job) -> io::Result<bool
 
 /// Has the metadata know that this node's copy lacks nothing any more. False: they have changed meanwhile.
 async fn say_whole(log: &Log, job: &Job) -> io::Result<bool> {
-    let uid = SegmentUid { topic_id: job.topic_id, number: job.info.number };
+    let uid = job.uid();
     let copies = &job.info.replicas;
     let command = Command::SetReplicas { run_id: log.metadata.run_id(), uid, from: copies.clone(), to: copies.clone() };
     Ok(log.metadata.propose(command).await.map_err(io::Error::other)? != Outcome::Stale)
@@ -323,11 +350,11 @@ fn not_ended() -> io::Error {
 }
 
 /// Fetches what a copy lacks at its end, and then puts sound records in the place of damaged ones.
-async fn complete(log: &Arc<Log>, topic: &Topic, segment: &Segment, job: &Job) -> io::Result<()> {
-    pull(log, topic, segment, job).await?;
+async fn complete(log: &Arc<Log>, limits: &Limits, topic: &Topic, segment: &Segment, job: &Job) -> io::Result<()> {
+    pull(log, limits, topic, segment, job).await?;
     let looked_at = segment.clone();
     let damaged = blocking(move || looked_at.damaged()).await?;
-    mend(log, topic, segment, &job.info, damaged).await
+    mend(log, limits, topic, segment, &job.info, damaged).await
 }
 
 /// The damaged ranges, if damage is all that is wrong with the copy.
@@ -344,21 +371,21 @@ async fn damaged_only(segment: &Segment) -> io::Result<Option<Vec<std::ops::Rang
 }
 
 /// Fetches a whole copy and has this node named.
-async fn adopt(log: &Arc<Log>, topic: &Arc<Topic>, job: &Job) -> io::Result<()> {
-    let uid = SegmentUid { topic_id: topic.id, number: job.info.number };
+async fn adopt(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, job: &Job) -> io::Result<()> {
+    let uid = job.uid();
+    let slot = limits.admit(job.bytes()).await;
     // What an earlier attempt has fetched is there already.
     let fetched_bytes = log.copies.get(uid).map_or(0, |copy| copy.segment.size_bytes());
     let free_bytes = log.store.free_bytes();
     // If no other copy is left, nothing can be fetched, and what is here may be the only one.
-    if let Phase::Sealed { bytes, .. } = job.info.phase
-        && !job.sound.is_empty()
-        && (1..(2 * bytes + ROOM_BYTES).saturating_sub(fetched_bytes)).contains(&free_bytes)
+    if !job.sound.is_empty() && (1..(2 * job.bytes() + ROOM_BYTES).saturating_sub(fetched_bytes)).contains(&free_bytes)
     {
         return Err(io::Error::new(io::ErrorKind::StorageFull, "new records need the space that is left here"));
     }
     let segment = open(log, topic, &job.info).await?;
     let fetched = async {
-        pull(log, topic, &segment, job).await?;
+        pull(log, limits, topic, &segment, job).await?;
+        drop(slot);
         Ok::<bool, io::Error>(segment.finished().await)
     };
     if !bugs::is_on(Bug::UnfetchedCopyNamed) && !fetched.await? {
@@ -381,107 +408,6 @@ async fn adopt(log: &Arc<Log>, topic: &Arc<Topic>, job: &Job) -> io::Result<()> 
     }
     tracing::info!(segment = %uid, "this node holds a copy now");
     Ok(())
-}
-
-/// What is here of a copy, ready to take the rest.
-async fn open(log: &Arc<Log>, topic: &Arc<Topic>, info: &SegmentInfo) -> io::Result<Segment> {
-    let spec = segment_spec(topic.id, &topic.config(), info);
-    let opener = Arc::clone(log);
-    let copy = blocking(move || opener.copies.open(spec)).await?;
-    if let Some(failure) = copy.segment.failure() {
-        // It takes nothing any more; the next round opens it anew.
-        log.copies.remove(spec.uid);
-        return Err(io::Error::other(failure));
-    }
-    if let Phase::Sealed { count, .. } = info.phase {
-        copy.segment.end_at(count);
-    }
-    Ok(copy.segment)
-}
-
-/// Fetches everything that the copy lacks.
-async fn pull(log: &Arc<Log>, topic: &Topic, segment: &Segment, job: &Job) -> io::Result<()> {
-    let count = segment.sealed_count().unwrap_or(0);
-    while segment.watermark() < count {
-        let from = segment.watermark();
-        let (bytes, _) = fetch(log, topic, &job.info, from).await?;
-        let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.promised()));
-        blocking(move || store(&segment, epoch, &bytes)).await?;
-        tokio::time::sleep(FETCH_PAUSE).await;
-    }
-    Ok(())
-}
-
-fn store(segment: &Segment, epoch: u64, bytes: &Bytes) -> Result<(), BatchError> {
-    while let Err(error) = segment.append_batches(epoch, bytes) {
-        match error {
-            BatchError::Store(StoreError::PoolEmpty) => std::thread::sleep(FETCH_PAUSE),
-            error => return Err(error),
-        }
-    }
-    segment.start_writing();
-    Ok(segment.wait_watermark_blocking(segment.next_index())?)
-}
-
-/// Whole batches from `from` on, of whichever other copy has them, and the index after their last record.
-async fn fetch(log: &Arc<Log>, topic: &Topic, info: &SegmentInfo, from: u64) -> io::Result<(Bytes, u64)> {
-    let spec = segment_spec(topic.id, &topic.config(), info).into();
-    for replica in info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id) {
-        let read = Call::Read { spec, from, max_bytes: FETCH_BYTES };
-        if let Ok((CallReply::Batches { end_index, .. }, bytes)) = call(log, replica.node_id, read, &Bytes::new()).await
-            && end_index > from
-        {
-            return Ok((bytes, end_index));
-        }
-    }
-    Err(io::Error::new(io::ErrorKind::NotFound, "no other copy can be read"))
-}
-
-/// Mends what readers came upon.
-async fn mend_damage(log: &Arc<Log>) {
-    let found = log.copies.take_damage();
-    for (uid, index) in found {
-        let Some(topic) = log.topics.by_id(uid.topic_id) else { continue };
-        let info = log.metadata.view(|state| {
-            let (_, info) = state.topic_by_id(uid.topic_id)?;
-            info.segments.iter().find(|segment| segment.number == uid.number).cloned()
-        });
-        let (Some(segment), Some(info)) = (topic.segment(uid.number), info) else { continue };
-        // How far it reaches, the next readers will find out.
-        let range = index..index + 1;
-        if let Err(error) = mend(log, &topic, &segment, &info, vec![range]).await {
-            tracing::warn!(segment = %uid, index, %error, "damaged records cannot be mended");
-        }
-    }
-}
-
-/// Puts another node's bytes in the place of damaged records: all of them, however many.
-async fn mend(
-    log: &Arc<Log>,
-    topic: &Topic,
-    segment: &Segment,
-    info: &SegmentInfo,
-    damaged: Vec<std::ops::Range<u64>>,
-) -> io::Result<()> {
-    for range in damaged {
-        let mut next = range.start;
-        while next < range.end {
-            let (bytes, end_index) = fetch(log, topic, info, next).await?;
-            let mended = segment.clone();
-            blocking(move || mended.mend(&bytes)).await?;
-            next = end_index;
-            tokio::time::sleep(FETCH_PAUSE).await;
-        }
-        tracing::warn!(segment = %segment.spec().uid, ?range, "damaged records were mended from another copy");
-    }
-    Ok(())
-}
-
-/// Runs what blocks, on a thread that may.
-async fn blocking<T: Send + 'static, E: std::error::Error + Send + Sync + 'static>(
-    work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> io::Result<T> {
-    exec::spawn_blocking(work).await.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
 #[cfg(test)]

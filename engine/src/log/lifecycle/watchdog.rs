@@ -25,6 +25,8 @@ const _: () = assert!(rollover::DRAIN_TIMEOUT.as_millis() < STUCK_AFTER.as_milli
 const STRENGTH_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long a set must lack a node, and a spare one be there, before the segment is closed.
 const WEAK_AFTER: Duration = Duration::from_secs(5);
+/// The same for a set with too few replicas. It only gives the Raft leader time to learn that the spare node is usable.
+const SPARE_AFTER: Duration = Duration::from_millis(500);
 /// A topic is not rolled over for this again before so long: the choice is the Raft leader's.
 const WEAK_PAUSE: Duration = Duration::from_secs(30);
 /// The same where a node of the set takes no more records of a segment: its disk may never do so again.
@@ -101,6 +103,8 @@ struct Strength {
     /// Likewise, because a copy had failed.
     renewed_at: HashMap<u64, Instant>,
     spare_since: HashMap<u64, Instant>,
+    /// The nodes' processes at the last check.
+    run_ids: Vec<u64>,
 }
 
 impl Strength {
@@ -139,20 +143,27 @@ impl Strength {
         let weak: Vec<Weak> = may_be_weak(log).into_iter().filter_map(|topic| weakness(log, topic)).collect();
         self.weak_since.retain(|id, _| weak.iter().any(|weak| weak.topic.id == *id));
         self.rolled_at.retain(|_, at| at.elapsed() < WEAK_PAUSE);
+        let run_ids: Vec<u64> = log.metadata.view(|state| state.nodes.values().map(|node| node.run_id).collect());
+        if run_ids != self.run_ids {
+            // A node has started, and its readiness may wait for a rollover.
+            self.rolled_at.clear();
+            self.run_ids = run_ids;
+        }
         if weak.is_empty() {
             self.spare_since.clear();
             return Vec::new();
         }
         self.probe(log, weak.iter().flat_map(|weak| weak.spares.iter().copied()).collect()).await;
         let mut due = Vec::new();
-        for Weak { topic, spares, leaving } in weak {
+        for Weak { topic, spares, leaving, too_few } in weak {
             let since = *self.weak_since.entry(topic.id).or_insert_with(Instant::now);
             let spare_for =
                 spares.iter().filter_map(|node_id| self.spare_since.get(node_id)).map(Instant::elapsed).max();
             let paused = self.rolled_at.contains_key(&topic.id);
             // A node that is to leave is kept while nobody can take its place.
             let may_go = leaving && (spares.is_empty() || spare_for.is_some());
-            if (may_go || (since.elapsed() >= WEAK_AFTER && over(spare_for, WEAK_AFTER))) && !paused {
+            let may_grow = too_few && over(spare_for, SPARE_AFTER);
+            if (may_go || may_grow || (since.elapsed() >= WEAK_AFTER && over(spare_for, WEAK_AFTER))) && !paused {
                 self.rolled_at.insert(topic.id, Instant::now());
                 due.push(topic);
             }
@@ -187,6 +198,8 @@ struct Weak {
     spares: HashSet<u64>,
     /// A node of the set is to leave.
     leaving: bool,
+    /// The set has fewer replicas on existing disks than the topic requires.
+    too_few: bool,
 }
 
 /// Topics led here for whose open segment there is another node, or which has one that is to leave. One pass over the
@@ -228,8 +241,9 @@ fn weakness(log: &Log, topic: Arc<Topic>) -> Option<Weak> {
     let spares: HashSet<u64> = nodes.difference(&set).copied().collect();
     // Nobody else could recover the only copy, so its leader gives it away.
     let is_stranded = set.len() == 1 && log.store.health().refusal().is_some();
-    let lacks = !spares.is_empty() && (set.len() < full || is_stranded || away());
-    (leaving || lacks).then_some(Weak { topic, spares, leaving })
+    let too_few = set.len() < full;
+    let lacks = !spares.is_empty() && (too_few || is_stranded || away());
+    (leaving || lacks).then_some(Weak { topic, spares, leaving, too_few })
 }
 
 #[cfg(all(test, not(feature = "sim")))]

@@ -194,6 +194,9 @@ impl LedSegment {
         if copy.feed == Feed::Behind {
             self.streams[index].push_laggard(self.at.uid);
         }
+        // A restarted follower does not know the high watermark, and an idle partition sends no batch to carry it.
+        copy.commit_due = true;
+        self.streams[index].push_commit(self.at);
     }
 
     /// A copy accepts no batches of this segment, at least for now.
@@ -334,6 +337,19 @@ impl LedSegment {
         let progress = lock(&self.progress);
         let copies = progress.copies.iter().zip(&self.streams);
         copies.filter(|(copy, _)| is_short(copy)).map(|(_, stream)| stream.node_id()).collect()
+    }
+
+    /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
+    pub fn lagging(&self, segment: &Segment) -> Vec<u64> {
+        let record_bytes = (segment.size_bytes() / segment.watermark().max(1)).max(1);
+        let progress = lock(&self.progress);
+        let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
+        let lags = |(follower, stream): &(&CopyProgress, &Arc<ReplicaQueue>)| {
+            follower.feed == Feed::Away
+                || stream.away_for().is_some()
+                || follower.stored < required.max(follower.whole_at)
+        };
+        progress.copies.iter().zip(&self.streams).filter(lags).map(|(_, stream)| stream.node_id()).collect()
     }
 
     /// Is there a node of the set that has not stored everything below `count`?

@@ -71,6 +71,17 @@ fn a_copy_that_lacks_what_a_failed_leader_had_sent_stays_in_doubt() {
 }
 
 #[test]
+fn a_reconnected_follower_is_sent_the_high_watermark_of_an_idle_segment() {
+    let LedSegments { segment, leading, .. } = &led(Tier::PageCache, 2, 3);
+    segment.try_append(&[&b"x"[..]; 5], Take::AllOrNone).unwrap();
+    segment.wait_watermark_blocking(5).unwrap();
+    leading.stored(segment, 2, 5);
+    leading.position(3, 5, 0);
+    assert!(leading.take_commit_due(3));
+    assert!(lock(&leading.streams[1].waiting).commits.contains(&leading.at));
+}
+
+#[test]
 fn a_copy_in_doubt_is_whole_again_although_its_segment_never_rests() {
     let LedSegments { segment, leading, .. } = &led(Tier::PageCache, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], Take::AllOrNone).unwrap();

@@ -12,8 +12,9 @@ use super::wire::{Encoding, begin_reply, end_reply};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::consumers;
+use crate::log::in_sync::ReplicaStates;
 use crate::log::topic::Route;
-use crate::metadata::state::{Replica, State, TopicInfo};
+use crate::metadata::state::{State, TopicInfo};
 use crate::server::channel::Close;
 use crate::types::{Rotation, TopicSettings, partition_name};
 
@@ -34,8 +35,10 @@ struct Partition {
     leader: i32,
     /// Nodes with copies.
     replicas: Vec<i32>,
-    /// Those of them that answer, with the disk that has the copy.
+    /// The ISR: see [`crate::log::in_sync`].
     in_sync: Vec<i32>,
+    /// The replicas on unreachable nodes.
+    offline: Vec<i32>,
 }
 
 impl Connection {
@@ -112,10 +115,11 @@ async fn describe_all(
     may_create: bool,
     silent: &BTreeSet<u64>,
 ) -> Vec<Described> {
+    let states = broker.recent_replica_states().await;
     let Some(names) = names else {
         let all: Vec<String> =
             broker.log.metadata.view(|state| state.topics.keys().filter(|name| !name.contains('/')).cloned().collect());
-        return all.iter().map(|name| describe(broker, name, silent)).collect();
+        return all.iter().map(|name| describe(broker, name, silent, &states)).collect();
     };
     let mut described = Vec::with_capacity(names.len());
     for name in names {
@@ -132,7 +136,7 @@ async fn describe_all(
             found => found.map(drop).map_err(|refusal| code_of(refusal.kind)),
         };
         described.push(match found {
-            Ok(()) => describe(broker, name, silent),
+            Ok(()) => describe(broker, name, silent, &states),
             Err(code) => Described { name: name.to_owned(), code, partitions: Vec::new() },
         });
     }
@@ -159,19 +163,20 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-fn describe(broker: &Broker, name: &str, silent: &BTreeSet<u64>) -> Described {
+fn describe(broker: &Broker, name: &str, silent: &BTreeSet<u64>, states: &ReplicaStates) -> Described {
     let mut partitions: Vec<Partition> = broker.log.metadata.view(|state| {
         let describe = |(_, info): (String, &TopicInfo)| {
             let last = info.last();
-            let answers = |replica: &&Replica| state.exists(replica) && !silent.contains(&replica.node_id);
             let mut replicas: Vec<i32> = last.replicas.iter().map(|replica| replica.node_id as i32).collect();
             // Copies that are lacking until a node is back are told as not in sync.
             let lacking = state.wanted_copies(&info.config).saturating_sub(replicas.len());
             let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).map(|id| *id as i32);
             let others: Vec<i32> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
             replicas.extend(others);
-            let in_sync = last.replicas.iter().filter(answers).map(|replica| replica.node_id as i32).collect();
-            Partition { leader: last.leader as i32, replicas, in_sync }
+            let reachable = states.in_sync(state, info).into_iter().filter(|id| !silent.contains(id));
+            let in_sync = reachable.map(|id| id as i32).collect();
+            let offline = replicas.iter().copied().filter(|id| silent.contains(&(*id as u64))).collect();
+            Partition { leader: last.leader as i32, replicas, in_sync, offline }
         };
         state.partitions(name).map(describe).collect()
     });
@@ -228,8 +233,7 @@ fn put_partition(out: &mut Vec<u8>, index: i32, partition: &Partition, version: 
     put_nodes(out, &partition.replicas, encoding);
     put_nodes(out, &partition.in_sync, encoding);
     if version >= 5 {
-        let offline = partition.replicas.iter().filter(|node_id| !partition.in_sync.contains(node_id));
-        put_nodes(out, &offline.copied().collect::<Vec<i32>>(), encoding);
+        put_nodes(out, &partition.offline, encoding);
     }
     encoding.put_end(out);
 }

@@ -25,7 +25,7 @@ async fn carry_out(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> 
         Request::Delete { topic } => return topics::delete(broker, topic).await.map(|()| Answer::Done),
         Request::Leave { node_id, lost } => return broker.decommission(node_id, lost).await.map(|()| Answer::Done),
         Request::Metrics => return Ok(Answer::Json(status::metrics(broker).into())),
-        Request::Topics => return Ok(Answer::Json(status::topics(broker).into())),
+        Request::Topics => return Ok(Answer::Json(Box::pin(status::topics(broker)).await.into())),
         Request::Get { topic, group } => Ask::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => Ask::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => Ask::DeleteGroup { topic, group },

@@ -104,6 +104,13 @@ impl Cluster {
         node.start(&join);
     }
 
+    /// Kills a node and starts it with an empty disk.
+    pub fn replace_disk(&mut self, id: u64) {
+        self.node_mut(id).kill();
+        self.node_mut(id).wipe();
+        self.start_node(id);
+    }
+
     /// These nodes' machines lose their power, all at once. They can be started again when this returns.
     pub fn cut_power(&mut self, ids: &[u64], cache: DiskCache) {
         self.power_off(ids, cache);

@@ -1,6 +1,8 @@
 //! One node: a real `walrus` process that can be killed, paused, stopped and started again.
 
 use std::fs::OpenOptions;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -8,7 +10,7 @@ use std::time::Duration;
 use walrus_engine::client::{Client, ClientConfig};
 use walrus_faults::{DiskSize, Machine, or_skip};
 
-use super::eventually;
+use super::{eventually, within_patience};
 use crate::signal;
 
 /// Every node has the same ports, each on a loopback address of its own.
@@ -31,7 +33,8 @@ pub struct Node {
     /// Machine that it runs on, if it has one that can lose its power.
     machine: Option<Machine>,
     dir: PathBuf,
-    flags: Vec<String>,
+    /// Flags for its next start.
+    pub flags: Vec<String>,
     child: Option<Child>,
 }
 
@@ -197,6 +200,29 @@ impl Node {
         let config =
             ClientConfig { connect_timeout: limit, request_timeout: limit, ..ClientConfig::new(self.client_address()) };
         serde_json::from_str(Client::with_config(config).ok()?.metrics().ok()?).ok()
+    }
+
+    /// Returns the status code and body of a `GET` on the admin port, if the node responds.
+    pub fn admin_get(&self, path: &str) -> Option<(u16, String)> {
+        let mut stream = TcpStream::connect(self.admin_address()).ok()?;
+        stream.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
+        stream
+            .write_all(format!("GET {path} HTTP/1.1\r\nhost: walrus\r\nconnection: close\r\n\r\n").as_bytes())
+            .ok()?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
+        Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    }
+
+    /// Returns once `/readyz` responds with 200.
+    pub fn wait_ready(&self) {
+        let mut last = None;
+        let ready = within_patience(|| {
+            last = self.admin_get("/readyz");
+            matches!(last, Some((200, _))).then_some(())
+        });
+        assert!(ready.is_some(), "node {} never became ready: {last:?}", self.id);
     }
 
     /// Segments that lack copies, as this node knows.

@@ -1,0 +1,167 @@
+//! Determines the in-sync replicas (ISR) and the high watermark of every partition from the reports of all nodes.
+//!
+//! The metadata list where replicas belong, not what they hold. Each node therefore reports the partitions in which it
+//! lacks data ([`super::lifecycle::catching_up`]), and each leader reports the followers that lag in its open segment.
+//! The ISR is informational: commits and recovery use quorums and never read it.
+//!
+//! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
+//! sealed or open. It lists only replicas of the open segment, and may omit a leader that lacks sealed segments.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+
+use super::Log;
+use super::calls::call;
+use super::calls::messages::{Call, CallReply, LedPartition, NodeReport};
+use super::topic::Topic;
+use crate::metadata::state::{Replica, SegmentInfo, State, TopicInfo};
+use crate::types::{Offset, SegmentUid};
+
+/// Timeout for a node's report. A node that misses it is in no ISR.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns this node's report.
+pub fn report(log: &Log) -> NodeReport {
+    let describe = |topic: &Arc<Topic>| {
+        let uid = topic.segment_uid();
+        let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
+        LedPartition { uid, high_watermark: topic.acknowledged_bounds().1, lagging }
+    };
+    NodeReport {
+        run_id: log.metadata.run_id(),
+        lagging: log.metadata.view(|state| log.backlog.lagging_partitions(state, &log.copies.me)),
+        led: log.topics.all().iter().filter(|topic| topic.is_led_here()).map(describe).collect(),
+    }
+}
+
+/// The combined reports of the nodes that responded.
+#[derive(Debug, Default)]
+pub struct ReplicaStates {
+    /// By node id. The entries of `led` were moved out.
+    nodes: BTreeMap<u64, NodeReport>,
+    /// By partition id.
+    led: HashMap<u64, LedPartition>,
+    /// By partition id: the smallest number of healthy replicas that one of its sealed segments has.
+    weakest: HashMap<u64, usize>,
+}
+
+impl ReplicaStates {
+    /// Requests the reports of all nodes that are not in `skipped`.
+    pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<u64>) -> Self {
+        let me = log.config.node_id;
+        let mut requests = JoinSet::new();
+        let nodes: Vec<u64> = log.metadata.view(|state| state.nodes.keys().copied().collect());
+        for node_id in nodes.into_iter().filter(|node_id| *node_id != me && !skipped.contains(node_id)) {
+            let log = Arc::clone(log);
+            requests.spawn(async move {
+                match tokio::time::timeout(REPORT_TIMEOUT, call(&log, node_id, Call::Report, &Bytes::new())).await {
+                    Ok(Ok((CallReply::Report(report), _))) => Some((node_id, report)),
+                    _ => None,
+                }
+            });
+        }
+        let mut reports: BTreeMap<u64, NodeReport> = requests.join_all().await.into_iter().flatten().collect();
+        reports.insert(me, report(log));
+        log.metadata.view(|state| Self::new(state, reports))
+    }
+
+    fn new(state: &State, mut nodes: BTreeMap<u64, NodeReport>) -> Self {
+        let mut led: Vec<LedPartition> = nodes.values_mut().flat_map(|report| report.led.drain(..)).collect();
+        // A deposed leader may still report. The report on the newest segment comes last and replaces it.
+        led.sort_by_key(|partition| partition.uid);
+        let led = led.into_iter().map(|partition| (partition.uid.topic_id, partition)).collect();
+        let mut states = ReplicaStates { nodes, led, weakest: HashMap::new() };
+        let weakest = |topic: &TopicInfo| {
+            let healthy = |info: &SegmentInfo| {
+                let complete = info.replicas.iter().filter(|replica| !info.short.contains(&replica.node_id));
+                complete.filter(|replica| states.is_healthy(state, topic, replica)).count()
+            };
+            let (_, sealed) = topic.segments.split_last()?;
+            Some((topic.id, sealed.iter().map(healthy).min()?))
+        };
+        states.weakest = state.topics.values().filter_map(weakest).collect();
+        states
+    }
+
+    /// Returns whether the replica's disk exists and its current process reports no missing data in the partition.
+    fn is_healthy(&self, state: &State, topic: &TopicInfo, replica: &Replica) -> bool {
+        let run_id = state.nodes.get(&replica.node_id).map(|node| node.run_id);
+        let report = self.nodes.get(&replica.node_id).filter(|report| Some(report.run_id) == run_id);
+        state.exists(replica) && report.is_some_and(|report| !report.lagging.contains(&topic.id))
+    }
+
+    /// Returns the followers that lag in an open segment, or `None` if its leader has not reported on it.
+    pub fn lagging_followers(&self, uid: SegmentUid) -> Option<&[u64]> {
+        self.led.get(&uid.topic_id).filter(|led| led.uid == uid).map(|led| led.lagging.as_slice())
+    }
+
+    fn lags_in_open_segment(&self, topic: &TopicInfo, node_id: u64) -> bool {
+        let uid = SegmentUid { topic_id: topic.id, number: topic.last().number };
+        self.lagging_followers(uid).is_some_and(|lagging| lagging.contains(&node_id))
+    }
+
+    /// Returns the node ids of a partition's in-sync replicas.
+    pub fn in_sync(&self, state: &State, topic: &TopicInfo) -> Vec<u64> {
+        let healthy = topic.last().replicas.iter().filter(|replica| self.is_healthy(state, topic, replica));
+        let current =
+            healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(topic, *node_id));
+        current.take(self.weakest.get(&topic.id).copied().unwrap_or(usize::MAX)).collect()
+    }
+
+    /// Returns whether a partition has fewer in-sync replicas than it should have.
+    pub fn is_under_replicated(&self, state: &State, topic: &TopicInfo) -> bool {
+        self.in_sync(state, topic).len() < state.wanted_copies(&topic.config)
+    }
+
+    /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
+    pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: u64) -> Vec<&'a str> {
+        let reported = |topic: &TopicInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&topic.id));
+        // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
+        let is_replica = |topic: &TopicInfo| {
+            topic.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica))
+        };
+        let lags = |topic| reported(topic) || (self.lags_in_open_segment(topic, node_id) && is_replica(topic));
+        state.topics.iter().filter(|(_, topic)| lags(topic)).map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Returns a partition's high watermark as its leader reported it.
+    pub fn high_watermark(&self, topic_id: u64) -> Option<Offset> {
+        self.led.get(&topic_id).map(|led| led.high_watermark)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::lifecycle::catching_up::tests::{RUN_ID, cluster};
+
+    /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
+    fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<u64, NodeReport>)) -> Vec<u64> {
+        let healthy = |node_id: &u64| (*node_id, NodeReport { run_id: RUN_ID, ..NodeReport::default() });
+        let mut reports = state.nodes.keys().map(healthy).collect();
+        change(&mut reports);
+        ReplicaStates::new(state, reports).in_sync(state, &state.topics["t"])
+    }
+
+    #[test]
+    fn a_replica_is_in_sync_only_if_neither_it_nor_its_leader_reports_a_lag() {
+        let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
+        let topic_id = state.topics["t"].id;
+        assert_eq!(in_sync(&state, |_| {}), [1, 2, 3]);
+        assert_eq!(in_sync(&state, |reports| drop(reports.remove(&2))), [1, 3]);
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&2).expect("exists").run_id += 1), [1, 3]);
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&1).expect("exists").lagging.extend([topic_id])), [2, 3]);
+        let led = LedPartition { uid: SegmentUid { topic_id, number: 2 }, high_watermark: Offset(1), lagging: vec![3] };
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&1).expect("exists").led.push(led)), [1, 2]);
+    }
+
+    #[test]
+    fn a_weak_sealed_segment_on_other_nodes_shrinks_the_isr() {
+        assert_eq!(in_sync(&cluster(5, &[4, 5], &[1, 2, 3]), |_| {}), [1, 2]);
+        assert_eq!(in_sync(&cluster(5, &[3, 4, 5], &[1, 2, 3]), |reports| drop(reports.remove(&5))), [1, 2]);
+    }
+}

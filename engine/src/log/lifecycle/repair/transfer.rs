@@ -1,0 +1,141 @@
+//! Fetches the batches of a sealed segment from other nodes and writes them to the local replica.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Job;
+use super::limits::{FETCH_BYTES, Limits};
+use crate::log::Log;
+use crate::log::calls::call;
+use crate::log::calls::messages::{Call, CallReply};
+use crate::log::topic::Topic;
+use crate::machine::exec;
+use crate::metadata::spec::segment_spec;
+use crate::metadata::state::{Phase, SegmentInfo};
+use crate::store::{BatchError, Segment, StoreError};
+
+/// Pause before an append is retried while the write buffers are full.
+const POOL_RETRY: Duration = Duration::from_millis(20);
+
+/// What is here of a copy, ready to take the rest.
+pub(super) async fn open(log: &Arc<Log>, topic: &Arc<Topic>, info: &SegmentInfo) -> io::Result<Segment> {
+    let mut spec = segment_spec(topic.id, &topic.config(), info);
+    if let Phase::Sealed { bytes, .. } = info.phase {
+        // Preallocate only the final size: many small segments may wait for their fsync at the same time.
+        spec.segment_bytes = spec.segment_bytes.min(bytes);
+    }
+    let opener = Arc::clone(log);
+    let copy = blocking(move || opener.copies.open(spec)).await?;
+    if let Some(failure) = copy.segment.failure() {
+        // This handle accepts no more writes; the next round reopens the file.
+        log.copies.remove(spec.uid);
+        return Err(io::Error::other(failure));
+    }
+    if let Phase::Sealed { count, .. } = info.phase {
+        copy.segment.end_at(count);
+    }
+    Ok(copy.segment)
+}
+
+/// Fetches everything that the copy lacks.
+pub(super) async fn pull(
+    log: &Arc<Log>,
+    limits: &Limits,
+    topic: &Topic,
+    segment: &Segment,
+    job: &Job,
+) -> io::Result<()> {
+    let count = segment.sealed_count().unwrap_or(0);
+    while segment.watermark() < count {
+        let from = segment.watermark();
+        let (bytes, _) = fetch(log, limits, topic, &job.info, from).await?;
+        let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.promised()));
+        blocking(move || store(&segment, epoch, &bytes)).await?;
+    }
+    Ok(())
+}
+
+fn store(segment: &Segment, epoch: u64, bytes: &Bytes) -> Result<(), BatchError> {
+    while let Err(error) = segment.append_batches(epoch, bytes) {
+        match error {
+            BatchError::Store(StoreError::PoolEmpty) => std::thread::sleep(POOL_RETRY),
+            error => return Err(error),
+        }
+    }
+    segment.start_writing();
+    Ok(segment.wait_watermark_blocking(segment.next_index())?)
+}
+
+/// Whole batches from `from` on, of whichever other copy has them, and the index after their last record.
+async fn fetch(
+    log: &Arc<Log>,
+    limits: &Limits,
+    topic: &Topic,
+    info: &SegmentInfo,
+    from: u64,
+) -> io::Result<(Bytes, u64)> {
+    let spec = segment_spec(topic.id, &topic.config(), info).into();
+    let mut sources: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id).collect();
+    // Otherwise every fetch would wait for the timeout of an unreachable node.
+    sources.sort_by_cached_key(|replica| log.silence.is_recent(replica.node_id));
+    for replica in sources {
+        let read = Call::Read { spec, from, max_bytes: FETCH_BYTES };
+        if let Ok((CallReply::Batches { end_index, .. }, bytes)) = call(log, replica.node_id, read, &Bytes::new()).await
+            && end_index > from
+        {
+            limits.throttle(bytes.len()).await;
+            return Ok((bytes, end_index));
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::NotFound, "no other copy can be read"))
+}
+
+/// Repairs the corrupt records that readers have found.
+pub(super) async fn mend_damage(log: &Arc<Log>, limits: &Limits) {
+    let found = log.copies.take_damage();
+    for (uid, index) in found {
+        let Some(topic) = log.topics.by_id(uid.topic_id) else { continue };
+        let info = log.metadata.view(|state| {
+            let (_, info) = state.topic_by_id(uid.topic_id)?;
+            info.segments.iter().find(|segment| segment.number == uid.number).cloned()
+        });
+        let (Some(segment), Some(info)) = (topic.segment(uid.number), info) else { continue };
+        // How far it reaches, the next readers will find out.
+        let range = index..index + 1;
+        if let Err(error) = mend(log, limits, &topic, &segment, &info, vec![range]).await {
+            tracing::warn!(segment = %uid, index, %error, "failed to repair corrupt records");
+        }
+    }
+}
+
+/// Puts another node's bytes in the place of damaged records: all of them, however many.
+pub(super) async fn mend(
+    log: &Arc<Log>,
+    limits: &Limits,
+    topic: &Topic,
+    segment: &Segment,
+    info: &SegmentInfo,
+    damaged: Vec<std::ops::Range<u64>>,
+) -> io::Result<()> {
+    for range in damaged {
+        let mut next = range.start;
+        while next < range.end {
+            let (bytes, end_index) = fetch(log, limits, topic, info, next).await?;
+            let mended = segment.clone();
+            blocking(move || mended.mend(&bytes)).await?;
+            next = end_index;
+        }
+        tracing::warn!(segment = %segment.spec().uid, ?range, "repaired corrupt records from another replica");
+    }
+    Ok(())
+}
+
+/// Runs what blocks, on a thread that may.
+pub(super) async fn blocking<T: Send + 'static, E: std::error::Error + Send + Sync + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> io::Result<T> {
+    exec::spawn_blocking(work).await.map_err(io::Error::other)?.map_err(io::Error::other)
+}
