@@ -83,6 +83,8 @@ fn a_copy_that_was_left_behind_counts_once_it_is_whole() {
     let name = name.expect("leaders take turns");
     client.put(name, b"a record").expect("is stored");
     drop(nodes.pop());
+    // Otherwise the leader expects node 3 to catch up, and only a second rollover within its lease would mark it.
+    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.refused(3));
     let lacks = |node: &Running| {
         node.log().metadata.view(|state| state.topics[name].segments.iter().any(|info| info.short == [3]))
     };
