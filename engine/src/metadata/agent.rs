@@ -287,7 +287,7 @@ impl Agent {
 
     /// Asks for a lease once. The grant counts only once this node has caught up with what it names.
     async fn ask_lease(&self) -> Result<(), Refused> {
-        let full = self.fitness.store.refusal().is_some();
+        let full = self.fitness.store.refusal().is_some() || self.view.snapshot_failed();
         let index = match self.leader() {
             Some(leader) if leader == self.node_id => self.grant(self.node_id, self.info.run_id, full).await,
             Some(leader) => {

@@ -5,6 +5,10 @@
 //! ask, and its segments are given away as those of a dead node. A Raft leader in that state also has
 //! another one elected. Everything comes back by itself. (A node alone goes on: nobody could take
 //! over.)
+//!
+//! A Raft leader that cannot write snapshots also transfers leadership, before its log fills up and it has to reject
+//! every proposal. It does so only if a majority of the voters has space, since no other leader could do better
+//! otherwise.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -92,7 +96,7 @@ impl Agent {
     }
 }
 
-/// Looks at the disk, and steps aside as the Raft leader while it hangs.
+/// Checks the disk, and steps aside as the Raft leader while it is stalled or has no space for a snapshot.
 pub(super) async fn watch_disk(agent: Arc<Agent>) {
     loop {
         sleep(LOOK).await;
@@ -107,9 +111,13 @@ pub(super) async fn watch_disk(agent: Arc<Agent>) {
                 tracing::info!("the disk answers again");
             }
         }
-        if hangs && agent.leads() && !agent.is_alone() {
+        let is_full = agent.view.snapshot_failed() && agent.majority_has_space();
+        if (hangs || is_full) && agent.leads() && !agent.is_alone() {
+            if is_full {
+                tracing::warn!("failed to write a metadata snapshot; transferring Raft leadership");
+            }
             agent.step_aside().await;
-        } else if !hangs {
+        } else if !hangs && !is_full {
             agent.step_back();
         }
     }

@@ -3,19 +3,17 @@
 //! The leader refuses commands while its own log is full, but it does not know how far a follower
 //! has got with its snapshots: one with a slow disk would let its log outgrow the file. So a follower
 //! takes what it has room for, says so, and the leader goes on from there.
-
-use std::time::Duration;
+//!
+//! **Invariant:** no follower keeps the leader from purging its log, or one full disk would stop the cluster.
+//! openraft does not purge entries that are in flight to a follower, and keeps them in flight after a partial
+//! success. So the leader treats a response without progress as a failed request ([`super::raft_net`]). It then
+//! purges, and the follower catches up from a snapshot once it has space.
 
 use openraft::error::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use tokio::time::sleep;
 
 use super::raft_log::RaftLog;
 use super::raft_types::{NodeId, Raft, TypeConfig};
-
-/// Before a follower says that it took nothing: the leader sends the rest again at once, and
-/// waits for a reply no longer than the interval of its heartbeats.
-const PAUSE: Duration = Duration::from_millis(20);
 
 /// Hands a leader's request to Raft, without the entries that there is no room for now.
 pub(super) async fn append(
@@ -32,9 +30,6 @@ pub(super) async fn append(
     request.entries.truncate(room);
     let taken = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     let response = raft.append_entries(request).await?;
-    if room == 0 {
-        sleep(PAUSE).await;
-    }
     Ok(match response {
         AppendEntriesResponse::Success => AppendEntriesResponse::PartialSuccess(taken),
         refused => refused,

@@ -275,7 +275,7 @@ pub(super) async fn compact(agent: Arc<Agent>) {
             // It fails only if Raft has stopped.
             let _ = agent.raft.trigger().purge_log(upto).await;
         }
-        if agent.log.wants_snapshot() && *agent.view.index().borrow() > index {
+        if (agent.log.wants_snapshot() || agent.view.snapshot_failed()) && *agent.view.index().borrow() > index {
             let _ = agent.raft.trigger().snapshot().await;
             // The purge follows once the snapshot is durable.
             let _ = timeout(COMPACT, agent.view.wait_snapshot(index)).await;

@@ -86,13 +86,19 @@ impl RaftNetwork<TypeConfig> for Link {
         _option: RPCOption,
     ) -> impl Future<Output = Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, BasicNode, RaftError<NodeId>>>> + Send
     {
-        let target = self.target;
+        let (target, prev_log_id) = (self.target, request.prev_log_id);
         async move {
-            self.ask(Request::Append { target, request }, |reply| match reply {
+            let response = self.ask(Request::Append { target, request }, |reply| match reply {
                 Reply::Append(result) => Some(result),
                 _ => None,
-            })
-            .await
+            });
+            match response.await? {
+                // Only an error makes openraft release the entries in flight and back off. See `intake`.
+                AppendEntriesResponse::PartialSuccess(matching) if matching == prev_log_id => {
+                    Err(Unreachable::new(&AnyError::error("the follower's log is full")).into())
+                }
+                response => Ok(response),
+            }
         }
     }
 

@@ -72,7 +72,15 @@ impl Agent {
         successors
     }
 
-    /// Other voters, those that have the most of the log first.
+    /// Returns true if this node is the Raft leader and, not counting itself, a majority of the voters is live and has
+    /// disk space.
+    pub(super) fn majority_has_space(&self) -> bool {
+        let full = self.granter().full();
+        let with_space = self.successors().into_iter().filter(|id| !full.contains(&node_of(*id))).count();
+        2 * with_space > self.raft.metrics().borrow().membership_config.voter_ids().count()
+    }
+
+    /// Returns the other live voters: those with disk space first, and among them those with the longest log.
     fn successors(&self) -> Vec<NodeId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -86,7 +94,8 @@ impl Agent {
             .voter_ids()
             .filter(|id| *id != self.raft_id && live.contains_key(&node_of(*id)))
             .collect();
-        voters.sort_by_key(|id| std::cmp::Reverse(replicated(id)));
+        let full = self.granter().full();
+        voters.sort_by_key(|id| (full.contains(&node_of(*id)), std::cmp::Reverse(replicated(id))));
         voters
     }
 }

@@ -14,6 +14,7 @@ use std::cell::Cell;
 use std::fs;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::Duration;
 
@@ -65,6 +66,8 @@ pub(super) struct View {
     index: watch::Sender<u64>,
     /// Last index that a durable snapshot holds.
     snapshot_index: watch::Sender<u64>,
+    /// The last attempt to write a snapshot failed.
+    snapshot_failed: AtomicBool,
 }
 
 impl View {
@@ -94,6 +97,11 @@ impl View {
     /// The same, to wait for.
     pub(super) fn snapshots(&self) -> watch::Receiver<u64> {
         self.snapshot_index.subscribe()
+    }
+
+    /// Returns true if the last attempt to write a snapshot failed. The log cannot be purged until one succeeds.
+    pub(super) fn snapshot_failed(&self) -> bool {
+        self.snapshot_failed.load(Ordering::Acquire)
     }
 
     /// Returns once a durable snapshot holds more than `index`.
@@ -162,6 +170,7 @@ impl StateMachine {
             applied: RwLock::new(applied),
             index: watch::Sender::new(index),
             snapshot_index: watch::Sender::new(index),
+            snapshot_failed: AtomicBool::new(false),
         };
         Ok(StateMachine {
             path: path.to_owned(),
@@ -192,7 +201,9 @@ impl StateMachine {
             }
             *current = Some((meta.clone(), body.to_vec()));
         }
-        write_snapshot(&self.path, body)?;
+        let written = write_snapshot(&self.path, body);
+        self.view.snapshot_failed.store(written.is_err(), Ordering::Release);
+        written?;
         self.view.snapshot_index.send_replace(meta.last_log_id.map_or(0, |id| id.index));
         Ok(())
     }

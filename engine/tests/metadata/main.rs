@@ -4,6 +4,7 @@ mod support;
 #[path = "../support/turn.rs"]
 mod turn;
 
+mod full_disk;
 mod group;
 mod identity;
 mod leases;
