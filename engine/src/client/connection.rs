@@ -11,6 +11,8 @@ use super::read_buffer::ReadBuffer;
 use super::socket::{Interest, wait_until_ready};
 use crate::machine::net::unpace_loopback;
 use crate::protocol::frame::Frames;
+use crate::protocol::{ErrorCode, Reply, Request};
+use crate::records::PREFIX_BYTES;
 
 /// Largest reply that a client takes. Memory grows only as bytes arrive.
 const MAX_REPLY_BYTES: usize = 1 << 30;
@@ -18,7 +20,10 @@ const MAX_REPLY_BYTES: usize = 1 << 30;
 /// How a client connects and how long it waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// `host:port` of any node. Default `127.0.0.1:9091`.
+    /// `host:port` of any node, or of several nodes separated by commas. Default `127.0.0.1:9091`.
+    ///
+    /// With several nodes, each new connection goes to the first one that is ready. `Client` and `Reader` reconnect
+    /// after `NotReady` or `Timeout`, so a retried request leaves a node that is cut off from its cluster.
     pub addr: String,
     /// Longest wait for the connection. Default 5 s.
     pub connect_timeout: Duration,
@@ -41,6 +46,16 @@ impl ClientConfig {
             request_timeout: Duration::from_secs(30),
         }
     }
+
+    fn has_several_nodes(&self) -> bool {
+        self.addr.contains(',')
+    }
+
+    /// Returns true if another node may do better than the one that sent this reply.
+    pub(super) fn should_fail_over(&self, reply: &[u8]) -> bool {
+        self.has_several_nodes()
+            && matches!(Reply::parse(reply), Ok(Reply::Err { code: ErrorCode::NotReady | ErrorCode::Timeout, .. }))
+    }
 }
 
 /// The end of a wait that begins now. [`Duration::MAX`] means for ever: a year, so that the sum is a time.
@@ -57,7 +72,34 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Connects to the first configured node that is ready, or else to the first one that responds.
     pub(super) fn open(config: &ClientConfig) -> Result<Self, ClientError> {
+        if !config.has_several_nodes() {
+            return Self::open_node(config);
+        }
+        let mut fallback = Err(ClientError::Refused { addr: config.addr.clone() });
+        for addr in config.addr.split(',') {
+            let probed = Self::open_node(&ClientConfig { addr: addr.trim().into(), ..*config })
+                .and_then(|mut connection| Ok((connection.is_ready(config.connect_timeout)?, connection)));
+            match probed {
+                Ok((true, connection)) => return Ok(connection),
+                probed => fallback = fallback.or(probed.map(|(_, connection)| connection)),
+            }
+        }
+        fallback
+    }
+
+    /// Asks the node whether it serves requests.
+    fn is_ready(&mut self, timeout: Duration) -> Result<bool, ClientError> {
+        let (mut request, mut input) = (Vec::new(), ReadBuffer::new(16 << 10));
+        Request::Metrics.encode(&mut request);
+        self.write_all(&mut [IoSlice::new(&request)], None, timeout)?;
+        let body_bytes = self.read_frame(&mut input, timeout)?;
+        let metrics = serde_json::from_slice::<serde_json::Value>(&input.filled()[PREFIX_BYTES..][..body_bytes]);
+        Ok(metrics.is_ok_and(|metrics| metrics["walrus"]["ready"] == true))
+    }
+
+    fn open_node(config: &ClientConfig) -> Result<Self, ClientError> {
         let stream = connect(config)?;
         let ready = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
         ready.map_err(|source| ClientError::Connect { addr: config.addr.clone(), source })?;

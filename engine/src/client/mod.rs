@@ -215,10 +215,11 @@ impl Client {
         let mut connection = self.checked_connection()?;
         let whole = connection.write_all(&mut [IoSlice::new(&self.out)], Some(&mut self.input), timeout)?;
         let body_bytes = connection.read_frame(&mut self.input, timeout)?;
-        self.connection = whole.then_some(connection);
         self.used_at = Instant::now();
         self.answered_bytes = PREFIX_BYTES + body_bytes;
-        Ok(&self.input.filled()[PREFIX_BYTES..self.answered_bytes])
+        let body = &self.input.filled()[PREFIX_BYTES..self.answered_bytes];
+        self.connection = (whole && !self.config.should_fail_over(body)).then_some(connection);
+        Ok(body)
     }
 
     /// Takes the connection out, or makes a new one if it is gone.

@@ -98,7 +98,12 @@ impl Reader {
         self.asked = false;
         self.handed_bytes = PREFIX_BYTES + body_bytes;
         let Reader { client, config, topic, connection, out, input, asked, .. } = self;
-        let fetched = parse(&input.filled()[PREFIX_BYTES..PREFIX_BYTES + body_bytes], &client.addr)?;
+        let body = &input.filled()[PREFIX_BYTES..PREFIX_BYTES + body_bytes];
+        if client.should_fail_over(body) {
+            // The next call reconnects.
+            let _ = connection.stream.shutdown(Shutdown::Both);
+        }
+        let fetched = parse(body, &client.addr)?;
         config.offset = fetched.next_offset;
         *asked = ask(connection, client, out, topic, config).is_ok();
         if !*asked {

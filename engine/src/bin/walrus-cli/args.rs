@@ -21,7 +21,7 @@ Exit codes: 0 success, 1 failure, 2 wrong usage, 3 `get` found no record.";
 #[derive(Debug, Parser)]
 #[command(name = "walrus-cli", version, after_help = AFTER_HELP, max_term_width = 100)]
 pub(crate) struct Args {
-    /// Any node of the cluster.
+    /// Any node of the cluster, or several separated by commas: the first one that is ready is used.
     #[arg(long, global = true, env = "WALRUS_ADDR", default_value = "127.0.0.1:9091", value_name = "HOST:PORT")]
     addr: String,
     /// Longest wait for a reply, in milliseconds.
