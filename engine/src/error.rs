@@ -81,6 +81,14 @@ impl Refusal {
         Refusal::new(ErrorKind::NotReady, "the broker is stopping")
     }
 
+    /// This node has had no lease for some time, so its metadata may be stale. Nothing was done.
+    pub fn isolated() -> Self {
+        Refusal::new(
+            ErrorKind::NotReady,
+            "this node has lost contact with the majority of the cluster; use another node",
+        )
+    }
+
     /// The request needs the topic's leader, and there is none.
     pub fn no_leader() -> Self {
         Refusal::new(ErrorKind::NotReady, "the topic has no leader now; nothing was done")

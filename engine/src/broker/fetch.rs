@@ -30,6 +30,7 @@ impl Broker {
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.log.config.fetch_wait_ms_max));
         let deadline = Instant::now() + wait;
         let patience = deadline + Duration::from_millis(self.log.config.write_wait_ms);
+        let timed_out = || Instant::now() >= patience || self.log.lease.is_isolated();
         loop {
             let looked_at = topic.route_and_last();
             let read = reader::read(&self.log.read_budget, topic, limits).await;
@@ -39,7 +40,7 @@ impl Broker {
             };
             if at_tail && !self.log.knows_tail(topic) {
                 // Another node may have gone on meanwhile.
-                if Instant::now() >= patience {
+                if timed_out() {
                     return Err(Refusal::no_leader());
                 }
                 self.wait_for_tail(topic, looked_at).await;
@@ -76,7 +77,7 @@ impl Broker {
                     {
                         return Ok(answer);
                     }
-                    if Instant::now() >= patience {
+                    if timed_out() {
                         // What is damaged stays so.
                         let is_damaged = refusal.kind == ErrorKind::Corrupt;
                         return Err(if is_damaged { refusal } else { Refusal::no_leader() });
@@ -124,6 +125,7 @@ impl Broker {
         tokio::select! {
             () = reader::wait_past(topic, offset) => {}
             () = tokio::time::sleep_until(deadline) => {}
+            () = self.log.lease.isolated() => {}
         }
         match topic.chain().route() {
             Route::Deleted => Err(Refusal::unknown_topic(&topic.name)),

@@ -65,7 +65,7 @@ impl Forwards {
         // Abandoned if this ends in any other way than with a reply, also if the caller stops waiting.
         let pending = self.generations.begin(node_id);
         let request = self.request(WRITE, &[&pending.generation.to_le_bytes(), groups]);
-        let body = exchange(&mut connection.stream, &request, REPLY_TIMEOUT).await?;
+        let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT).await?;
         pending.answered();
         let written = take_written(body).ok_or(ForwardError::Unknown)?;
         self.keep(connection, written.iter().all(|written| written.rest != Rest::NotLeader));
@@ -85,7 +85,7 @@ impl Forwards {
         let mut connection = self.connect(node_id).await?;
         let reply_bytes_max = u32::try_from(reply_bytes_max).unwrap_or(u32::MAX).to_le_bytes();
         let request = self.request(ASK, &[&reply_bytes_max, &encoded]);
-        let body = exchange(&mut connection.stream, &request, REPLY_TIMEOUT + wait).await?;
+        let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT + wait).await?;
         let answer = take_answer(body).ok_or(ForwardError::Unknown)?;
         self.keep(connection, !matches!(answer, Ok(Answer::NotLeader)));
         Ok(answer)
@@ -127,19 +127,25 @@ impl Forwards {
         connection.stream.write_u8(Purpose::Forward as u8).await?;
         Ok(connection)
     }
-}
 
-async fn exchange(stream: &mut TcpStream, request: &[u8], timeout: Duration) -> Result<Bytes, ForwardError> {
-    let answered = async {
-        // Of a request that is not there whole, nothing is carried out.
-        stream.write_all(request).await.map_err(|_| ForwardError::NotSent)?;
-        match read_frame(stream, &mut BytesMut::new()).await {
-            Ok(Some((STOPPING, _))) => Err(ForwardError::NotSent),
-            Ok(Some((_, reply))) => Ok(reply),
-            Ok(None) | Err(_) => Err(ForwardError::Unknown),
+    /// Sends a request and reads the reply. Gives up early if this node is isolated, so that its client can move on.
+    async fn exchange(&self, stream: &mut TcpStream, request: &[u8], timeout: Duration) -> Result<Bytes, ForwardError> {
+        let answered = async {
+            // Of a request that is not there whole, nothing is carried out.
+            stream.write_all(request).await.map_err(|_| ForwardError::NotSent)?;
+            match read_frame(stream, &mut BytesMut::new()).await {
+                Ok(Some((STOPPING, _))) => Err(ForwardError::NotSent),
+                Ok(Some((_, reply))) => Ok(reply),
+                Ok(None) | Err(_) => Err(ForwardError::Unknown),
+            }
+        };
+        let lease = self.metadata.lease();
+        tokio::select! {
+            biased;
+            answered = tokio::time::timeout(timeout, answered) => answered.unwrap_or(Err(ForwardError::Unknown)),
+            () = lease.isolation_deadline() => Err(ForwardError::Unknown),
         }
-    };
-    tokio::time::timeout(timeout, answered).await.unwrap_or(Err(ForwardError::Unknown))
+    }
 }
 
 /// Completes once a node has lost a topic for so long that its answer would have come.

@@ -100,7 +100,7 @@ impl<'a> Scattered<'a> {
             if !waiting && !moved {
                 continue;
             }
-            if Instant::now() >= self.deadline {
+            if Instant::now() >= self.deadline || broker.log.lease.is_isolated() {
                 self.groups.iter_mut().for_each(|group| group.refuse(Refusal::no_leader_for_append()));
                 return;
             }

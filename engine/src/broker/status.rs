@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 
 use super::Broker;
 use crate::error::Refusal;
-use crate::log::topic::{AppendState, Chain, Route, Topic, producer_budget};
 use crate::log::in_sync::ReplicaStates;
+use crate::log::topic::{AppendState, Chain, Route, Topic, producer_budget};
 use crate::machine::exec;
 use crate::metadata::state::{Phase, Replica, SegmentInfo, State, TopicInfo};
 use crate::types::Offset;
@@ -99,6 +99,8 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
     let states = broker.replica_states().await;
     let mut topics = broker.log.topics.all();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
+    // An operator needs the names to read from a survivor, so a node without a lease still lists them.
+    let is_stale = !broker.log.lease.is_valid();
     let rows: Vec<Value> = topics
         .iter()
         .map(|topic| {
@@ -113,10 +115,11 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
                 "topic": &*topic.name,
                 "first_offset": chain.first_offset,
                 "next_offset": next_offset,
-                "leader_node": leader(broker, &chain),
+                "leader_node": if is_stale { Value::Null } else { leader(broker, &chain) },
                 "segments": chain.links.len(),
                 "in_sync": in_sync,
                 "fully_replicated": !is_under_replicated,
+                "stale": is_stale,
             })
         })
         .collect();

@@ -103,6 +103,10 @@ pub async fn serve(log: &Arc<Log>, mut stream: TcpStream) -> io::Result<()> {
     let mut input = BytesMut::new();
     loop {
         while let Some((call, batches)) = next_call(&mut input).map_err(io::Error::other)? {
+            if matches!(call, Call::Ping) && log.lease.is_isolated() {
+                // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
+                return Ok(());
+            }
             let (reply, batches) = answer(log, call, &batches).await;
             stream.write_all(&encode_call(&reply, &batches)).await?;
         }

@@ -11,13 +11,13 @@ use std::os::fd::AsFd;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::{
     DetachedListener, DetachedStream, OwnedReadHalf, TcpListener, TcpStream, attach, attach_listener, bind,
-    bind_detached, connect, detach, has_received, read_into,
+    bind_detached, connect, detach, has_received, read_into, reset_on_close,
 };
 
 #[cfg(not(feature = "sim"))]
 pub use real::{
     DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_received,
-    read_into,
+    read_into, reset_on_close,
 };
 #[cfg(not(feature = "sim"))]
 pub use tokio::net::tcp::OwnedReadHalf;
@@ -161,6 +161,11 @@ mod real {
         // A read makes the kernel announce the larger window at once.
         let _ = SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]);
         false
+    }
+
+    /// Makes the stream send a TCP reset when it is dropped. If the system refuses, it closes in the usual way.
+    pub fn reset_on_close(stream: &TcpStream) {
+        let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
     }
 
     /// Takes a stream over to the current runtime.

@@ -31,6 +31,10 @@ pub const WAITED: Duration = Duration::from_millis(1010);
 // Each margin covers the drift of two clocks.
 const _: () = assert!(HELD.as_millis() < LENGTH.as_millis() && LENGTH.as_millis() < WAITED.as_millis());
 
+/// A node that has had no lease for this long is *isolated*, and rejects its clients so that they move to another
+/// node. Well above the gap that an election causes, and short enough for clients to fail over within 10 s.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A node that was let in has its first lease by then, also with a slow disk.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -192,12 +196,15 @@ struct Shared {
     valid_until: AtomicU64,
     /// Never valid again in this process.
     revoked: AtomicBool,
+    /// When this process began to wait for its first lease.
+    created: Instant,
 }
 
 impl Lease {
     /// A lease that is not held yet.
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Lease { clock, shared: Arc::default() }
+        let shared = Arc::new(Shared { created: clock.now(), ..Shared::default() });
+        Lease { clock, shared }
     }
 
     /// A lease that never ends.
@@ -216,6 +223,31 @@ impl Lease {
     /// Milliseconds until it ends, rounded down; 0 if it does not run.
     pub fn remaining_ms(&self) -> u64 {
         self.end().since(self.clock.now()).as_millis() as u64
+    }
+
+    /// Returns true if this node has had no lease for longer than an election takes. Its metadata may be arbitrarily
+    /// stale.
+    pub fn is_isolated(&self) -> bool {
+        self.time_to_isolation().is_zero()
+    }
+
+    /// Completes once [`Lease::is_isolated`] is true.
+    pub async fn isolated(&self) {
+        while !self.is_isolated() {
+            tokio::time::sleep(self.time_to_isolation()).await;
+        }
+    }
+
+    /// Completes like [`Lease::isolated`], but gives work that starts on an isolated node the full timeout as well.
+    pub async fn isolation_deadline(&self) {
+        tokio::time::sleep(ISOLATION_TIMEOUT).await;
+        self.isolated().await;
+    }
+
+    fn time_to_isolation(&self) -> Duration {
+        // The clock is read first, so that a pause of this thread cannot make a renewed lease look expired.
+        let now = self.clock.now();
+        self.end().max(self.shared.created).plus(ISOLATION_TIMEOUT).since(now)
     }
 
     /// A newer grant counts from now on. An older one never shortens it.
@@ -239,3 +271,7 @@ impl Lease {
 #[cfg(test)]
 #[path = "lease_tests.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "isolation_tests.rs"]
+mod isolation_tests;

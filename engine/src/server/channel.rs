@@ -24,7 +24,7 @@ use crate::log::Log;
 use crate::log::append::Blocked;
 use crate::log::producers::learn;
 use crate::log::topic::Topic;
-use crate::machine::net::TcpStream;
+use crate::machine::net::{TcpStream, reset_on_close};
 
 /// Pause before something is tried again for which there was no memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
@@ -42,6 +42,8 @@ pub(super) enum Close {
     Deadline,
     /// The stream cannot be trusted any more; the client is told why.
     Refused(Refusal),
+    /// This node is isolated, and the client must move to another one. See [`super::gate`].
+    Isolated,
 }
 
 impl From<io::Error> for Close {
@@ -358,6 +360,9 @@ impl<O: Owed> Channel<O> {
     pub(super) async fn unblock(&mut self, topic: &Arc<Topic>, blocked: Blocked) -> Result<Result<(), Refusal>, Close> {
         let limit = Duration::from_millis(self.broker.log.config.write_wait_ms);
         match blocked {
+            Blocked::NoLease | Blocked::RollingOver | Blocked::OtherSegment if self.broker.log.lease.is_isolated() => {
+                Ok(Err(Refusal::isolated()))
+            }
             Blocked::Pool => {
                 let store = self.broker.log.store.clone();
                 let space = async move { tokio::time::timeout(POOL_PATIENCE, store.pool_available()).await };
@@ -376,7 +381,8 @@ impl<O: Owed> Channel<O> {
                     // Also if it runs again: the topics may not be in step with the metadata yet.
                     loop {
                         tokio::time::sleep(TRY_AGAIN).await;
-                        if broker.log.lease.is_valid() || topic.chain().route() != led {
+                        let lease = &broker.log.lease;
+                        if lease.is_valid() || lease.is_isolated() || topic.chain().route() != led {
                             return;
                         }
                     }
@@ -410,6 +416,11 @@ impl<O: Owed> Channel<O> {
             End::Stop if self.last_request.elapsed() < FAREWELL_TIME => hang_up(&mut self.stream).await,
             End::Stop | End::Client => Ok(()),
         }
+    }
+
+    /// Ends the connection with a TCP reset. Unsent responses are discarded.
+    pub(super) fn reset(self) {
+        reset_on_close(&self.stream);
     }
 
     /// Ends it for a fault of the client, which may take what it is owed.

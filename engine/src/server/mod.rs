@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 
 mod channel;
+mod gate;
 mod input;
 mod kafka;
 mod language;

@@ -59,6 +59,9 @@ pub fn has_received(_stream: &TcpStream, _bytes: usize) -> bool {
     false
 }
 
+/// Does nothing: simulated clients treat a reset and an orderly close alike.
+pub fn reset_on_close(_stream: &TcpStream) {}
+
 /// Takes a stream over to the current runtime.
 pub fn attach(stream: DetachedStream) -> io::Result<TcpStream> {
     Ok(stream)

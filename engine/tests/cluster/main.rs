@@ -29,6 +29,7 @@ mod followers_killed;
 mod full_stop;
 mod hanging_disk;
 mod idle;
+mod isolated_node;
 mod leader_killed;
 mod one_node;
 mod original_clients;

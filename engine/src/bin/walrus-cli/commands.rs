@@ -302,7 +302,10 @@ impl Session {
         let (state, offset) = match parse_offset(offset).ok_or_else(|| bad_offset(offset))? {
             // If this fails, so will the reader, and its error says more.
             SeekTo::Offset(offset) => (self.state(topic).unwrap_or_default(), Ok(offset)),
-            SeekTo::First => (self.state(topic)?, Err("first_offset")),
+            SeekTo::First => {
+                let state = self.state(topic).or_else(|error| self.stale_row(topic).ok_or(error))?;
+                (state, Err("first_offset"))
+            }
             SeekTo::Last => (self.state_from_leader(topic)?, Err("next_offset")),
             SeekTo::Time(_) => return Err(Failure::Usage("records are fetched by offset; `seek` knows times".into())),
         };
@@ -316,6 +319,14 @@ impl Session {
 
     fn state(&mut self, topic: &str) -> Result<Value, Failure> {
         Ok(serde_json::from_str(self.client()?.state(topic)?).unwrap_or_default())
+    }
+
+    /// Returns the partition's `TOPICS` row from a node without a majority, which rejects `STATE` but serves `FETCH`.
+    fn stale_row(&mut self, topic: &str) -> Option<Value> {
+        let rows: Vec<Value> = serde_json::from_str(self.client().ok()?.topics().ok()?).ok()?;
+        let name = topic.strip_suffix("/0").unwrap_or(topic);
+        let row = rows.into_iter().find(|row| row["topic"] == name && row["stale"] == true)?;
+        Some(json!({ "first_offset": row["first_offset"] }))
     }
 
     /// Says which partition is read, if the topic has others.

@@ -3,6 +3,8 @@
 //! `Produce` requests are taken without waiting for one another. Any other request runs once everything before it is
 //! settled, as with Kafka's own broker.
 
+use std::sync::Arc;
+
 use super::leader_wait::ProducedPartitions;
 use super::produce::{Awaited, Patience, Produced};
 use super::validation::Validator;
@@ -12,6 +14,7 @@ use super::{frame_bytes, frame_bytes_max};
 use crate::error::{ErrorKind, Refusal};
 use crate::records::PREFIX_BYTES;
 use crate::server::channel::{Channel, Close, End, Event};
+use crate::server::gate;
 use crate::server::input::Input;
 
 /// Bytes of a request that brings no records. Lists take several times their bytes once they are read, so this is far less
@@ -83,8 +86,19 @@ impl Connection {
 
     /// Serves the client until it leaves, misbehaves, or the broker stops.
     pub(in crate::server) async fn run(mut self) -> Result<(), Close> {
-        match self.serve().await {
+        let lease = self.channel.broker.log.lease.clone();
+        let served = tokio::select! {
+            biased;
+            () = lease.isolation_deadline() => Err(Close::Isolated),
+            served = self.serve() => served,
+        };
+        match served {
             Ok(end) => self.channel.end(end).await,
+            Err(Close::Isolated) => {
+                tracing::debug!("resetting a Kafka connection because this node is isolated");
+                self.channel.reset();
+                Err(Close::Isolated)
+            }
             Err(Close::Refused(refusal)) => {
                 // The protocol has no reply for it: as with Kafka's broker, the end must do.
                 tracing::info!(%refusal, "a Kafka client is cut off");
@@ -120,6 +134,9 @@ impl Connection {
             any = true;
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
+            if request.api != Api::Versions && self.channel.broker.log.lease.is_isolated() {
+                return Err(Close::Isolated);
+            }
             if request.api == Api::Produce {
                 self.produce(request).await?;
                 input.consume(end);
@@ -153,7 +170,21 @@ impl Connection {
         Ok((end <= bytes.len()).then_some(end))
     }
 
+    /// Holds a request while this node has no lease. See [`gate`].
+    async fn pass_gate(&mut self) -> Result<(), Close> {
+        if self.channel.broker.log.lease.is_valid() {
+            return Ok(());
+        }
+        let log = Arc::clone(&self.channel.broker.log);
+        let has_lease = self.channel.settling(Box::pin(gate::wait_for_lease(&log))).await?;
+        self.channel.owed.restart_failure_window();
+        if has_lease { Ok(()) } else { Err(Close::Isolated) }
+    }
+
     async fn answer(&mut self, request: Request<'_>) -> Result<(), Close> {
+        if request.api != Api::Versions {
+            self.pass_gate().await?;
+        }
         match request.api {
             Api::Versions => {
                 put_versions(&mut self.channel.output.small, request.correlation_id, request.version);

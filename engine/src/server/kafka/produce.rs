@@ -297,6 +297,12 @@ impl Awaited {
 }
 
 impl Produced {
+    /// Restarts the window in which batches sent behind a failed one are rejected. Called after a wait during which
+    /// such batches stayed unread.
+    pub(super) fn restart_failure_window(&mut self) {
+        self.failed_at = self.failed_at.map(|_| Instant::now());
+    }
+
     fn push(&mut self, reply: Reply) {
         // They are waited for one after the other, but are to be on their way to other nodes at once.
         for (_, accepted) in reply.partitions.iter().filter_map(|partition| partition.accepted.as_ref()) {

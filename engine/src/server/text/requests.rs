@@ -6,15 +6,34 @@ use super::connection::Connection;
 use super::errors::put_refusal;
 use crate::broker::messages::Ask;
 use crate::broker::{Answer, Asker, Broker, Origin, status, topics};
-use crate::error::Refusal;
+use crate::error::{ErrorKind, Refusal};
 use crate::log::topic::cursors::SHARED_GROUP;
 use crate::protocol::command::DEFAULT_FETCH_BYTES;
 use crate::protocol::{Request, reply};
 use crate::records::{Form, PREFIX_BYTES, put_prefix};
 use crate::server::channel::Close;
+use crate::server::gate;
 use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
 use crate::server::stored_reply::{Part, Source};
 use crate::types::{Offset, partition_name, split_partition};
+
+/// Carries out a request, behind the lease gate if its response depends on cluster metadata. See [`gate`].
+async fn carry_out_gated(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> Result<Answer, Refusal> {
+    if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
+        return carry_out(broker, request, asker).await;
+    }
+    if !broker.log.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
+        return Err(Refusal::isolated());
+    }
+    tokio::select! {
+        biased;
+        answer = carry_out(broker, request, asker) => answer,
+        () = broker.log.lease.isolated() => {
+            let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
+            Err(Refusal::new(ErrorKind::Timeout, text))
+        }
+    }
+}
 
 /// Has the broker carry out a request.
 async fn carry_out(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> Result<Answer, Refusal> {
@@ -83,7 +102,7 @@ impl Connection {
         loop {
             let broker = Arc::clone(&self.channel.broker);
             let asker = Asker { origin: Origin::Client, reply_bytes_max: memory.reply_bytes_max(), patience: None };
-            let answer = self.channel.settling(Box::pin(carry_out(&broker, request, asker))).await?;
+            let answer = self.channel.settling(Box::pin(carry_out_gated(&broker, request, asker))).await?;
             let bytes = match &answer {
                 Ok(Answer::TooLarge { bytes }) => announced_bytes.max(*bytes),
                 // These move nothing, so what was read for them here may be given up, and read again.

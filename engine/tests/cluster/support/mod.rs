@@ -4,6 +4,7 @@ pub mod checker;
 pub mod cluster;
 pub mod dice;
 pub mod history;
+pub mod kafka_client;
 pub mod load;
 pub mod long_run;
 pub mod network;

@@ -1,0 +1,54 @@
+//! When a node without a lease counts as isolated. The tests run on tokio's paused clock.
+
+use tokio::time::{sleep, timeout};
+
+use super::*;
+
+struct TokioClock(tokio::time::Instant);
+
+impl Clock for TokioClock {
+    fn now(&self) -> Instant {
+        Instant::default().plus(self.0.elapsed() + Duration::from_hours(1))
+    }
+}
+
+fn new_lease() -> Lease {
+    Lease::new(Arc::new(TokioClock(tokio::time::Instant::now())))
+}
+
+fn renew(lease: &Lease) {
+    lease.extend(valid_until(lease.clock.now()));
+}
+
+async fn duration_of(future: impl Future<Output = ()>) -> Duration {
+    let start = tokio::time::Instant::now();
+    future.await;
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_gaps_shorter_than_the_timeout_do_not_isolate_a_node() {
+    let lease = new_lease();
+    let renew_late = async {
+        loop {
+            renew(&lease);
+            sleep(HELD + ISOLATION_TIMEOUT - Duration::from_millis(10)).await;
+            assert!(!lease.is_valid() && !lease.is_isolated());
+        }
+    };
+    let isolated = async {
+        tokio::select! { () = lease.isolated() => (), () = renew_late => () }
+    };
+    assert!(timeout(Duration::from_mins(1), isolated).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_isolated_from_the_timeout_until_its_next_lease() {
+    let lease = new_lease();
+    assert_eq!(duration_of(lease.isolated()).await, ISOLATION_TIMEOUT, "counted from the start of the process");
+    renew(&lease);
+    assert!(!lease.is_isolated());
+    assert_eq!(duration_of(lease.isolated()).await, HELD + ISOLATION_TIMEOUT);
+    assert!(lease.is_isolated());
+    assert_eq!(duration_of(lease.isolation_deadline()).await, ISOLATION_TIMEOUT, "new work gets the full timeout");
+}

@@ -1,0 +1,33 @@
+//! The lease gate, which keeps a node from answering clients from stale metadata.
+//!
+//! **Invariant:** a response that depends on cluster metadata is sent only if this node held its lease at some point
+//! after the request arrived. A lease counts only once the node has applied the Raft log up to the grant, so the
+//! metadata behind a response is at most one lease length older than the request.
+//!
+//! ```text
+//!  lease valid        │ lease expired (an election, a stall) │ isolated: expired for `ISOLATION_TIMEOUT`
+//! ────────────────────┼──────────────────────────────────────┼─────────────────────────────────────────────
+//!  requests are served│ requests wait for the next lease     │ Kafka: connections are reset; text: `NotReady`
+//! ```
+//! Requests in flight, such as long polls, end when the node becomes isolated.
+//!
+//! Kafka connections are reset because clients refresh their metadata over a connection that they already have. An
+//! error code would keep them at this node, while every client tries another broker after a connection failure. It
+//! must be a TCP reset after a successful `ApiVersions`: clients take an orderly close at the start of a connection
+//! for a TLS or SASL mismatch (franz-go then fails its buffered records) or for a very old broker.
+//!
+//! These requests do not wait at the gate:
+//! - Writes. The partition leader checks its own lease, so stale metadata can misroute a write but not acknowledge it.
+//! - The text `FETCH`. Committed records never change, and a survivor without a majority must keep serving them.
+//! - `ApiVersions`, `PING`, `METRICS` and `TOPICS`, which describe this node. `TOPICS` marks its rows as stale.
+
+use crate::log::Log;
+
+/// Waits until this node holds its lease. Returns false if it is or becomes isolated instead.
+pub(super) async fn wait_for_lease(log: &Log) -> bool {
+    tokio::select! {
+        biased;
+        _ = log.metadata.ready() => true,
+        () = log.lease.isolated() => false,
+    }
+}
