@@ -32,7 +32,7 @@ async fn lease_gaps_shorter_than_the_timeout_do_not_isolate_a_node() {
     let renew_late = async {
         loop {
             renew(&lease);
-            sleep(HELD + ISOLATION_TIMEOUT - Duration::from_millis(10)).await;
+            sleep(HELD + ISOLATION_TIMEOUT.saturating_sub(Duration::from_millis(10))).await;
             assert!(!lease.is_valid() && !lease.is_isolated());
         }
     };
