@@ -23,10 +23,16 @@ impl PartitionLimit {
     pub(super) async fn reserve(&self, log: &Log, count: u32) -> Result<SemaphorePermit<'_>, Refusal> {
         assert!(count <= PARTITIONS_MAX, "the caller checks the size of a topic");
         let permit = self.in_flight.acquire_many(count).await.expect("the semaphore is never closed");
+        self.check(log, 0).await?;
+        Ok(permit)
+    }
+
+    /// Checks that `count` partitions fit in addition to the existing and reserved ones.
+    pub(super) async fn check(&self, log: &Log, count: u32) -> Result<(), Refusal> {
         let limit = log.config.max_partitions;
         let fits = || {
             let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
-            in_flight + log.metadata.view(|state| state.topics.len()) <= limit
+            count as usize + in_flight + log.metadata.view(|state| state.topics.len()) <= limit
         };
         if !fits() {
             // A topic may just have been deleted through another node.
@@ -37,6 +43,6 @@ impl PartitionLimit {
                 return Err(Refusal::new(ErrorKind::BadRequest, text));
             }
         }
-        Ok(permit)
+        Ok(())
     }
 }

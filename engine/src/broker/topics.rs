@@ -53,6 +53,11 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
     if matches!(outcome, Outcome::Created(_)) { Ok(()) } else { check_settings(broker, name, settings) }
 }
 
+/// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
+pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), Refusal> {
+    if name == consumers::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
+}
+
 /// What a topic gets that is made with these settings: this node's defaults for what they leave open.
 pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
     let partitions = settings.partitions.unwrap_or(1);

@@ -131,6 +131,7 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
     // If the start of the log is recent, the deleted records before it may be recent too.
     let fresh_start = if recent <= topic.bounds().0 { Offset::default() } else { recent };
     let mut offset = topic.resume_producers(recent).unwrap_or(fresh_start);
+    let written_at = write_times(log, topic, offset.max(topic.bounds().0), end);
     loop {
         // Records can be deleted at any time, also those in the middle of a segment.
         let log_start = topic.bounds().0.min(end);
@@ -159,8 +160,8 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
         }
         for (head, _) in read.chunks.iter().flat_map(|chunk| kafka::batches(chunk)) {
             if let Some(stamp) = head.stamp {
-                added +=
-                    usize::from(producers.note(stamp, Offset(head.base_offset as u64), head.span(), Instant::now()));
+                let first = Offset(head.base_offset as u64);
+                added += usize::from(producers.note(stamp, first, head.span(), written_at(first + head.span())));
             }
         }
         drop(producers);
@@ -169,6 +170,28 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
             return Ok(());
         }
         offset = read.next_offset;
+    }
+}
+
+/// Returns a function that estimates when the log reached an offset between `start` and `end`, by interpolating between
+/// the times at which their segments were opened. Record timestamps are not used, because clients choose them.
+///
+/// Eviction is ordered by these times, so that loading old producers from the log does not evict active ones.
+fn write_times(log: &Log, topic: &Topic, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
+    let (now, now_ms) = (Instant::now(), now_ms());
+    let [start_ms, end_ms] = [start, end].map(|offset| {
+        let opened_at_ms = log.metadata.view(|state| {
+            let segments = &state.topic_by_id(topic.id)?.1.segments;
+            segments.iter().rfind(|segment| segment.base_offset <= offset).map(|segment| segment.opened_at_ms)
+        });
+        opened_at_ms.unwrap_or(now_ms)
+    });
+    let end_age = Duration::from_millis(now_ms.saturating_sub(end_ms).min(REPEATED_MS));
+    let span = Duration::from_millis(end_ms.saturating_sub(start_ms).clamp(1, REPEATED_MS));
+    let records = end.0.saturating_sub(start.0).max(1);
+    move |offset| {
+        let fraction = end.0.saturating_sub(offset.0).min(records) as f64 / records as f64;
+        now.checked_sub(end_age + span.mul_f64(fraction)).unwrap_or(now)
     }
 }
 

@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, DeleteGroupsRequest, FindCoordinatorRequest, GroupId, JoinGroupRequest, MetadataRequest,
-    OffsetCommitRequest,
+    CreatePartitionsRequest, CreateTopicsRequest, DeleteGroupsRequest, FindCoordinatorRequest, GroupId,
+    JoinGroupRequest, MetadataRequest, OffsetCommitRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 
@@ -98,7 +99,12 @@ fn the_number_of_partitions_is_limited_however_they_are_created() {
     let grow = CreatePartitionsTopic::default().with_name(name("t")).with_count(4);
     let grow = CreatePartitionsRequest::default().with_topics(vec![grow]);
     assert_eq!(client.call(&grow, 1).results[0].error_code, INVALID_REQUEST);
+    assert_eq!(client.call(&grow.clone().with_validate_only(true), 1).results[0].error_code, INVALID_REQUEST);
+    let topic = CreatableTopic::default().with_name(name("v")).with_num_partitions(1).with_replication_factor(-1);
+    let validate = CreateTopicsRequest::default().with_topics(vec![topic]).with_validate_only(true);
+    assert_eq!(client.call(&validate, 4).topics[0].error_code, INVALID_REQUEST);
     assert_eq!(text_client.call("DELETE u"), "OK");
+    assert_eq!(client.call(&validate, 4).topics[0].error_code, 0);
     assert_eq!(client.call(&grow, 1).results[0].error_code, 0);
     // The internal topic is exempt.
     connect(&broker);

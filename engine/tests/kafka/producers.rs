@@ -4,7 +4,7 @@ use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, D
 use kafka_protocol::messages::{DeleteRecordsRequest, InitProducerIdRequest, TransactionalId};
 
 use crate::client::{Client, name, numbered};
-use crate::support::TestBroker;
+use crate::support::{TestBroker, eventually};
 
 fn new_producer(client: &mut Client) -> i64 {
     let given = client.call(&InitProducerIdRequest::default().with_transactional_id(None), 1);
@@ -112,9 +112,60 @@ fn producer_state_stays_within_its_budget_and_idle_producers_are_evicted_first()
     }
     assert!(metric(&broker, "producers_evicted") > Some(0));
     assert_eq!(send_one(client, "quiet", IDLE, 1), (0, 1), "an evicted producer continues");
-    assert_eq!(send_one(client, "quiet", IDLE, 0), (46, -1), "and may retry a batch from before its eviction");
     broker.restart();
     let client = &mut Client::connect(&broker);
     assert_eq!((send_one(client, "a", ACTIVE, 10).0, send_one(client, "b", ACTIVE, 0).0), (0, 0));
     assert!(metric(&broker, "producer_state_bytes") <= Some(BUDGET), "state rebuilt from the log counts too");
+}
+
+/// Starts a broker whose producer state is smaller than that of [`add_short_lived_producers`].
+fn broker_with_small_budget() -> TestBroker {
+    let broker = TestBroker::start_with(|config| config.producer_state_bytes = 64 << 10);
+    for topic in ["t", "busy"] {
+        broker.client().call(format!("REGISTER {topic}"));
+    }
+    broker
+}
+
+fn add_short_lived_producers(client: &mut Client, topic: &str) {
+    (100..500).for_each(|producer| assert_eq!(send_one(client, topic, producer, 0).0, 0));
+}
+
+/// A new producer has sent its first batch to the previous leader, so its second batch arrives first.
+#[test]
+fn evictions_never_acknowledge_a_batch_that_was_not_stored() {
+    let broker = broker_with_small_budget();
+    let client = &mut Client::connect(&broker);
+    add_short_lived_producers(client, "busy");
+    assert_eq!(send_one(client, "busy", 7, 1).0, 0);
+    assert_eq!(send_one(client, "busy", 7, 0), (45, -1), "clients treat DUPLICATE_SEQUENCE_NUMBER as success");
+}
+
+#[test]
+fn loading_old_producers_from_the_log_does_not_evict_an_active_one() {
+    let mut broker = broker_with_small_budget();
+    add_short_lived_producers(&mut Client::connect(&broker), "busy");
+    broker.restart();
+    // Waits for the recovery of the partition without loading its producers.
+    assert_eq!(broker.client().call("PUT busy x"), "OK");
+    let client = &mut Client::connect(&broker);
+    assert_eq!(send_one(client, "t", 7, 0), (0, 0));
+    assert_eq!(send_one(client, "busy", 8, 0).0, 0);
+    assert_eq!(send_one(client, "t", 7, 0), (0, 0), "the retry is deduplicated");
+}
+
+#[test]
+fn a_producer_survives_retention_and_a_restart() {
+    let mut broker = TestBroker::start();
+    assert_eq!(broker.client().call("REGISTER t retention_bytes=1250000"), "OK");
+    let value = "x".repeat(500_000);
+    let send = |broker: &TestBroker, sequence| {
+        let response = Client::connect(broker).produce("t", numbered(&[value.as_str()], (7, 0, sequence)));
+        (response.error_code, response.base_offset)
+    };
+    (0..5).for_each(|sequence| assert_eq!(send(&broker, sequence), (0, sequence.into())));
+    eventually("retention removes a batch", || broker.client().json("STATE t")["first_offset"].as_u64() > Some(0));
+    assert_eq!(send(&broker, 0), (0, 0), "the leader still knows the removed batch");
+    broker.restart();
+    assert_eq!([0, 4, 5].map(|sequence| send(&broker, sequence)), [(46, -1), (0, 4), (0, 5)]);
 }

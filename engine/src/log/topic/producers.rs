@@ -8,7 +8,10 @@
 //! *Invariant:* a producer that sends its batches in order never gets a sequence error. A table can miss batches that
 //! were deleted before it read them, and producers that were [evicted](super::producer_budget). It therefore accepts
 //! any sequence number from an unknown producer and any later one after a deletion, and it reports a retry of a batch
-//! that it has missed as a duplicate if it knows a later batch of that producer.
+//! that was deleted as a duplicate if it knows a later batch of that producer.
+//!
+//! The exception is a producer that is evicted between two batches in flight and then retries the first. It cannot be
+//! distinguished from a new producer whose first batch was never stored, so success would acknowledge a lost batch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,9 +26,11 @@ use crate::types::Offset;
 const BATCHES_MAX: usize = 5;
 /// Maximum time between a batch and its retry. Kafka's producers stop retrying after two minutes by default.
 pub const RETRY_WINDOW: Duration = Duration::from_mins(15);
-/// Memory charged for one producer of one partition: its entry, its share of the map, and scratch space for eviction.
-pub const PRODUCER_BYTES: usize = 192;
-const _: () = assert!(size_of::<Producer>() + 80 <= PRODUCER_BYTES);
+/// Memory charged for one producer of one partition. Its entry, its share of the map and scratch space for eviction
+/// take at most 192 bytes. The rest is for evicted entries that the allocator keeps: with constant eviction, resident
+/// memory grows by about 285 bytes per producer.
+pub const PRODUCER_BYTES: usize = 320;
+const _: () = assert!(size_of::<Producer>() + 80 <= 192);
 
 /// The producers of a partition.
 #[derive(Debug, Default)]
@@ -38,8 +43,6 @@ pub struct Producers {
     by_id: BTreeMap<i64, Box<Producer>>,
     /// The table is being read from the log, and has skipped deleted records.
     skipped_deleted: bool,
-    /// The latest time at which an evicted producer had written.
-    evicted_used: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -50,9 +53,9 @@ struct Producer {
     len: u8,
     /// Records were lost or deleted after the last batch, and may include batches of this producer.
     may_skip: bool,
-    /// The batches before the first one were stored, but deleted or evicted, and may still be retried.
+    /// The batches before the first one were stored, but deleted, and may still be retried.
     is_truncated: bool,
-    /// When its last batch was noted.
+    /// When its last batch was written; an estimate if the batch was read from the log.
     used: Instant,
 }
 
@@ -174,19 +177,15 @@ impl Producers {
     }
 
     /// Records that a batch of `count` records is stored at `offset`. Returns true if this added a producer.
-    pub fn note(&mut self, stamp: Stamp, offset: Offset, count: u64, now: Instant) -> bool {
+    pub fn note(&mut self, stamp: Stamp, offset: Offset, count: u64, written: Instant) -> bool {
         let before = self.by_id.len();
-        let may_be_evicted = self.evicted_used.is_some_and(|used| now < used + RETRY_WINDOW);
-        let new = |has_missed: bool| Producer::new(stamp.epoch, has_missed && stamp.first != 0, now);
-        let producer = self
-            .by_id
-            .entry(stamp.producer_id)
-            .or_insert_with(|| Box::new(new(self.skipped_deleted || may_be_evicted)));
+        let new = || Producer::new(stamp.epoch, self.skipped_deleted && stamp.first != 0, written);
+        let producer = self.by_id.entry(stamp.producer_id).or_insert_with(|| Box::new(new()));
         if producer.epoch != stamp.epoch || producer.may_skip && self.skipped_deleted {
-            **producer = new(self.skipped_deleted);
+            **producer = new();
         }
         producer.push(Numbered { first: stamp.first, last: stamp.last, offset });
-        (producer.may_skip, producer.used) = (false, now);
+        (producer.may_skip, producer.used) = (false, written);
         self.end = offset + count;
         self.by_id.len() > before
     }
@@ -216,12 +215,7 @@ impl Producers {
 
     /// Removes the producers that have not written after `cutoff`.
     pub fn evict(&mut self, cutoff: Instant) {
-        self.by_id.retain(|_, producer| {
-            if producer.used <= cutoff {
-                self.evicted_used = self.evicted_used.max(Some(producer.used));
-            }
-            producer.used > cutoff
-        });
+        self.by_id.retain(|_, producer| producer.used > cutoff);
     }
 }
 

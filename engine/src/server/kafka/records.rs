@@ -126,7 +126,9 @@ async fn add_partitions(broker: &Broker, topic: &str, count: i32, only_check: bo
     let has = broker.log.topic(topic).await.map_err(|refusal| of_change(refusal.kind))?.partitions();
     let count = u32::try_from(count).ok().filter(|count| *count > has).ok_or(Code::InvalidPartitions)?;
     if only_check {
-        return Ok(());
+        return topics::check_partition_limit(broker, topic, count - has)
+            .await
+            .map_err(|refusal| of_change(refusal.kind));
     }
     topics::add_partitions(broker, topic, count).await.map_err(|refusal| of_change(refusal.kind))
 }

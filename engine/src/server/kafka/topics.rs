@@ -175,6 +175,8 @@ async fn create(broker: &Broker, wanted: &Wanted<'_>, only_check: bool) -> Resul
     }
     let config = topics::config_of(broker, settings);
     if only_check {
+        let checked = topics::check_partition_limit(broker, wanted.name, config.partitions).await;
+        checked.map_err(|refusal| refused(&refusal))?;
         return Ok(config);
     }
     topics::register(broker, wanted.name, settings).await.map_err(|refusal| refused(&refusal))?;
