@@ -143,22 +143,12 @@ fn run(shared: &Arc<Shared>, tasks: &Receiver<Task>) {
         if Instant::now() >= next_flush {
             let busy = flush_dirty(shared);
             if was_busy && !busy {
-                give_memory_back();
+                // After thousands of segments have been closed, the allocator holds tens of MB.
+                crate::memory::release_free_pages();
             }
             was_busy = busy;
             next_flush = Instant::now() + interval;
         }
-    }
-}
-
-/// Has the allocator return what it keeps for later: after thousands of segments have come and gone, tens of MB.
-/// For a moment when nobody writes, since it costs who allocates next.
-#[cfg(not(feature = "sim"))]
-fn give_memory_back() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: glibc allows it at any time, on any thread.
-    unsafe {
-        libc::malloc_trim(0);
     }
 }
 

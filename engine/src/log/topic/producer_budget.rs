@@ -14,6 +14,10 @@ use tokio::time::Instant;
 use super::producers::{PRODUCER_BYTES, RETRY_WINDOW};
 use super::registry::Topics;
 use crate::machine::lock::lock;
+use crate::memory::release_free_pages;
+
+/// Smaller tables free too little memory to justify [`release_free_pages`] after each eviction.
+const RELEASE_PRODUCERS_MIN: usize = 10_000;
 
 /// Limits the number of producers in all tables together.
 pub struct ProducerBudget {
@@ -60,6 +64,11 @@ impl ProducerBudget {
             topics.iter().for_each(|topic| topic.producers().evict(cutoff));
             let recent = used.iter().filter(|used| **used <= cutoff && now < **used + RETRY_WINDOW);
             self.evicted.fetch_add(recent.count() as u64, Ordering::Relaxed);
+        }
+        drop(used);
+        if charged >= RELEASE_PRODUCERS_MIN {
+            // The allocator has an arena per thread, and each would otherwise grow to the size of all tables.
+            release_free_pages();
         }
         // Producers added during the scan may be counted twice, but are never missed.
         self.charged.fetch_add(topics.iter().map(|topic| topic.producers().count()).sum(), Ordering::Relaxed);

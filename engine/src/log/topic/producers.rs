@@ -27,8 +27,7 @@ const BATCHES_MAX: usize = 5;
 /// Maximum time between a batch and its retry. Kafka's producers stop retrying after two minutes by default.
 pub const RETRY_WINDOW: Duration = Duration::from_mins(15);
 /// Memory charged for one producer of one partition. Its entry, its share of the map and scratch space for eviction
-/// take at most 192 bytes. The rest is for evicted entries that the allocator keeps: with constant eviction, resident
-/// memory grows by about 285 bytes per producer.
+/// take at most 192 bytes. The rest is for the fragmentation that eviction causes.
 pub const PRODUCER_BYTES: usize = 320;
 const _: () = assert!(size_of::<Producer>() + 80 <= 192);
 
