@@ -24,7 +24,8 @@ use crate::types::Offset;
 
 /// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
 const GRACE_PER_MIB: Duration = Duration::from_millis(5);
-/// How long a blocked reply keeps its records while memory is not scarce.
+/// How long a blocked Kafka reply keeps its records while memory is not scarce. A text reply keeps them until the frame
+/// timeout, because the record of a `GET` cannot be requested again if the second read fails.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read that returned some records.
@@ -89,16 +90,24 @@ impl Part {
 
     /// Reads the records again. Returns `None` if the log no longer has the same bytes.
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
-        let Source { ref partition, offset, count, max_bytes, form } = *self.source.as_ref()?;
-        let ask = Ask::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
+        let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
         let reply_bytes_max = self.bytes.max(2 * broker.log.config.max_frame_bytes);
         let asker = Asker { origin: Origin::Client, reply_bytes_max, patience: None };
-        let Ok(Answer::Records(read)) = broker.ask(ask, asker).await else { return None };
-        // Records that were appended since may follow.
-        let (mut chunks, mut bytes_left) = (read.chunks, self.bytes);
-        for chunk in &mut chunks {
-            chunk.truncate(bytes_left);
-            bytes_left -= chunk.len();
+        let (mut chunks, mut bytes_left) = (Vec::new(), self.bytes);
+        // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
+        while bytes_left > 0 && count > 0 {
+            let ask = Ask::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
+            let Ok(Answer::Records(read)) = broker.ask(ask, asker).await else { return None };
+            if read.count == 0 {
+                return None;
+            }
+            (offset, count) = (read.next_offset, count.saturating_sub(read.count));
+            for mut chunk in read.chunks {
+                // Records that were appended since may follow.
+                chunk.truncate(bytes_left);
+                bytes_left -= chunk.len();
+                chunks.push(chunk);
+            }
         }
         (bytes_left == 0 && self.checksum == Some(checksum(&chunks))).then(|| self.chunks = chunks)
     }
@@ -142,14 +151,17 @@ impl<O: Owed> Channel<O> {
     /// Sends the output. Returns true if the client is too slow to keep `reserved_bytes` of the budget.
     async fn send_until_blocked(&mut self, reserved_bytes: usize) -> Result<bool, Close> {
         let grace = GRACE_PER_MIB * reserved_bytes.div_ceil(1 << 20) as u32;
+        let mut interval = grace;
         loop {
-            if let Ok(sent) = tokio::time::timeout(grace, self.settle_and_send()).await {
+            if let Ok(sent) = tokio::time::timeout(interval, self.settle_and_send()).await {
                 return sent.map(|()| false);
             }
-            let limit = if self.broker.replies.is_scarce() { grace } else { BLOCKED_TIMEOUT };
-            if self.output.blocked_since().is_some_and(|since| since.elapsed() >= limit) {
+            let blocked = self.output.blocked_since().map_or(Duration::ZERO, |since| since.elapsed());
+            if blocked >= grace && self.broker.replies.is_scarce() || blocked >= BLOCKED_TIMEOUT && self.is_patient {
                 return Ok(true);
             }
+            // A reply that is still here fits in half of the budget, so it can be checked less often.
+            interval = grace.max(blocked.min(BLOCKED_TIMEOUT) / 8);
         }
     }
 

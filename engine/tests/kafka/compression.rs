@@ -113,6 +113,28 @@ fn a_batch_that_does_not_match_its_header_is_rejected_with_every_codec() {
     assert_eq!(broker.client().fetch_all("t", 0).len() as i64, next_offset);
 }
 
+/// The format defines lengths and offset deltas as 32-bit varints, and consumers decode them as such.
+#[test]
+fn a_varint_wider_than_32_bits_is_rejected_except_for_the_timestamp() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let mut client = Client::connect(&broker);
+    let padded_zero: &[u8] = &[0x80, 0x80, 0x80, 0x80, 0x80, 0];
+    let cases: [(&str, [&[u8]; 3], i16); 3] = [
+        ("timestamp delta", [padded_zero, &[0], &[1]], 0),
+        ("offset delta", [&[0], padded_zero, &[1]], INVALID_RECORD),
+        ("key length", [&[0], &[0], &[0x81, 0x80, 0x80, 0x80, 0x10]], INVALID_RECORD),
+    ];
+    for (what, fields, code) in cases {
+        // The attributes come first; an empty value and no headers follow.
+        let body = [&[0], &fields.concat()[..], &[0, 0]].concat();
+        let record = [&[2 * body.len() as u8], &body[..]].concat();
+        for (name, codec, compress) in CODECS {
+            assert_eq!(client.produce("t", batch_of(codec, 1, &compress(&record))).error_code, code, "{name}: {what}");
+        }
+    }
+}
+
 /// Measures a broker in its own process, so that other tests do not count.
 #[cfg(target_os = "linux")]
 #[test]

@@ -82,6 +82,26 @@ fn stalled_consumers_block_no_other_consumer_and_still_get_their_records() {
     }
 }
 
+/// A read ends at an entry of the segment's sparse index, unless it reaches the tail. After further appends, the same
+/// read therefore returns fewer records.
+#[test]
+fn stalled_consumers_get_their_records_after_the_partition_has_grown() {
+    let broker = start();
+    broker.client().call("REGISTER a");
+    let mut producer = Client::connect(&broker);
+    let mut produce = |value: &Vec<u8>| {
+        assert_eq!(producer.produce("a", batch(&[value], Compression::None)).error_code, 0);
+    };
+    let values = [value(0, REPLY_BYTES), value(1, 10)];
+    values.iter().for_each(&mut produce);
+    let stalled = stall(&broker, |client| client.send(&large_fetch(), 11));
+    [value(2, 2 << 20), value(3, 10)].iter().for_each(&mut produce);
+    for mut client in stalled {
+        let found = records(&client.receive::<FetchRequest>(11).responses[0].partitions[0]);
+        assert!(found.into_iter().map(|record| record.value.expect("a value")).eq(values.iter().map(Vec::as_slice)));
+    }
+}
+
 #[test]
 fn stalled_text_readers_block_no_other_reader_and_still_get_their_records() {
     let broker = start();
@@ -100,6 +120,22 @@ fn stalled_text_readers_block_no_other_reader_and_still_get_their_records() {
     for mut client in stall(&broker, get) {
         assert!(client.raw.receive().strip_prefix(b"OK ") == Some(&large));
     }
+}
+
+/// `GET` has moved the cursor, so the client cannot ask for the record again.
+#[test]
+fn a_stalled_get_keeps_its_record_while_memory_is_plentiful() {
+    let broker = start();
+    let large = value(0, REPLY_BYTES);
+    let (mut text, mut reader) = (broker.client(), broker.client());
+    assert_eq!(text.call([b"PUT t/1 ", &large[..]].concat()), "OK");
+    socket2::SockRef::from(&reader.stream).set_recv_buffer_size(128 << 10).expect("the size can be set");
+    reader.send("GET t");
+    reader.stream.peek(&mut [0]).expect("the reply starts");
+    // The stall under test: longer than a blocked Kafka reply keeps its records.
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(text.call("DELETE t"), "OK");
+    assert!(reader.receive().strip_prefix(b"OK ") == Some(&large));
 }
 
 #[test]

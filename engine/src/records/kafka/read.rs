@@ -82,7 +82,7 @@ struct Fields {
 #[inline]
 fn read_fields(record: &mut impl BufRead) -> io::Result<Fields> {
     let _attributes = read_byte(record)?;
-    let (time_delta, offset_delta) = (read_varint(record)?, read_varint(record)?);
+    let (time_delta, offset_delta) = (read_varlong(record)?, read_varint(record)?);
     let key_bytes = read_nullable_length(record)?;
     skip(record, key_bytes)?;
     Ok(Fields { time_delta, offset_delta, value_bytes: read_nullable_length(record)? })
@@ -168,10 +168,21 @@ fn read_byte(input: &mut impl BufRead) -> io::Result<u8> {
     Ok(byte)
 }
 
+/// Reads a 32-bit number. Consumers would fail on a wider one, or truncate it.
 #[inline]
 fn read_varint(input: &mut impl BufRead) -> io::Result<i64> {
+    i32::try_from(read_zigzag(input, 5)?).map(i64::from).map_err(|_| io::ErrorKind::InvalidData.into())
+}
+
+#[inline]
+fn read_varlong(input: &mut impl BufRead) -> io::Result<i64> {
+    read_zigzag(input, 10)
+}
+
+#[inline]
+fn read_zigzag(input: &mut impl BufRead, bytes_max: u32) -> io::Result<i64> {
     let mut number = 0;
-    for index in 0..10 {
+    for index in 0..bytes_max {
         let byte = read_byte(input)?;
         number |= u64::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
