@@ -64,6 +64,11 @@ impl Backlog {
         }
     }
 
+    /// Returns whether a segment is in the backlog.
+    pub fn contains(&self, uid: SegmentUid) -> bool {
+        lock(&self.0).as_ref().is_some_and(|segments| segments.contains(&uid))
+    }
+
     /// Returns the ids of the partitions in which this node lacks data.
     pub fn lagging_partitions(&self, state: &State, me: &Replica) -> BTreeSet<u64> {
         // A single node has no source to catch up from.

@@ -43,6 +43,8 @@ const CLEANED_CHECK: Duration = Duration::from_millis(10);
 /// Delay before a failed repair is retried, and before the next node in turn adds a missing replica. (The simulation
 /// is over after some seconds, and wants to see repairs among other troubles.)
 const GRACE: Duration = if cfg!(feature = "sim") { Duration::from_millis(300) } else { Duration::from_secs(5) };
+/// How long a follower waits for the last batches of a newly sealed segment before it repairs the replica instead.
+const TRAILING_TIMEOUT: Duration = Duration::from_millis(if cfg!(feature = "sim") { 50 } else { 1_000 });
 /// Least number of topics and segments to remember at which it is worth to look for those that are gone.
 const FORGET_AT_MIN: usize = 1024;
 /// A node takes no further copy if that would leave less than another segment and this.
@@ -276,10 +278,13 @@ fn turn(log: &Log, state: &State, sound: &[Replica], uid: SegmentUid) -> u32 {
 async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool> {
     let Some(topic) = log.topics.by_id(job.topic_id) else { return Err(io::ErrorKind::NotFound.into()) };
     match job.kind {
-        Kind::Check => match check(log, limits, &topic, job).await {
-            Ok(true) if job.info.short.contains(&log.config.node_id) => say_whole(log, job).await,
-            checked => checked,
-        },
+        Kind::Check => {
+            let segment = topic.segment(job.info.number).ok_or(io::ErrorKind::NotFound)?;
+            match check(log, limits, &topic, segment, job).await {
+                Ok(true) if job.info.short.contains(&log.config.node_id) => say_whole(log, job).await,
+                checked => checked,
+            }
+        }
         Kind::Adopt => match adopt(log, limits, &topic, job).await {
             // No replica could supply it. If none holds it, recording the loss ends the wait.
             Err(error) if error.kind() == io::ErrorKind::NotFound && loss::record(log, &topic, &job.info).await? => {
@@ -291,8 +296,13 @@ async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool>
 }
 
 /// Completes a copy that metadata name here. False: the segment has changed, and is to be looked at again.
-async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, job: &Job) -> io::Result<bool> {
-    let Some(segment) = topic.segment(job.info.number) else { return Err(io::ErrorKind::NotFound.into()) };
+async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, segment: Segment, job: &Job) -> io::Result<bool> {
+    let uid = job.uid();
+    let is_known_to_lag = log.backlog.contains(uid) || job.info.short.contains(&log.config.node_id);
+    if !is_known_to_lag && segment.sealed_count().is_some_and(|count| segment.watermark() < count) {
+        // A quorum seals a segment, so a healthy follower may still be receiving it. That must not make it unready.
+        let _ = tokio::time::timeout(TRAILING_TIMEOUT, segment.finished()).await;
+    }
     if segment.is_being_finished() {
         // Until its fsync has succeeded, it may look complete and not be.
         segment.finished().await;
@@ -303,7 +313,6 @@ async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, job: &Job) -
     if matches!(is_whole, Ok(true)) {
         return Ok(true);
     }
-    let uid = job.uid();
     // Readiness waits for this replica only if there is another one to repair it from.
     if job.sound.iter().any(|replica| replica.node_id != log.config.node_id) {
         log.backlog.insert(uid);

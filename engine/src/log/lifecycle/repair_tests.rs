@@ -3,6 +3,8 @@
 use super::*;
 use crate::metadata::state::{Placement, TopicConfig};
 use crate::node::test_nodes::{RECORDS, Running, eventually};
+use crate::store::fault::FaultDisk;
+use crate::store::{SegmentSpec, Store, StoreConfig, Take};
 use crate::types::{AckPolicy, Rotation, Tier, TopicSettings};
 
 #[test]
@@ -94,4 +96,47 @@ fn a_copy_that_was_left_behind_counts_once_it_is_whole() {
     });
     let _back = Running::start(3, dirs[2].path(), &[&nodes[0]]);
     eventually("it has the rest", || (!lacks(&nodes[0])).then_some(()));
+}
+
+#[test]
+fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("temp dir"));
+    let node = Running::start(1, dirs[0].path(), &[]);
+    node.client().register("t", TopicSettings::default()).expect("is registered");
+    let log = node.log();
+    let topic = eventually("the topic is open", || log.topics.get("t"));
+    // The metadata do not list this segment, so the node's own repair task ignores it.
+    let uid = SegmentUid { topic_id: topic.id, number: 99 };
+    eventually("the backlog is initialized", || {
+        log.backlog.insert(uid);
+        log.backlog.contains(uid).then(|| log.backlog.remove(uid))
+    });
+    let open = log.metadata.view(|state| state.topics["t"].last().clone());
+    let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
+    let sound = vec![Replica { node_id: 2, disk_id: "other".into() }];
+    let job = Job { topic_id: topic.id, info, sound, kind: Kind::Check };
+
+    let disk = Arc::new(FaultDisk::default());
+    let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");
+    let spec = SegmentSpec { uid, epoch: 1, tier: Tier::Synced, segment_entries: 10, segment_bytes: 1 << 20 };
+    let segment = store.create(spec);
+    segment.try_append(&[&b"x"[..]], Take::AllOrNone).expect("is accepted");
+    segment.wait_watermark_blocking(1).expect("is written");
+    let hanging = disk.hang();
+    segment.try_append(&[&b"x"[..]], Take::AllOrNone).expect("is accepted");
+    segment.start_writing();
+    segment.end_at(2);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("a runtime").block_on(async {
+        let limits = Limits::new(1);
+        let mut checked = std::pin::pin!(check(log, &limits, &topic, segment.clone(), &job));
+        let early = tokio::time::timeout(TRAILING_TIMEOUT / 2, &mut checked).await;
+        drop(hanging);
+        assert!(!log.backlog.contains(uid), "the node became unready");
+        assert!(early.is_err(), "the check waits for the last batch");
+        segment.wait_watermark_blocking(2).expect("is written");
+        assert!(checked.await.expect("is verified"));
+        assert!(!log.backlog.contains(uid));
+    });
 }
