@@ -12,9 +12,16 @@ use crate::log::in_sync::ReplicaStates;
 /// Maximum age of the reports behind [`Broker::recent_replica_states`].
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The last reports, and when they were requested.
+/// The last reports.
 #[derive(Default)]
-pub(super) struct Cache(Mutex<Option<(Instant, Arc<ReplicaStates>)>>);
+pub(super) struct Cache(Mutex<Option<Entry>>);
+
+struct Entry {
+    requested_at: Instant,
+    /// Without a lease, no other node was asked. Such an entry must not be used once the lease has returned.
+    had_lease: bool,
+    states: Arc<ReplicaStates>,
+}
 
 impl Broker {
     /// Returns reports that were requested after this call began.
@@ -29,21 +36,47 @@ impl Broker {
 
     async fn replica_states_within(&self, max_age: Duration) -> Arc<ReplicaStates> {
         let called_at = Instant::now();
-        if !self.log.lease.is_valid() {
-            // The other nodes are probably unreachable. Not cached, because the lease may return at any moment.
-            let all = self.log.metadata.view(|state| state.nodes.keys().copied().collect());
-            return Arc::new(ReplicaStates::collect(&self.log, &all).await);
-        }
-        let unreachable = self.silent.look(&self.log).await;
+        let has_lease = self.log.lease.is_valid();
+        let unreachable = if has_lease {
+            self.silent.look(&self.log).await
+        } else {
+            // The other nodes are probably unreachable.
+            Arc::new(self.log.metadata.view(|state| state.nodes.keys().copied().collect()))
+        };
         let mut cached = self.replica_states.0.lock().await;
-        if let Some((requested_at, states)) = &*cached
-            && *requested_at + max_age > called_at
+        if let Some(entry) = &*cached
+            && entry.had_lease == has_lease
+            && entry.requested_at + max_age > called_at
         {
-            return Arc::clone(states);
+            return Arc::clone(&entry.states);
         }
         let requested_at = Instant::now();
         let states = Arc::new(ReplicaStates::collect(&self.log, &unreachable).await);
-        *cached = Some((requested_at, Arc::clone(&states)));
+        *cached = Some(Entry { requested_at, had_lease: has_lease, states: Arc::clone(&states) });
         states
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use super::*;
+    use crate::node::test_nodes::{Running, eventually};
+
+    /// Clients retry Metadata requests most often during an outage, and each collection scans all segments.
+    #[test]
+    fn reports_are_cached_without_a_lease_too() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
+        let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+        let node = nodes.remove(0);
+        let states = || node.runtime.block_on(node.broker().replica_states_within(Duration::from_hours(1)));
+        let with_lease = eventually("the reports are collected with a lease", || {
+            let states = states();
+            node.broker().replica_states.0.blocking_lock().as_ref()?.had_lease.then_some(states)
+        });
+        drop(nodes);
+        eventually("the lease expires", || (!node.log().lease.is_valid()).then_some(()));
+        let without_lease = states();
+        assert!(!Arc::ptr_eq(&with_lease, &without_lease));
+        assert!(Arc::ptr_eq(&without_lease, &states()));
     }
 }
