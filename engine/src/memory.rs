@@ -14,15 +14,6 @@ const SCARCE_BYTES: usize = 16 << 10;
 /// Read buffers that are kept for reuse.
 const FREE_MAX: usize = 64;
 
-/// Returns the allocator's free pages to the operating system. This slows down later allocations, so call it rarely.
-pub fn release_free_pages() {
-    #[cfg(all(target_os = "linux", target_env = "gnu", not(feature = "sim")))]
-    // SAFETY: glibc allows it at any time, on any thread.
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
-
 /// The budget and the free read buffers.
 pub struct MemoryBudget {
     read_bytes: usize,

@@ -1,6 +1,7 @@
 //! What a node stands on: the machine's clock, disk, network, threads, chance. In the simulation
 //! ([`crate::sim`]) others take their place, and nothing above this room knows the difference.
 
+pub mod allocator;
 pub mod clock;
 pub mod descriptors;
 pub mod disk;

@@ -144,7 +144,7 @@ fn run(shared: &Arc<Shared>, tasks: &Receiver<Task>) {
             let busy = flush_dirty(shared);
             if was_busy && !busy {
                 // After thousands of segments have been closed, the allocator holds tens of MB.
-                crate::memory::release_free_pages();
+                crate::machine::allocator::release_free_pages();
             }
             was_busy = busy;
             next_flush = Instant::now() + interval;

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::producers::{PRODUCER_BYTES, RETRY_WINDOW};
 use super::registry::Topics;
+use crate::machine::allocator::release_free_pages;
 use crate::machine::lock::lock;
-use crate::memory::release_free_pages;
 
 /// Smaller tables free too little memory to justify [`release_free_pages`] after each eviction.
 const RELEASE_PRODUCERS_MIN: usize = 10_000;
