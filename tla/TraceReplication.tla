@@ -2,7 +2,7 @@
 (***************************************************************************)
 (* Is what the code has done a behaviour of Replication.tla?               *)
 (*                                                                         *)
-(* The code writes down each step that it takes (engine/src/sim/steps.rs); *)
+(* The code writes down each step that it takes (engine/crates/common/src/sim/steps.rs); *)
 (* scripts/tlc_tool/steps.py turns what concerns one segment into a        *)
 (* sequence of the steps below. TLC goes through it: each one must be      *)
 (* possible where it stands, and have the outcome that was written down.   *)

@@ -14,10 +14,10 @@ use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use walrus_client::Client;
 use walrus_drivers::kafka::{default_libs_dir, ensure_libs};
 use walrus_drivers::walrus::Walrus;
 use walrus_drivers::{Server, System};
-use walrus_engine::client::Client;
 
 const PATIENCE: Duration = Duration::from_mins(1);
 const RECORDS: u32 = 1_000;

@@ -4,10 +4,10 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use walrus_engine::protocol::command::{put_append_head, put_put};
-use walrus_engine::protocol::records::put_record;
-use walrus_engine::protocol::reply::{Fetched, put_fetched_head, put_ok};
-use walrus_engine::protocol::{DEFAULT_MAX_FRAME_BYTES, Frames, Reply, Request};
+use walrus_client::protocol::command::{put_append_head, put_put};
+use walrus_client::protocol::records::put_record;
+use walrus_client::protocol::reply::{Fetched, put_fetched_head, put_ok};
+use walrus_client::protocol::{DEFAULT_MAX_FRAME_BYTES, Frames, Reply, Request};
 
 const RECORDS: u64 = 1_000;
 

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tempfile::TempDir;
-use walrus_engine::protocol::records::put_record;
-use walrus_engine::store::{Segment, SegmentSpec, Store, StoreConfig, Take};
-use walrus_engine::types::{SegmentUid, Tier};
+use walrus_client::protocol::records::put_record;
+use walrus_common::types::{SegmentUid, Tier};
+use walrus_store::{Segment, SegmentSpec, Store, StoreConfig, Take};
 
 const RECORDS: u64 = 10_000;
 

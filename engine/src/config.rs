@@ -4,9 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Parser;
-
-use crate::store::StoreConfig;
-use crate::types::{PARTITIONS_MAX, Tier};
+use walrus_common::types::{PARTITIONS_MAX, Tier};
+use walrus_store::StoreConfig;
 
 /// The most that `--max-frame-bytes` may be.
 pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;

@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use crate::metadata::MetadataError;
-use crate::store::StoreError;
-use crate::types::Offset;
+use walrus_common::types::Offset;
+use walrus_metadata::MetadataError;
+use walrus_store::StoreError;
 
 /// Why a request fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,22 +12,12 @@
 
 pub mod admin;
 pub mod broker;
-pub mod bugs;
-pub mod client;
 pub mod config;
 pub mod error;
 pub mod groups;
 pub mod log;
-pub mod machine;
 pub mod memory;
-pub mod metadata;
+pub mod metrics;
 pub mod node;
-pub mod peer;
-pub mod protocol;
-pub mod records;
 pub mod server;
 pub mod shutdown;
-#[cfg(feature = "sim")]
-pub mod sim;
-pub mod store;
-pub mod types;

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
-use walrus_engine::{config::Config, node};
+use walrus_engine::config::Config;
+use walrus_engine::node;
 
 /// Threads for each core. Connections write into the page cache themselves, and the kernel may have
 /// them wait there (for a block bitmap, or because too much is dirty); the core then serves others.

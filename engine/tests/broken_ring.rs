@@ -11,8 +11,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use walrus_engine::store::{Segment, SegmentSpec, Store, StoreConfig, StoreError, Take};
-use walrus_engine::types::{SegmentUid, Tier};
+use walrus_common::types::{SegmentUid, Tier};
+use walrus_store::{Segment, SegmentSpec, Store, StoreConfig, StoreError, Take};
 
 /// Too large for the shared journal, so that the ring writes it.
 const RECORD: &[u8] = &[7; 100_000];

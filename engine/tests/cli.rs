@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use support::Broker;
-use walrus_engine::protocol::{Request, reply};
+use walrus_client::protocol::{Request, reply};
 
 /// What a run of the command line client left behind.
 struct Run {

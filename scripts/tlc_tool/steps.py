@@ -1,6 +1,6 @@
 """The steps that the simulation has written down, as traces of single segments for tla/TraceReplication.tla.
 
-One file holds the steps of all nodes with all segments, in the order in which they were taken (engine/src/sim/steps.rs).
+One file holds the steps of all nodes with all segments, in the order in which they were taken (engine/crates/common/src/sim/steps.rs).
 """
 
 import dataclasses

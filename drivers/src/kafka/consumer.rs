@@ -4,10 +4,9 @@ use std::ffi::{CStr, c_int, c_void};
 use std::ptr;
 use std::time::{Duration, Instant};
 
-use rdkafka::ClientConfig;
-use rdkafka::bindings as sys;
 use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::types::{RDKafkaRespErr, RDKafkaType};
+use rdkafka::{ClientConfig, bindings as sys};
 
 use super::ADMIN_DEADLINE;
 use super::session::{c_name, client};

@@ -195,9 +195,10 @@ fn block_on<F: Future>(future: F) -> F::Output {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::{Setup, Tier, Tools};
-    use std::path::Path;
 
     #[test]
     fn leaders_are_spread_over_all_brokers() {

@@ -6,7 +6,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use walrus_engine::machine::net::unpace_loopback;
+use walrus_common::platform::net::unpace_loopback;
 
 use crate::DriverError;
 

@@ -10,7 +10,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 
-use walrus_engine::machine::net::unpace_loopback;
+use walrus_common::platform::net::unpace_loopback;
 
 use super::RING_BYTES;
 use super::buffer::Buffer;

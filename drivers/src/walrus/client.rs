@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use walrus_engine::client::{Client, ClientConfig, ClientError, PipelineConfig, Reader, ReaderConfig};
-use walrus_engine::protocol::TopicSettings;
-use walrus_engine::types::{self, AckPolicy};
+use walrus_client::protocol::TopicSettings;
+use walrus_client::{Client, ClientConfig, ClientError, PipelineConfig, Reader, ReaderConfig};
+use walrus_common::types;
+use walrus_common::types::AckPolicy;
 
 use super::CLIENT_SETTINGS;
 use super::producer::{Form, PipelineProducer};

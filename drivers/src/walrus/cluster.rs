@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use walrus_engine::client::{Client, ClientConfig};
+use walrus_client::{Client, ClientConfig};
 
 use super::server;
 use crate::ports::free_ports;

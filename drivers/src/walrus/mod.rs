@@ -16,11 +16,11 @@ mod producer;
 mod routed;
 mod server;
 
-pub use baseline::{BASELINE, Baseline};
-pub(crate) use client::{ClientSession, is_answered};
-
 use std::path::Path;
 use std::process::Command;
+
+pub use baseline::{BASELINE, Baseline};
+pub(crate) use client::{ClientSession, is_answered};
 
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 

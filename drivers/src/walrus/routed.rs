@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use walrus_engine::client::{Client, ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig};
+use walrus_client::{Client, ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig};
 
 use super::client::failed;
 use crate::{Ack, DriverError, Producer};

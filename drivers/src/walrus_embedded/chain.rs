@@ -2,8 +2,8 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use walrus_engine::store::{Segment, SegmentSpec, Store};
-use walrus_engine::types::{SegmentUid, Tier};
+use walrus_common::types::{SegmentUid, Tier};
+use walrus_store::{Segment, SegmentSpec, Store};
 
 use super::failed;
 use crate::DriverError;

@@ -11,9 +11,9 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use walrus_engine::protocol::Records;
-use walrus_engine::store::{Segment, Store, StoreConfig, StoreError};
-use walrus_engine::types;
+use walrus_client::protocol::Records;
+use walrus_common::types;
+use walrus_store::{Segment, Store, StoreConfig, StoreError};
 
 use self::chain::{Chain, Limits};
 use self::unpark::wait_watermark;
@@ -177,7 +177,7 @@ impl Producer for StoreProducer<'_> {
     fn send(&mut self, topic: usize, _ticket: u64, record: &[u8]) -> Result<(), DriverError> {
         let (position, segment) = &mut self.writing[topic];
         let appended = loop {
-            match segment.append_blocking(&[record], walrus_engine::store::Take::UpToLimit) {
+            match segment.append_blocking(&[record], walrus_store::Take::UpToLimit) {
                 Ok(appended) if appended.count == 1 => break appended,
                 Ok(_) | Err(StoreError::Closed) => {
                     (*position, *segment) = self.chains[topic].roll_over(*position)?;

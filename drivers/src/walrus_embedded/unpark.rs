@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use walrus_engine::store::{Segment, StoreError};
+use walrus_store::{Segment, StoreError};
 
 struct Unpark(Thread);
 

@@ -10,15 +10,15 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use walrus_client::{Client, ClientConfig};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::split_partition;
+use walrus_metadata::state::{NodeInfo, Phase, State, TopicInfo};
 
 use crate::broker::{Broker, status};
-use crate::client::{Client, ClientConfig};
-use crate::groups::consumers;
+use crate::groups::kafka;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::topic::Topic;
-use crate::machine::clock::now_ms;
-use crate::metadata::state::{NodeInfo, Phase, State, TopicInfo};
-use crate::types::split_partition;
+use crate::log::partition::Topic;
 
 /// An answer is reused for this long.
 const MAX_AGE: Duration = Duration::from_millis(250);
@@ -82,7 +82,7 @@ impl ClusterView {
             let nodes: Vec<Value> =
                 known.iter().map(|(&id, info)| node(state, &states, &own, id, info, answer_of(id))).collect();
             // Where groups keep their positions is nobody's topic.
-            let shown = || state.topics.iter().filter(|(name, _)| split_partition(name).0 != consumers::TOPIC);
+            let shown = || state.topics.iter().filter(|(name, _)| split_partition(name).0 != kafka::TOPIC);
             let topics: Vec<Value> =
                 shown().take(TOPICS_MAX).map(|(name, info)| self.topic(state, &states, name, info)).collect();
             json!({
@@ -153,7 +153,7 @@ fn consumer_groups(answers: &[(u64, Option<Value>)]) -> Vec<Value> {
 /// One row of the table of nodes. `answer` is what the node says of itself, if it says anything.
 fn node(state: &State, states: &ReplicaStates, own: &Value, id: u64, info: &NodeInfo, answer: Option<&Value>) -> Value {
     let leads = state.topics.values().filter(|topic| topic.last().leader == id).count();
-    let stores = |replicas: &[crate::metadata::state::Replica]| replicas.iter().any(|replica| replica.node_id == id);
+    let stores = |replicas: &[walrus_metadata::state::Replica]| replicas.iter().any(|replica| replica.node_id == id);
     let segments: usize = state
         .topics
         .values()

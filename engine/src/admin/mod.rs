@@ -28,10 +28,11 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
+use walrus_common::platform::net;
+use walrus_common::platform::net::{TcpListener, TcpStream};
 
 use self::cluster::ClusterView;
 use crate::broker::{Broker, status};
-use crate::machine::net::{self, TcpListener, TcpStream};
 
 /// Connections served at once; further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 64;

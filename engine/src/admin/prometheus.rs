@@ -161,8 +161,9 @@ fn line(out: &mut String, name: &str, labels: &str, value: f64) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn values_have_help_type_and_base_units() {

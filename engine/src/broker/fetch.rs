@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::types::Offset;
+use walrus_metadata::state::SegmentAt;
+use walrus_store::Segment;
 
-use super::messages::Ask;
+use super::forward::messages::Ask;
 use super::{Answer, Asker, Broker, Elsewhere, Origin, TRY_AGAIN};
 use crate::error::{ErrorKind, Refusal};
+use crate::log::partition::reader::{Limits, Read, ReadError};
+use crate::log::partition::{Route, Topic, reader};
 use crate::log::read::read_elsewhere;
-use crate::log::topic::reader::{self, Limits, Read, ReadError};
-use crate::log::topic::{Route, Topic};
-use crate::metadata::state::SegmentAt;
-use crate::store::Segment;
-use crate::types::Offset;
 
 impl Broker {
     /// Carries out an [`Ask::Fetch`].

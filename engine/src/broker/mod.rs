@@ -8,19 +8,16 @@
 //!                                 └─▶ forward ──▶ server::peers of that node ──▶ its log::append
 //! ```
 
-mod consumers;
-pub mod counters;
 mod fetch;
 pub mod forward;
-pub mod generations;
-pub mod messages;
+mod group_admin;
 mod partition_limit;
 mod partitions;
 mod replica_states;
-pub mod scattered;
-pub mod silent;
+pub mod route_appends;
 pub mod status;
 pub mod topics;
+pub mod unreachable;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -28,23 +25,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::platform::fd_limit;
+use walrus_common::types::{Offset, split_partition};
 
-use self::counters::Counters;
+use self::forward::generations::Senders;
+use self::forward::messages::Ask;
 use self::forward::{ForwardError, Forwards};
-use self::generations::Senders;
-use self::messages::Ask;
 use self::partition_limit::PartitionLimit;
-use self::silent::SilentNodes;
+use self::unreachable::SilentNodes;
 use crate::error::{ErrorKind, Refusal};
-use crate::groups::consumers::Coordinators;
-use crate::groups::cursors::{self, CursorError};
-use crate::groups::{self, Groups};
+use crate::groups;
+use crate::groups::cursors::CursorError;
+use crate::groups::kafka::Coordinators;
+use crate::groups::{Groups, cursors};
 use crate::log::Log;
-use crate::log::topic::reader::Read;
-use crate::log::topic::{Route, Topic};
-use crate::machine::descriptors;
+use crate::log::partition::reader::Read;
+use crate::log::partition::{Route, Topic};
 use crate::memory::MemoryBudget;
-use crate::types::{Offset, split_partition};
+use crate::metrics::Counters;
 
 /// Pause before a request is tried again while no change of the metadata says when.
 pub const TRY_AGAIN: Duration = Duration::from_millis(20);
@@ -148,7 +146,7 @@ impl Broker {
         let connection_bytes = log.config.connection_bytes;
         let (buffers, replies, read_ahead) =
             (budget(connection_bytes), budget(connection_bytes), budget(connection_bytes / 4));
-        let connections_max = log.config.max_connections.min(descriptors::for_clients(descriptors::limit()));
+        let connections_max = log.config.max_connections.min(fd_limit::for_clients(fd_limit::limit()));
         let log = Arc::new(log);
         Broker {
             groups: Arc::new(Groups::new(Arc::clone(&log), read_ahead)),

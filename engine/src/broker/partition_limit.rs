@@ -4,10 +4,10 @@
 //! through different nodes can exceed the limit by at most [`PARTITIONS_MAX`] per node.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
+use walrus_common::types::PARTITIONS_MAX;
 
 use crate::error::{ErrorKind, Refusal};
 use crate::log::Log;
-use crate::types::PARTITIONS_MAX;
 
 /// Counts the partitions that this node is creating.
 pub(super) struct PartitionLimit {

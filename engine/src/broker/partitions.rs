@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::types::SeekTo;
 
-use super::messages::Ask;
+use super::forward::messages::Ask;
 use super::{Answer, Asker, Broker, TRY_AGAIN};
 use crate::error::{ErrorKind, Refusal};
 use crate::groups::cursors;
-use crate::types::SeekTo;
 
 /// Longest pause before all partitions of a topic are asked again.
 const PAUSE_MAX: Duration = Duration::from_millis(500);

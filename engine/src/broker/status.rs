@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Map, Value, json};
+use walrus_common::platform::exec;
+use walrus_common::types::Offset;
+use walrus_metadata::state::{Phase, Replica, SegmentInfo, State, TopicInfo};
 
 use super::Broker;
 use crate::error::Refusal;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::topic::{AppendState, Chain, Route, Topic, producer_budget};
-use crate::machine::exec;
-use crate::metadata::state::{Phase, Replica, SegmentInfo, State, TopicInfo};
-use crate::types::Offset;
+use crate::log::partition::{AppendState, Chain, Route, Topic, producer_budget};
 
 /// `STATE`: first the fields that the original has, then ours.
 pub fn topic_state(broker: &Broker, topic: &Topic) -> Result<Vec<u8>, Refusal> {
@@ -35,7 +35,7 @@ fn describe(state: &State, topic: &Topic, info: &TopicInfo) -> Value {
     let last = info.last();
     let mut sealed = Map::new();
     let mut leaders = Map::new();
-    let mut bytes = topic.chain().last().segment.as_ref().map_or(0, crate::store::Segment::size_bytes);
+    let mut bytes = topic.chain().last().segment.as_ref().map_or(0, walrus_store::Segment::size_bytes);
     for segment in &info.segments {
         leaders.insert(segment.number.to_string(), segment.leader.into());
         if let Phase::Sealed { count, bytes: sealed_bytes, .. } = segment.phase {

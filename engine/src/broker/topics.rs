@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::{Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings};
+use walrus_metadata::lease;
+use walrus_metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
 
 use super::Broker;
 use crate::error::{ErrorKind, Refusal};
-use crate::groups::consumers;
-use crate::log::calls::call;
-use crate::log::calls::messages::{Call, CallReply};
-use crate::log::producers;
-use crate::machine::clock::now_ms;
-use crate::metadata::lease;
-use crate::metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
-use crate::types::{Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings};
+use crate::groups::kafka;
+use crate::log::lifecycle::producer_replay;
+use crate::log::rpc::call;
+use crate::log::rpc::messages::{Call, CallReply};
 
 /// `REGISTER`: creates a topic, or checks that the existing one has the settings that are named. Its `Ok`
 /// says that the topic exists by then, so what this node merely remembers does not do.
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), Refusal> {
     // Whoever asks for it first: each group belongs to one of so many partitions.
-    let settings = if name == consumers::TOPIC { consumers::topic_settings() } else { settings };
+    let settings = if name == kafka::TOPIC { kafka::topic_settings() } else { settings };
     if broker.log.topics.get(name).is_some() {
         broker.log.catch_up().await?;
         if broker.log.topics.get(name).is_some() {
@@ -42,7 +42,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
     }
     let config = config_of(broker, settings);
     // Consumer groups must work in a cluster that is at its limit.
-    let is_exempt = name == consumers::TOPIC;
+    let is_exempt = name == kafka::TOPIC;
     let _reserved =
         if is_exempt { None } else { Some(broker.partition_limit.reserve(&broker.log, config.partitions).await?) };
     let (placement, others) = (Placement::default(), Vec::new());
@@ -55,7 +55,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
 
 /// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
 pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), Refusal> {
-    if name == consumers::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
+    if name == kafka::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
 }
 
 /// What a topic gets that is made with these settings: this node's defaults for what they leave open.
@@ -119,7 +119,7 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
 fn reject_internal(name: &str) -> Result<(), Refusal> {
-    if !consumers::is_internal(name) {
+    if !kafka::is_internal(name) {
         return Ok(());
     }
     let text = format!("{name} is an internal topic that holds committed offsets; clients can only read it");
@@ -145,7 +145,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
     if upto > tail {
         return Err(Refusal::out_of_range(first, tail));
     }
-    producers::learn_before_deletion(&broker.log, &topic).await?;
+    producer_replay::learn_before_deletion(&broker.log, &topic).await?;
     tracing::info!(partition = name, before_offset = upto.0, "deleting records at a client's request");
     change(broker, Command::DeleteRecords { topic_id: topic.id, upto }).await?;
     Ok(first.max(upto))
@@ -243,8 +243,9 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
+    use walrus_common::types::TopicSettings;
+
     use crate::node::test_nodes::Running;
-    use crate::types::TopicSettings;
 
     /// Node 3 knows the topic and hears nothing new.
     #[test]

@@ -13,20 +13,19 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-pub mod commits;
-pub mod consumers;
 pub mod cursors;
-pub mod expiry;
+pub mod kafka;
 
-use self::commits::Committer;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::lock::lock;
+use walrus_metadata::state::{CursorInfo, TopicInfo};
+
+use self::cursors::checkpoint::Committer;
 use crate::error::{ErrorKind, Refusal};
 use crate::log::Log;
-use crate::log::topic::Topic;
-use crate::log::topic::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
-use crate::machine::clock::now_ms;
-use crate::machine::lock::lock;
+use crate::log::partition::Topic;
+use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
 use crate::memory::MemoryBudget;
-use crate::metadata::state::{CursorInfo, TopicInfo};
 
 /// What reading in groups needs beside the log.
 pub struct Groups {

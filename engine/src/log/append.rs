@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::time::Instant;
+use walrus_common::records::Records;
+use walrus_common::records::kafka::RecordBatch;
+use walrus_common::types::Offset;
+use walrus_metadata::state::SegmentAt;
+use walrus_store::{Appended, Segment, StoreError, Take};
 
 use super::Log;
 use super::lifecycle::rollover;
-use super::topic::producers::Place;
-use super::topic::{AppendState, Topic};
+use super::partition::producer_state::Place;
+use super::partition::{AppendState, Topic};
 use crate::error::{ErrorKind, Refusal};
-use crate::metadata::state::SegmentAt;
-use crate::records::Records;
-use crate::records::kafka::RecordBatch;
-use crate::store::{Appended, Segment, StoreError, Take};
-use crate::types::Offset;
 
 /// Records that have their indices; acknowledge them once they are committed.
 pub struct Accepted {
@@ -71,13 +71,13 @@ impl Accepted {
 /// Why nothing was taken.
 #[derive(Debug)]
 pub enum Blocked {
-    /// The write buffers are full: wait for [`crate::store::Store::pool_available`], then try again.
+    /// The write buffers are full: wait for [`walrus_store::Store::pool_available`], then try again.
     Pool,
     /// The next segment is being opened: wait for [`Topic::wait_writable`], then try again.
     RollingOver,
     /// This node may not write now; it will, or another one.
     NoLease,
-    /// It does not know yet what the producer has written: have it [learned](super::producers::learn), then try again.
+    /// It does not know yet what the producer has written: have it [learned](crate::log::lifecycle::producer_replay::learn), then try again.
     UnknownProducers,
     /// Another node leads the topic.
     Elsewhere(u64),

@@ -1,7 +1,7 @@
 //! Determines the in-sync replicas (ISR) and the high watermark of every partition from the reports of all nodes.
 //!
 //! The metadata list where replicas belong, not what they hold. Each node therefore reports the partitions in which it
-//! lacks data ([`super::lifecycle::catching_up`]), and each leader reports the followers that lag in its open segment.
+//! lacks data ([`crate::log::lifecycle::readiness`]), and each leader reports the followers that lag in its open segment.
 //! The ISR is informational: commits and recovery use quorums and never read it.
 //!
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use walrus_common::types::{Offset, SegmentUid};
+use walrus_metadata::state::{Replica, SegmentInfo, State, TopicInfo};
 
 use super::Log;
-use super::calls::call;
-use super::calls::messages::{Call, CallReply, LedPartition, NodeReport};
-use super::topic::Topic;
-use crate::metadata::state::{Replica, SegmentInfo, State, TopicInfo};
-use crate::types::{Offset, SegmentUid};
+use super::partition::Topic;
+use super::rpc::call;
+use super::rpc::messages::{Call, CallReply, LedPartition, NodeReport};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -137,7 +137,7 @@ impl ReplicaStates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::lifecycle::catching_up::tests::{RUN_ID, cluster};
+    use crate::log::lifecycle::readiness::tests::{RUN_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
     fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<u64, NodeReport>)) -> Vec<u64> {

@@ -9,40 +9,40 @@
 //! ```
 
 pub mod append;
-pub mod calls;
 pub mod in_sync;
 pub mod lifecycle;
-pub mod producers;
+pub mod partition;
 pub mod read;
 pub mod replication;
-pub mod topic;
+pub mod rpc;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Semaphore, watch};
+use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::Bug;
+use walrus_metadata::Metadata;
+use walrus_metadata::lease::Lease;
+use walrus_metadata::state::{Phase, Replica, State};
+use walrus_peer::Peers;
+use walrus_peer::pool::IdleConnections;
+use walrus_store::Store;
 
-use self::lifecycle::catching_up::Backlog;
-use self::replication::copies::Copies;
+use self::lifecycle::readiness::Backlog;
+use self::partition::Topic;
+use self::partition::producer_budget::ProducerBudget;
+use self::partition::reader::ReadBudget;
+use self::partition::registry::Topics;
 use self::replication::leader::LedSegments;
+use self::replication::liveness::Silence;
+use self::replication::local_replicas::Copies;
 use self::replication::queue::ReplicaQueue;
 use self::replication::recoveries::Recoveries;
-use self::replication::silence::Silence;
-use self::topic::Topic;
-use self::topic::producer_budget::ProducerBudget;
-use self::topic::reader::ReadBudget;
-use self::topic::registry::Topics;
-use crate::bugs::{self, Bug};
 use crate::config::Config;
 use crate::error::Refusal;
-use crate::metadata::Metadata;
-use crate::metadata::lease::Lease;
-use crate::metadata::state::{Phase, Replica, State};
-use crate::peer::Peers;
-use crate::peer::idle::IdleConnections;
 use crate::shutdown::Shutdown;
-use crate::store::Store;
 
 /// Reads of sealed segments at other nodes that are under way at a time.
 const FETCHES_MAX: usize = 64;
@@ -109,7 +109,7 @@ impl Log {
             led: Arc::default(),
             recoveries: Recoveries::default(),
             queues: Mutex::default(),
-            idle: IdleConnections::new(calls::IDLE_MAX),
+            idle: IdleConnections::new(rpc::IDLE_MAX),
             silence: Silence::default(),
             fetches: Semaphore::new(FETCHES_MAX),
             read_budget: ReadBudget::default(),
@@ -157,7 +157,7 @@ impl Log {
                     && (last.number, last.epoch, last.leader_run) == (at.uid.number, at.epoch, run)
             })
         };
-        self.lease.is_valid() && (bugs::is_on(Bug::TailByLeaseAlone) || self.metadata.view(is_ours))
+        self.lease.is_valid() && (injected_bugs::is_on(Bug::TailByLeaseAlone) || self.metadata.view(is_ours))
     }
 
     /// Returns true if the partition has no leader because its last segment is being recovered. Unlike a rollover, that

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::exec;
+use walrus_common::records::{Form, kafka};
+use walrus_common::types::{Offset, SegmentUid};
+use walrus_metadata::state::seal_times::Candidate;
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Phase, Replica, State};
+use walrus_store::StoreError;
 
 use super::Log;
-use super::calls::call;
-use super::topic::Topic;
-use super::topic::reader::{Limits, Read, ReadError, read};
+use super::partition::Topic;
+use super::partition::reader::{Limits, Read, ReadError, read};
+use super::rpc::call;
 use crate::error::{ErrorKind, Refusal};
-use crate::log::calls::messages::{Call, CallReply};
-use crate::machine::clock::now_ms;
-use crate::machine::exec;
+use crate::log::rpc::messages::{Call, CallReply};
 use crate::memory::decompression::DecoderPermit;
-use crate::metadata::seal_times::Candidate;
-use crate::metadata::spec::segment_spec;
-use crate::metadata::state::{Phase, Replica, State};
-use crate::records::{Form, kafka};
-use crate::store::StoreError;
-use crate::types::{Offset, SegmentUid};
 
 /// Bytes that a search looks at at a time.
 const SEARCH_BYTES: usize = 1 << 20;

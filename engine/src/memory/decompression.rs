@@ -11,9 +11,8 @@
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::machine::lock::lock;
-use crate::records::kafka::{Decoder, DecoderLimits};
+use walrus_common::platform::lock::lock;
+use walrus_common::records::kafka::{Decoder, DecoderLimits};
 
 /// Maximum memory of all decoders, as documented in `docs/operating.md`.
 pub const BUDGET_BYTES: usize = 144 << 20;

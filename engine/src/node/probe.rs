@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, Weak};
 
+use walrus_metadata::sim::replicas::Renamed;
+
 use crate::broker::Broker;
-use crate::log::topic::AppendState;
-use crate::metadata::sim::copies::Renamed;
+use crate::log::partition::AppendState;
 
 /// A look into a node. Does not keep it alive.
 #[derive(Clone)]

@@ -6,14 +6,14 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
+use walrus_client::Client;
+use walrus_common::platform::Machine;
+use walrus_common::types::Tier;
 
 use super::Node;
 use crate::broker::Broker;
-use crate::client::Client;
 use crate::config::Config;
 use crate::log::Log;
-use crate::machine::Machine;
-use crate::types::Tier;
 
 /// Records in a segment.
 pub(crate) const RECORDS: u64 = 10;

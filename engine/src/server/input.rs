@@ -14,7 +14,9 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::machine::net::{self, TcpStream};
+use walrus_common::platform::net;
+use walrus_common::platform::net::TcpStream;
+
 use crate::memory::{Buffer, MemoryBudget};
 
 /// Up to so many bytes of an unfinished frame are set aside, and the read buffer given back.

@@ -15,22 +15,23 @@ use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-mod channel;
+mod connection;
+mod detect_protocol;
 mod gate;
 mod input;
 mod kafka;
-mod language;
 mod output;
 pub mod peers;
-pub(crate) mod reply_memory;
+mod reply_memory;
 mod stored_reply;
 mod text;
 
-use self::channel::{Channel, hang_up};
-use self::language::Language;
+use walrus_client::protocol::{ErrorCode, reply};
+use walrus_common::platform::net::{TcpListener, TcpStream};
+
+use self::connection::{Channel, hang_up};
+use self::detect_protocol::Language;
 use crate::broker::Broker;
-use crate::machine::net::{TcpListener, TcpStream};
-use crate::protocol::{ErrorCode, reply};
 
 /// How long connections may take to send what they owe when the broker stops.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
@@ -74,7 +75,7 @@ async fn serve(stream: TcpStream, broker: Arc<Broker>) {
     broker.counters.connections.fetch_add(1, Ordering::Relaxed);
     // Without it replies come late, and that is all.
     let _ = stream.set_nodelay(true);
-    if let Some((language, opening)) = language::hear(&stream, &broker).await {
+    if let Some((language, opening)) = detect_protocol::hear(&stream, &broker).await {
         let broker = Arc::clone(&broker);
         // How it ended is the client's business; errors of note were logged where they arose.
         let _ = match language {
@@ -96,7 +97,7 @@ fn turn_away(turned_away: &mut VecDeque<AbortHandle>, mut stream: TcpStream, bro
     }
     let broker = Arc::clone(broker);
     let told = tokio::spawn(async move {
-        let heard = tokio::time::timeout(SILENCE_TIME, language::hear(&stream, &broker)).await;
+        let heard = tokio::time::timeout(SILENCE_TIME, detect_protocol::hear(&stream, &broker)).await;
         if matches!(heard, Err(_) | Ok(Some((Language::Text, _)))) {
             let mut frame = Vec::new();
             reply::put_err(&mut frame, ErrorCode::Overloaded, "too many connections");

@@ -6,8 +6,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::platform::net::TcpStream;
 
-use crate::machine::net::TcpStream;
 use crate::memory::{MemoryBudget, Reservation};
 
 /// From so many unsent bytes on, nothing more is read from the connection.

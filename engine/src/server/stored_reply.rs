@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
+use walrus_common::records::Form;
+use walrus_common::types::Offset;
 
-use super::channel::{Channel, Close, Owed};
+use super::connection::{Channel, Close, Owed};
 use super::reply_memory::ReplyMemory;
-use crate::broker::messages::Ask;
+use crate::broker::forward::messages::Ask;
 use crate::broker::{Answer, Asker, Broker, Origin};
 use crate::memory::Reservation;
-use crate::records::Form;
-use crate::types::Offset;
 
 /// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
 const GRACE_PER_MIB: Duration = Duration::from_millis(5);

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use walrus_engine::store::fault::{Fault, FaultDisk};
 use walrus_faults::{SmallDisk, or_skip};
+use walrus_store::disk::faulty::{Fault, FaultDisk};
 
 use crate::support::{Raw, TestBroker, eventually};
 

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 
 use tokio::runtime::Runtime;
-use walrus_engine::machine::disk::{Disk, RealDisk};
+use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_engine::node::Node;
 
 use crate::support::{Raw, config};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use walrus_engine::client::{ClientConfig, Reader, ReaderConfig};
+use walrus_client::{ClientConfig, Reader, ReaderConfig};
 
 use crate::support::{PATIENCE, TestBroker, eventually, frame, parse_fetched};
 

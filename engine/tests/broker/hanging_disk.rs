@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use walrus_engine::machine::Machine;
-use walrus_engine::machine::disk::Disk;
-use walrus_engine::store::fault::FaultDisk;
+use walrus_common::platform::Machine;
+use walrus_common::platform::disk::Disk;
+use walrus_store::disk::faulty::FaultDisk;
 
 use crate::support::{TestBroker, eventually};
 

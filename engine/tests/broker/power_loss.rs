@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use walrus_engine::store::format::FenceEntry;
+use walrus_store::format::FenceEntry;
 
 use crate::process::Process;
 use crate::support::{Raw, eventually, parse_fetched};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+use walrus_common::platform::Machine;
+use walrus_common::platform::disk::Disk;
 use walrus_engine::config::Config;
-use walrus_engine::machine::Machine;
-use walrus_engine::machine::disk::Disk;
 use walrus_engine::node::{Node, NodeError};
-use walrus_engine::store::StoreError;
+use walrus_store::StoreError;
 
 /// Longest wait for anything; reached only by a test that fails.
 pub const PATIENCE: Duration = Duration::from_mins(1);

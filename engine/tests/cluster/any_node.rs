@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use walrus_engine::protocol::SeekTo;
+use walrus_client::protocol::SeekTo;
 
 use crate::support::cluster::Cluster;
 
@@ -11,7 +11,7 @@ fn the_quick_start_works_on_every_node() {
     let cluster = Cluster::start(3);
     for id in cluster.ids() {
         let topic = format!("logs-{id}");
-        cluster.client(id).register(&topic, walrus_engine::protocol::TopicSettings::default()).expect("REGISTER");
+        cluster.client(id).register(&topic, walrus_client::protocol::TopicSettings::default()).expect("REGISTER");
         cluster.client(id).put(&topic, b"hello world").expect("PUT");
         for other in cluster.ids() {
             let mut client = cluster.client(other);

@@ -3,8 +3,8 @@
 use std::thread;
 use std::time::Duration;
 
-use walrus_engine::client::Client;
-use walrus_engine::protocol::ErrorCode;
+use walrus_client::Client;
+use walrus_client::protocol::ErrorCode;
 
 use crate::support::cluster::Cluster;
 use crate::support::eventually;

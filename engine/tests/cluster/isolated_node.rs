@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::Request;
 use serde_json::Value;
-use walrus_engine::client::{Client, ClientConfig, Reader, ReaderConfig};
-use walrus_engine::protocol::ErrorCode;
+use walrus_client::protocol::ErrorCode;
+use walrus_client::{Client, ClientConfig, Reader, ReaderConfig};
 
 use crate::frames::{numbered, produce_request};
 use crate::support::cluster::Cluster;

@@ -11,7 +11,7 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use walrus_engine::client::{ClientConfig, Outcome, Pipeline, PipelineConfig};
+use walrus_client::{ClientConfig, Outcome, Pipeline, PipelineConfig};
 
 use crate::support::cluster::Cluster;
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use kafka_protocol::messages::ListOffsetsRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::records::Compression;
+use walrus_common::platform::Machine;
+use walrus_common::platform::disk::Disk;
 use walrus_engine::config::Config;
-use walrus_engine::machine::Machine;
-use walrus_engine::machine::disk::Disk;
-use walrus_engine::store::fault::FaultDisk;
+use walrus_store::disk::faulty::FaultDisk;
 
 use crate::client::{Client, batch, fetch_request, name, produce_request, records};
 use crate::support::{TestBroker, eventually};

@@ -1,9 +1,9 @@
 //! One node of three cannot write snapshots because its disk is full. The majority must keep committing.
 
 use tempfile::TempDir;
-use walrus_engine::metadata::Setup;
-use walrus_engine::metadata::state::{Command, State};
 use walrus_faults::{SmallDisk, or_skip};
+use walrus_metadata::Setup;
+use walrus_metadata::state::{Command, State};
 
 use crate::support::{Group, create, eventually, voters};
 

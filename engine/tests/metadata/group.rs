@@ -3,9 +3,9 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use walrus_engine::metadata::Metadata;
-use walrus_engine::metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
-use walrus_engine::types::SegmentUid;
+use walrus_common::types::SegmentUid;
+use walrus_metadata::Metadata;
+use walrus_metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
 
 use crate::support::{Group, PATIENCE, create, eventually, propose, voters};
 

@@ -1,6 +1,6 @@
 //! Who a node is after its disk was lost, and which directories are refused.
 
-use walrus_engine::metadata::MetadataError;
+use walrus_metadata::MetadataError;
 
 use crate::support::{Group, create, eventually, open, propose, voters};
 
@@ -109,7 +109,7 @@ fn of_two_new_nodes_with_one_id_one_is_let_in() {
     for setup in setups {
         let sender = sender.clone();
         runtime.spawn(async move {
-            let opened = walrus_engine::metadata::Metadata::open(setup).await;
+            let opened = walrus_metadata::Metadata::open(setup).await;
             sender.send(opened.map(|(node, _)| node))
         });
     }
@@ -132,7 +132,7 @@ fn a_node_that_the_others_cannot_reach_is_not_let_in() {
     // Whoever listens there is no node.
     std::thread::spawn(move || elsewhere.incoming().try_for_each(|_| called.send(())));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
-    let joining = runtime.spawn(walrus_engine::metadata::Metadata::open(setup));
+    let joining = runtime.spawn(walrus_metadata::Metadata::open(setup));
     // It has been refused once when it is looked for again.
     calls.recv().and_then(|()| calls.recv()).expect("node 1 looks for it");
     joining.abort();

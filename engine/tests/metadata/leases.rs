@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use walrus_engine::metadata::Metadata;
-use walrus_engine::metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo};
-use walrus_engine::types::SegmentUid;
+use walrus_common::types::SegmentUid;
+use walrus_metadata::Metadata;
+use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo};
 
 use crate::support::{Group, create, eventually, propose};
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use walrus_engine::metadata::state::{Command, Outcome};
-use walrus_engine::metadata::{Metadata, MetadataError, Setup};
 use walrus_faults::{SmallDisk, or_skip};
+use walrus_metadata::state::{Command, Outcome};
+use walrus_metadata::{Metadata, MetadataError, Setup};
 
 use crate::support::{Group, PATIENCE, create, eventually, propose, voters};
 

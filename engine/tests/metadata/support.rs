@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use walrus_engine::metadata::state::{Command, Outcome, Placement, State, TopicConfig};
-use walrus_engine::metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
-use walrus_engine::peer::PeerListener;
-use walrus_engine::types::{AckPolicy, Rotation, RunMark, Tier};
+use walrus_common::types::{AckPolicy, Rotation, RunMark, Tier};
+use walrus_metadata::state::{Command, Outcome, Placement, State, TopicConfig};
+use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
+use walrus_peer::PeerListener;
 
 use crate::turn::{self, Turn};
 
@@ -71,7 +71,7 @@ impl Group {
         let listener = TcpListener::bind(address).expect("the port is free");
         Setup {
             dir: self.dir(node_id),
-            clock: walrus_engine::machine::clock::BootClock::shared(),
+            clock: walrus_common::platform::clock::BootClock::shared(),
             health: std::sync::Arc::default(),
             node_id,
             disk_id: format!("disk {node_id}.{}", self.disks.get(&node_id).unwrap_or(&0)),

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use walrus_engine::client::ClientError;
-use walrus_engine::protocol::ErrorCode;
+use walrus_client::ClientError;
+use walrus_client::protocol::ErrorCode;
 
 use crate::support::{Cluster, Told, eventually, read_all};
 

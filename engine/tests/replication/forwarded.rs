@@ -5,9 +5,9 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use walrus_common::types::SegmentUid;
 use walrus_engine::log::replication::messages::Purpose;
-use walrus_engine::metadata::state::SegmentAt;
-use walrus_engine::types::SegmentUid;
+use walrus_metadata::state::SegmentAt;
 
 use crate::peer::{Fate, Peer, last_at};
 use crate::support::{Cluster, eventually, read_all};

@@ -1,9 +1,9 @@
 //! A leader that was deposed long ago reaches a replica that has just started, and has forgotten it.
 
+use walrus_common::types::Tier;
 use walrus_engine::log::replication::messages::{Message, Open, Purpose};
-use walrus_engine::metadata::state::Replica;
-use walrus_engine::store::SegmentSpec;
-use walrus_engine::types::Tier;
+use walrus_metadata::state::Replica;
+use walrus_store::SegmentSpec;
 
 use crate::peer::{Peer, last_at};
 use crate::support::{Cluster, eventually};

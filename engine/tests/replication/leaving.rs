@@ -17,7 +17,7 @@ fn a_rolling_restart_fails_no_request_of_clients_on_the_other_nodes() {
         let address = cluster.address(through);
         let told = std::thread::scope(|scope| {
             let producer = scope.spawn(|| {
-                let mut client = walrus_engine::client::Client::connect(&address).unwrap();
+                let mut client = walrus_client::Client::connect(&address).unwrap();
                 let mut told = Told::default();
                 let mut longest = Duration::ZERO;
                 for index in 0.. {

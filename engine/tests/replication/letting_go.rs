@@ -1,7 +1,7 @@
 //! A node leaves for good: what it holds goes to the others first.
 
-use walrus_engine::client::{Client, ClientError};
-use walrus_engine::protocol::ErrorCode;
+use walrus_client::protocol::ErrorCode;
+use walrus_client::{Client, ClientError};
 
 use crate::support::{Cluster, Told, eventually, read_all};
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use walrus_engine::client::Client;
+use walrus_client::Client;
 
 use crate::support::{Cluster, eventually};
 

@@ -5,11 +5,11 @@ use std::net::TcpStream;
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde_json::Value;
-use walrus_engine::broker::messages::put_group;
+use walrus_common::types::SegmentUid;
+use walrus_engine::broker::forward::messages::put_group;
 use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
-use walrus_engine::metadata::state::SegmentAt;
-use walrus_engine::store::Take;
-use walrus_engine::types::SegmentUid;
+use walrus_metadata::state::SegmentAt;
+use walrus_store::Take;
 
 use crate::support::{Cluster, PATIENCE};
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use walrus_engine::client::{Client, ClientConfig, ClientError};
-use walrus_engine::protocol::TopicSettings;
+use walrus_client::protocol::TopicSettings;
+use walrus_client::{Client, ClientConfig, ClientError};
 
 use crate::turn::{self, Turn};
 use crate::{loopback, signal};
@@ -206,7 +206,7 @@ impl Told {
                 self.acknowledged.push(record.to_vec());
                 true
             }
-            Err(ClientError::Refusal { code, .. }) if code.retry() == walrus_engine::protocol::Retry::Safe => {
+            Err(ClientError::Refusal { code, .. }) if code.retry() == walrus_client::protocol::Retry::Safe => {
                 self.refused += 1;
                 false
             }

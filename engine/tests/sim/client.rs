@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
-use walrus_engine::machine::net::TcpStream;
-use walrus_engine::protocol::Request;
+use walrus_client::protocol::Request;
+use walrus_common::platform::net::TcpStream;
 
 /// Port of the nodes for clients.
 pub const PORT: u16 = 9091;

@@ -1,7 +1,7 @@
 //! A machine's clock, which runs wrong.
 
-use walrus_engine::machine::clock::{Clock, Instant};
-use walrus_engine::sim;
+use walrus_common::platform::clock::{Clock, Instant};
+use walrus_common::sim;
 
 /// Shows the simulation's time, faster or slower.
 #[derive(Debug, Clone, Copy)]

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use turmoil::Sim;
+use walrus_common::platform::disk::Disk;
+use walrus_common::platform::{Machine, disk};
+use walrus_common::sim::steps::Step;
+use walrus_common::sim::{steps, trace};
 use walrus_engine::config::Config;
-use walrus_engine::machine::Machine;
-use walrus_engine::machine::disk::{self, Disk};
 use walrus_engine::node::Node;
 use walrus_engine::node::probe::Probe;
-use walrus_engine::sim::steps::{self, Step};
-use walrus_engine::sim::trace;
 
 use crate::client::PORT;
 use crate::clock::SimClock;

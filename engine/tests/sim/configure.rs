@@ -7,7 +7,7 @@ use std::rc::Rc;
 use kafka_protocol::messages::IncrementalAlterConfigsRequest;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::protocol::StrBytes;
-use walrus_engine::types::split_partition;
+use walrus_common::types::split_partition;
 
 use crate::client::Client;
 use crate::frames::frame;

@@ -4,10 +4,10 @@ use std::io;
 use std::rc::Rc;
 
 use serde_json::Value;
-use walrus_engine::protocol::error_code::Retry;
-use walrus_engine::protocol::reply::Fetched;
-use walrus_engine::protocol::{ErrorCode, Reply, Request};
-use walrus_engine::sim::trace;
+use walrus_client::protocol::error_code::Retry;
+use walrus_client::protocol::reply::Fetched;
+use walrus_client::protocol::{ErrorCode, Reply, Request};
+use walrus_common::sim::trace;
 
 use crate::checker::Log;
 use crate::client::Client;

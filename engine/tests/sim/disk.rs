@@ -14,11 +14,12 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use walrus_engine::machine::disk::{Disk, RealDisk};
-use walrus_engine::metadata::sim::copies;
-use walrus_engine::sim::disk_time::{DiskTime, Pace};
-use walrus_engine::sim::{self, promises, random, trace};
-use walrus_engine::store::format::DATA_START;
+use walrus_common::platform::disk::{Disk, RealDisk};
+use walrus_common::sim;
+use walrus_common::sim::disk_latency::{DiskTime, Pace};
+use walrus_common::sim::{fence_check, random, trace};
+use walrus_metadata::sim::replicas;
+use walrus_store::format::DATA_START;
 
 use crate::cluster::FLUSH_INTERVAL_MS;
 
@@ -88,7 +89,7 @@ impl SimDisk {
         if power_lost {
             state.note_bereft();
             // Who takes part in a recovery may not have noted that its copy is at rest.
-            state.bereft.extend(promises::in_recovery(std::ptr::from_ref(self).addr()));
+            state.bereft.extend(fence_check::in_recovery(std::ptr::from_ref(self).addr()));
             state.power_lost = Some(sim::elapsed());
         }
         copy_dir(from, to, &mut |path, bytes| {
@@ -206,7 +207,7 @@ impl State {
         let fresh =
             self.written.iter().filter(|(_, written)| end.saturating_sub(self.at_work_since.max(**written)) < AT_REST);
         self.bereft.extend(fresh.filter_map(|(name, _)| u64::from_str_radix(name.split('-').next()?, 16).ok()));
-        self.bereft.extend(copies::restless_since(end.saturating_sub(AT_REST)));
+        self.bereft.extend(replicas::restless_since(end.saturating_sub(AT_REST)));
     }
 
     /// The name of an open file; `None` if it is of a run that has crashed: what that still flushes while it is being

@@ -4,7 +4,7 @@
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 
-use walrus_engine::sim::random;
+use walrus_common::sim::random;
 
 /// In place of the C library's function.
 ///

@@ -4,9 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use turmoil::Sim;
-use walrus_engine::metadata::sim::copies;
+use walrus_common::sim::{fence_check, trace};
 use walrus_engine::node::probe::Probe;
-use walrus_engine::sim::{promises, trace};
+use walrus_metadata::sim::replicas;
 
 use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss};
 use crate::disk::Trouble;
@@ -347,7 +347,7 @@ impl Faults {
 
     /// A moment when promises are young is one at which to crash.
     fn crash_after_promise(&mut self, sim: &mut Sim<'_>, now: Duration) {
-        let Some(address) = promises::take_newest() else { return };
+        let Some(address) = fence_check::take_newest() else { return };
         if self.dice.below(2) != 0 {
             return;
         }
@@ -372,7 +372,7 @@ impl Faults {
 
     /// Who led a segment that is sealed may not know it, and its disk keeps it from looking.
     fn hang_who_was_deposed(&mut self, now: Duration) {
-        let Some(node_id) = copies::take_deposed() else { return };
+        let Some(node_id) = replicas::take_deposed() else { return };
         let host = self.hosts.iter().find(|host| host.id == node_id).cloned();
         if let Some(host) = host.filter(|host| host.up.get() && !host.disk().has_trouble())
             && self.dice.below(8) == 0

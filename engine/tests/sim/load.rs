@@ -6,10 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use walrus_engine::protocol::error_code::Retry;
-use walrus_engine::protocol::{ErrorCode, Reply, Request, TopicSettings};
-use walrus_engine::sim::{self, random, trace};
-use walrus_engine::types::{Tier, split_partition};
+use walrus_client::protocol::error_code::Retry;
+use walrus_client::protocol::{ErrorCode, Reply, Request, TopicSettings};
+use walrus_common::sim;
+use walrus_common::sim::{random, trace};
+use walrus_common::types::{Tier, split_partition};
 
 use crate::checker::Log;
 use crate::client::Client;

@@ -38,7 +38,7 @@ mod seeds;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use walrus_engine::bugs;
+use walrus_common::injected_bugs;
 
 /// What the command line asks for.
 #[derive(Debug, Clone, Default)]
@@ -76,9 +76,9 @@ impl Options {
             }
         }
         if let Some(name) = &options.bug
-            && !bugs::ALL.iter().any(|(known, _)| known == name)
+            && !injected_bugs::ALL.iter().any(|(known, _)| known == name)
         {
-            let names: Vec<&str> = bugs::ALL.iter().map(|(name, _)| *name).collect();
+            let names: Vec<&str> = injected_bugs::ALL.iter().map(|(name, _)| *name).collect();
             return Err(format!("there is no bug {name}; there are {}", names.join(", ")));
         }
         Ok(options)

@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use kafka_protocol::messages::{ProduceResponse, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion};
-use walrus_engine::sim::trace;
-use walrus_engine::types::split_partition;
+use walrus_common::sim::trace;
+use walrus_common::types::split_partition;
 
 use crate::client::Client;
 use crate::frames::{frame, numbered, produce_to};

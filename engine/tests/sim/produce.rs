@@ -3,10 +3,10 @@
 use std::io;
 use std::rc::Rc;
 
-use walrus_engine::protocol::records::put_record;
-use walrus_engine::protocol::reply::Appended;
-use walrus_engine::protocol::{Records, Reply, Request};
-use walrus_engine::sim::{random, trace};
+use walrus_client::protocol::records::put_record;
+use walrus_client::protocol::reply::Appended;
+use walrus_client::protocol::{Records, Reply, Request};
+use walrus_common::sim::{random, trace};
 
 use crate::client::Client;
 use crate::history::{Id, Outcome, Sent, encode};

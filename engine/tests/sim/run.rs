@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
 use turmoil::Sim;
-use walrus_engine::bugs;
-use walrus_engine::metadata::sim::copies::{self, Renamed};
-use walrus_engine::sim::disk_time::Pace;
-use walrus_engine::sim::{self, promises, random, steps, trace};
-use walrus_engine::types::Tier;
+use walrus_common::sim::disk_latency::Pace;
+use walrus_common::sim::{fence_check, random, steps, trace};
+use walrus_common::types::Tier;
+use walrus_common::{injected_bugs, sim};
+use walrus_metadata::sim::replicas;
+use walrus_metadata::sim::replicas::Renamed;
 
 use crate::Options;
 use crate::checker::{self, Violation};
@@ -97,9 +98,9 @@ pub fn one(seed: u64, options: &Options) -> bool {
     let wanted = if options.trace { std::env::var("RUST_LOG").unwrap_or("info".into()) } else { "off".into() };
     let filter = EnvFilter::new(wanted);
     tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).init();
-    let bug = options.bug.as_ref().and_then(|name| bugs::ALL.iter().find(|(known, _)| known == name));
+    let bug = options.bug.as_ref().and_then(|name| injected_bugs::ALL.iter().find(|(known, _)| known == name));
     if let Some((_, bug)) = bug {
-        bugs::switch_on(*bug);
+        injected_bugs::switch_on(*bug);
     }
     if let Some(dir) = &options.steps {
         steps::write_to(&dir.join(format!("{seed}.jsonl"))).expect("the directory for steps can be written to");
@@ -282,10 +283,10 @@ impl Run {
 
     /// What can be seen from inside, after every tick.
     fn look(&mut self) -> Result<(), Vec<String>> {
-        if let Some(broken) = promises::broken().or_else(copies::broken) {
+        if let Some(broken) = fence_check::broken().or_else(replicas::broken) {
             return Err(vec![broken]);
         }
-        for renamed in copies::take_renamed() {
+        for renamed in replicas::take_renamed() {
             self.enough_hold(&renamed)?;
             renamed.new.into_iter().for_each(|node_id| self.faults.note_new_holder(node_id));
         }
@@ -302,7 +303,7 @@ impl Run {
             }
             *seen = now;
         }
-        copies::note_led(self.seen.iter().flat_map(|(_, open)| open.iter().copied()));
+        replicas::note_led(self.seen.iter().flat_map(|(_, open)| open.iter().copied()));
         self.who_hangs_lets_go()?;
         self.one_writer()
     }

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use walrus_engine::bugs;
+use walrus_common::injected_bugs;
 
 /// Seeds of a plain `cargo test`.
 const TEST_SEEDS: u64 = 50;
@@ -128,7 +128,7 @@ pub fn test() -> bool {
 
 /// Hunts every bug; false if one is not found.
 pub fn find_all_bugs() -> bool {
-    let missed = bugs::ALL.iter().filter(|(name, _)| !find_bug(name, 0..BUG_SEEDS)).count();
-    println!("simulation: {} of {} bugs found", bugs::ALL.len() - missed, bugs::ALL.len());
+    let missed = injected_bugs::ALL.iter().filter(|(name, _)| !find_bug(name, 0..BUG_SEEDS)).count();
+    println!("simulation: {} of {} bugs found", injected_bugs::ALL.len() - missed, injected_bugs::ALL.len());
     missed == 0
 }

@@ -3,11 +3,10 @@
 use walrus_drivers::{Deployment, Tier};
 
 use super::figure::{Axis, Bar, Ceiling, Figure, Panel, Plot};
-use super::pick;
 use super::scale::{Kind, number_label};
-use crate::csv::SummaryRow;
-use crate::results::{Group, RowKey};
-use crate::stats::{human_us, three_digits};
+use crate::results::csv::SummaryRow;
+use crate::results::stats::{human_us, three_digits};
+use crate::results::{Group, RowKey, labels};
 
 /// What a bar figure shows of the rows that it is given.
 struct Spec<'s> {
@@ -72,7 +71,7 @@ pub(crate) fn cluster(groups: &[Group<'_>]) -> Vec<Figure> {
         format: human_us,
         value: |row| row.p99_us,
         has_ceiling: false,
-        note: pick::CLUSTER_NAMES,
+        note: labels::CLUSTER_NAMES,
         reading: "Records are offered at one low rate, and timed from when each should \
             have been sent to its acknowledgement.",
         ..THROUGHPUT
@@ -89,7 +88,7 @@ pub(crate) fn cluster(groups: &[Group<'_>]) -> Vec<Figure> {
         slug: "cluster",
         title: "Writes to three nodes on one machine",
         has_ceiling: false,
-        note: pick::CLUSTER_NAMES,
+        note: labels::CLUSTER_NAMES,
         reading: "Every record is stored by three processes that share one machine's processors and device, \
             and is acknowledged once a majority has it (Kafka: all replicas in sync, two at least). The \
             figures say what replication costs, not what three machines would do.",
@@ -114,7 +113,7 @@ pub(crate) fn failover(groups: &[Group<'_>]) -> Vec<Figure> {
         format: three_digits,
         value: |row| Some(row.mark_value("gap_ms")? / 1e3),
         has_ceiling: false,
-        note: pick::FAILOVER_NAMES,
+        note: labels::FAILOVER_NAMES,
         reading: "Of all topics the one that waits longest, from its last acknowledgement before to its \
             first one after.",
         ..THROUGHPUT
@@ -223,15 +222,15 @@ fn figure(groups: &[&Group<'_>], tier: Tier, spec: &Spec<'_>) -> Option<Figure> 
     let mut panels = Vec::new();
     let mut deployments = Vec::new();
     let mut shown: Vec<&Group<'_>> = Vec::new();
-    for deployment in pick::DEPLOYMENTS {
-        let all = pick::panel_groups(groups.iter().copied(), tier, deployment);
-        let chosen = pick::keep_best_original(&all);
+    for deployment in labels::DEPLOYMENTS {
+        let all = labels::panel_groups(groups.iter().copied(), tier, deployment);
+        let chosen = labels::keep_best_original(&all);
         let bars: Vec<Bar> = chosen.iter().filter_map(|g| bar(g, spec)).collect();
         if bars.is_empty() {
             continue;
         }
         panels.push(Panel {
-            title: pick::deployment_title(deployment).to_owned(),
+            title: labels::deployment_title(deployment).to_owned(),
             plot: Plot::Bars(bars),
             ceiling: spec.has_ceiling.then(|| ceiling(groups, tier, deployment)).flatten(),
         });
@@ -242,22 +241,22 @@ fn figure(groups: &[&Group<'_>], tier: Tier, spec: &Spec<'_>) -> Option<Figure> 
     if let [only] = panels.as_mut_slice() {
         only.title.clear();
     }
-    let apart = if panels.len() > 1 { pick::PANELS_APART } else { "" };
+    let apart = if panels.len() > 1 { labels::PANELS_APART } else { "" };
     let bound = shown.iter().filter(|group| group.rows.iter().any(|row| row.has_mark("client-bound")));
-    let bound: Vec<String> = bound.map(|group| pick::full_name(&group.key)).collect();
+    let bound: Vec<String> = bound.map(|group| labels::full_name(&group.key)).collect();
     let bound = match bound.join("; ") {
         none if none.is_empty() => none,
         names => format!("The client was the limit in at least one repeat of: {names}."),
     };
     Some(Figure {
-        stem: pick::stem(spec.slug, tier, &deployments),
+        stem: labels::stem(spec.slug, tier, &deployments),
         workload: key.workload.clone(),
-        title: pick::title(spec.title, tier, &deployments),
+        title: labels::title(spec.title, tier, &deployments),
         subtitle: format!(
             "{} · {}\n{} · {}",
-            pick::tier_meaning(tier),
-            pick::full_load(key),
-            pick::repeats_words(&shown, "bar"),
+            labels::tier_meaning(tier),
+            labels::full_load(key),
+            labels::repeats_words(&shown, "bar"),
             spec.better,
         ),
         x: Axis::linear("system and its settings", number_label),
@@ -270,7 +269,7 @@ fn figure(groups: &[&Group<'_>], tier: Tier, spec: &Spec<'_>) -> Option<Figure> 
 
 fn bar(group: &Group<'_>, spec: &Spec<'_>) -> Option<Bar> {
     let median = group.spread(spec.value)?.median;
-    let names = [pick::system_name(&group.key.system).to_owned(), pick::settings_name(&group.key)];
+    let names = [labels::system_name(&group.key.system).to_owned(), labels::settings_name(&group.key)];
     Some(Bar {
         label: names.into_iter().filter(|line| !line.is_empty()).collect(),
         tone: super::theme::of_system(&group.key.system),
@@ -287,5 +286,5 @@ fn ceiling(groups: &[&Group<'_>], tier: Tier, deployment: Deployment) -> Option<
         .filter(|g| g.key.system == "raw" && g.key.tier == tier && g.key.deployment == deployment)
         .map(|g| g.median_per_s())
         .max_by(f64::total_cmp)
-        .map(|value| Ceiling { value, label: pick::CEILING.to_owned() })
+        .map(|value| Ceiling { value, label: labels::CEILING.to_owned() })
 }

@@ -7,7 +7,8 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use super::theme::{self, Tone};
+use super::theme;
+use super::theme::Tone;
 
 /// Drawing units per CSS pixel. plotters draws on whole units; finer ones make smooth curves.
 const UNITS: f64 = 2.0;

@@ -4,13 +4,12 @@ use walrus_drivers::{Deployment, Tier};
 
 use super::canvas::Marker;
 use super::figure::{Axis, Figure, Panel, Plot, Series};
-use super::pick;
 use super::scale::{number_label, plain_label};
 use super::theme;
-use crate::csv::{SummaryRow, ThroughputRow};
 use crate::plan::KILL_AT_S;
-use crate::results::{Group, Results, RowKey};
-use crate::stats::human_bytes;
+use crate::results::csv::{SummaryRow, ThroughputRow};
+use crate::results::stats::human_bytes;
+use crate::results::{Group, Results, RowKey, labels};
 
 /// A failover chart ends at so many times the offered rate.
 const CATCH_UP_SHOWN: f64 = 3.0;
@@ -27,7 +26,7 @@ pub(crate) fn over_time(results: &Results, groups: &[Group<'_>]) -> Option<Figur
     let sketch = Sketch {
         slug: "throughput-over-time",
         title: "Sustained writes over time",
-        load: &pick::load(&rows.first()?.key),
+        load: &labels::load(&rows.first()?.key),
         note: "",
         marks: "strong line: the median repeat, faint lines: the others · higher is better",
         x: Axis::linear("seconds since the first send", plain_label),
@@ -36,14 +35,16 @@ pub(crate) fn over_time(results: &Results, groups: &[Group<'_>]) -> Option<Figur
             and what the device takes remains. Dips are flushes, compactions and pauses.",
     };
     sketch.draw(&rows, Tier::PageCache, |all, deployment| {
-        let mut series: Vec<Series> =
-            pick::representatives(&all).into_iter().filter_map(|g| time_series(results, g, INTERVAL_MS_MIN)).collect();
+        let mut series: Vec<Series> = labels::representatives(&all)
+            .into_iter()
+            .filter_map(|g| time_series(results, g, INTERVAL_MS_MIN))
+            .collect();
         set_markers(&mut series);
         let raw = rows.iter().filter(|g| g.key.system == "raw" && g.key.deployment == deployment);
         let raw = raw.max_by(|a, b| a.median_per_s().total_cmp(&b.median_per_s()));
         // The hardware has its own burst and its own steady state: one line across would lie.
         series.extend(raw.and_then(|g| time_series(results, g, INTERVAL_MS_MIN)).map(|raw| Series {
-            label: pick::RAW.to_owned(),
+            label: labels::RAW.to_owned(),
             marker: Marker::Square,
             shadows: Vec::new(),
             ..raw
@@ -59,10 +60,10 @@ pub(crate) fn failover(results: &Results, groups: &[Group<'_>]) -> Option<Figure
     let sketch = Sketch {
         slug: "failover",
         title: &format!("A leader is killed, {} nodes on one machine", key.nodes),
-        load: &pick::full_load(key),
+        load: &labels::full_load(key),
         note: &format!(
             "{} Lines that leave at the top come back within moments: what piled up is written at once.",
-            pick::FAILOVER_NAMES
+            labels::FAILOVER_NAMES
         ),
         marks: "strong line: the median repeat, faint lines: the others",
         x: Axis::linear("seconds since the first send", plain_label),
@@ -115,7 +116,7 @@ pub(crate) fn over_producers(groups: &[Group<'_>]) -> Option<Figure> {
     let sketch = Sketch {
         slug: "scaling-producers",
         title: "Throughput by number of producers",
-        load: &format!("{topics} topics, {}", pick::records(&rows.first()?.key)),
+        load: &format!("{topics} topics, {}", labels::records(&rows.first()?.key)),
         note: "",
         marks: "mark: median, small dot: one repeat · higher is better",
         x: Axis::log("producers (logarithmic)", number_label, &counts(&rows, |key| key.producers)),
@@ -134,7 +135,7 @@ pub(crate) fn over_topics(groups: &[Group<'_>]) -> Option<Figure> {
     let sketch = Sketch {
         slug: "scaling-topics",
         title: "Throughput by number of topics",
-        load: &format!("{producers} producers, {}", pick::records(&rows.first()?.key)),
+        load: &format!("{producers} producers, {}", labels::records(&rows.first()?.key)),
         note: "",
         marks: "mark: median, small dot: one repeat · higher is better",
         x: Axis::log("topics (logarithmic)", number_label, &counts(&rows, |key| key.topics)),
@@ -190,13 +191,13 @@ impl Sketch<'_> {
     ) -> Option<Figure> {
         let mut panels = Vec::new();
         let mut deployments = Vec::new();
-        for deployment in pick::DEPLOYMENTS {
-            let all = pick::panel_groups(groups.iter().copied(), tier, deployment);
+        for deployment in labels::DEPLOYMENTS {
+            let all = labels::panel_groups(groups.iter().copied(), tier, deployment);
             let series = series(all, deployment);
             if series.iter().all(|s| s.points.len() < 2) {
                 continue;
             }
-            let title = pick::deployment_title(deployment).to_owned();
+            let title = labels::deployment_title(deployment).to_owned();
             panels.push(Panel { title, plot: Plot::Lines(series), ceiling: None });
             deployments.push(deployment);
         }
@@ -206,12 +207,12 @@ impl Sketch<'_> {
         if let [only] = panels.as_mut_slice() {
             only.title.clear();
         }
-        let apart = if panels.len() > 1 { pick::PANELS_APART } else { "" };
+        let apart = if panels.len() > 1 { labels::PANELS_APART } else { "" };
         Some(Figure {
-            stem: pick::stem(self.slug, tier, &deployments),
+            stem: labels::stem(self.slug, tier, &deployments),
             workload: groups.first()?.key.workload.clone(),
-            title: pick::title(self.title, tier, &deployments),
-            subtitle: format!("{} · {}\n{}", pick::tier_meaning(tier), self.load, self.marks),
+            title: labels::title(self.title, tier, &deployments),
+            subtitle: format!("{} · {}\n{}", labels::tier_meaning(tier), self.load, self.marks),
             x: self.x,
             y: self.y,
             note: [self.note, apart].join(" ").trim().to_owned(),
@@ -236,7 +237,7 @@ fn lines_over(
         let mut series = series_over(&all, &x, y);
         set_markers(&mut series);
         series.extend(series_over(&raw, &x, y).into_iter().take(1).map(|raw| Series {
-            label: pick::CEILING.to_owned(),
+            label: labels::CEILING.to_owned(),
             marker: Marker::Square,
             has_markers: false,
             dots: Vec::new(),
@@ -275,7 +276,7 @@ pub(crate) fn series_over(
 
 fn empty_series(group: &Group<'_>) -> Series {
     Series {
-        label: pick::full_name(&group.key),
+        label: labels::full_name(&group.key),
         tone: theme::of_system(&group.key.system),
         marker: Marker::Circle,
         points: Vec::new(),

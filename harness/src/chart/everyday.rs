@@ -4,17 +4,16 @@ use walrus_drivers::{Deployment, Tier};
 
 use super::curves::{series_over, set_markers};
 use super::figure::{Axis, Figure, Panel, Plot};
-use super::pick;
 use super::scale::number_label;
-use crate::csv::SummaryRow;
-use crate::results::Group;
-use crate::stats::three_digits;
+use crate::results::csv::SummaryRow;
+use crate::results::stats::three_digits;
+use crate::results::{Group, labels};
 
 /// The figure by which people pay for machines: a panel for one node, and one for a cluster.
 pub(crate) fn cores(groups: &[Group<'_>]) -> Option<Figure> {
     let rows: Vec<&Group<'_>> = groups.iter().filter(|group| group.key.workload == "everyday").collect();
-    let rows = pick::panel_groups(rows.into_iter(), Tier::PageCache, Deployment::Networked);
-    let rows: Vec<&Group<'_>> = rows.into_iter().filter(|group| pick::takes_all(group)).collect();
+    let rows = labels::panel_groups(rows.into_iter(), Tier::PageCache, Deployment::Networked);
+    let rows: Vec<&Group<'_>> = rows.into_iter().filter(|group| labels::takes_all(group)).collect();
     let first = &rows.first()?.key;
     let mut rates: Vec<f64> = rows.iter().map(|group| group.key.offered_per_s as f64).collect();
     rates.sort_by(f64::total_cmp);
@@ -31,13 +30,13 @@ pub(crate) fn cores(groups: &[Group<'_>]) -> Option<Figure> {
     });
     let (tier, places) = (first.tier, [first.deployment]);
     Some(Figure {
-        stem: pick::stem("cores", tier, &places),
+        stem: labels::stem("cores", tier, &places),
         workload: first.workload.clone(),
-        title: pick::title("Cores for your load", tier, &places),
+        title: labels::title("Cores for your load", tier, &places),
         subtitle: format!(
             "{} · {}\nmark: median, small dot: one repeat · lower is better",
-            pick::tier_meaning(tier),
-            pick::load(first)
+            labels::tier_meaning(tier),
+            labels::load(first)
         ),
         x: Axis::log("offered records per second (logarithmic)", number_label, &rates),
         y: Axis::log("cores that the brokers keep busy (logarithmic)", three_digits, &[]),

@@ -6,11 +6,10 @@ use walrus_drivers::Tier;
 
 use super::curves::{series_over, set_markers};
 use super::figure::{Axis, Figure, Panel, Plot, Series};
-use super::pick;
 use super::scale::{Kind, number_label, percentile_label};
-use crate::csv::SummaryRow;
-use crate::results::{Group, Results};
-use crate::stats::{Spread, human, human_us};
+use crate::results::csv::SummaryRow;
+use crate::results::stats::{Spread, human, human_us};
+use crate::results::{Group, Results, labels};
 
 /// A column of a row.
 type Value = fn(&SummaryRow) -> Option<f64>;
@@ -59,7 +58,7 @@ fn is_up_to_knee(group: &Group<'_>, all: &[&Group<'_>]) -> bool {
     let first_lost = all
         .iter()
         .filter(|g| g.key.system == group.key.system && g.key.variant == group.key.variant)
-        .filter(|g| !pick::keeps_up(g))
+        .filter(|g| !labels::keeps_up(g))
         .map(|g| g.key.offered_per_s)
         .min();
     first_lost.is_none_or(|rate| group.key.offered_per_s <= rate)
@@ -72,7 +71,7 @@ pub(crate) fn percentiles(results: &Results, groups: &[Group<'_>]) -> Option<Fig
         [rows.iter().map(|g| g.key.offered_per_s).min(), told_rate(&rows)].into_iter().flatten().collect();
     told.dedup();
     let shown: Vec<&Group<'_>> =
-        rows.into_iter().filter(|g| told.contains(&g.key.offered_per_s) && pick::keeps_up(g)).collect();
+        rows.into_iter().filter(|g| told.contains(&g.key.offered_per_s) && labels::keeps_up(g)).collect();
     let panels: Vec<Panel> = told
         .iter()
         .filter_map(|rate| {
@@ -104,16 +103,16 @@ pub(crate) fn percentiles(results: &Results, groups: &[Group<'_>]) -> Option<Fig
 
 /// Half of Kafka's knee; without Kafka the highest rate that every system kept up with.
 fn told_rate(rows: &[&Group<'_>]) -> Option<u64> {
-    pick::half_knee(rows).or_else(|| {
-        let lost = rows.iter().filter(|g| !pick::keeps_up(g)).map(|g| g.key.offered_per_s).min();
+    labels::half_knee(rows).or_else(|| {
+        let lost = rows.iter().filter(|g| !labels::keeps_up(g)).map(|g| g.key.offered_per_s).min();
         rows.iter().map(|g| g.key.offered_per_s).filter(|rate| lost.is_none_or(|l| *rate < l)).max()
     })
 }
 
 fn open_rows<'g, 'a>(groups: &'g [Group<'a>]) -> Vec<&'g Group<'a>> {
     let mut rows: Vec<&Group<'_>> =
-        groups.iter().filter(|g| g.key.workload == "latency" && pick::is_system(g)).collect();
-    rows.sort_by_key(|g| pick::rank(&g.key));
+        groups.iter().filter(|g| g.key.workload == "latency" && labels::is_system(g)).collect();
+    rows.sort_by_key(|g| labels::rank(&g.key));
     rows
 }
 
@@ -161,10 +160,10 @@ fn frame(
     let first = shown.first().filter(|_| !panels.is_empty())?;
     let (tier, deployment): (Tier, _) = (first.key.tier, first.key.deployment);
     Some(Figure {
-        stem: pick::stem(slug, tier, &[deployment]),
+        stem: labels::stem(slug, tier, &[deployment]),
         workload: first.key.workload.clone(),
-        title: pick::title(title, tier, &[deployment]),
-        subtitle: format!("{} · {}\n{marks}", pick::tier_meaning(tier), pick::load(&first.key)),
+        title: labels::title(title, tier, &[deployment]),
+        subtitle: format!("{} · {}\n{marks}", labels::tier_meaning(tier), labels::load(&first.key)),
         x,
         y: Axis::log("latency (logarithmic)", human_us, &[]),
         panels,

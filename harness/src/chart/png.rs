@@ -35,9 +35,9 @@ fn font_database() -> &'static Arc<usvg::fontdb::Database> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::canvas::{Align, Canvas, Font};
-    use super::super::theme;
     use super::from_svg;
+    use crate::chart::canvas::{Align, Canvas, Font};
+    use crate::chart::theme;
 
     #[test]
     fn text_is_visible_without_installed_fonts() {

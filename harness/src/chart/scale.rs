@@ -1,6 +1,6 @@
 //! From values to positions, and the ticks that a person would have chosen.
 
-use crate::stats::human;
+use crate::results::stats::human;
 
 /// How an axis maps values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

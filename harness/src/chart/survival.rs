@@ -2,11 +2,11 @@
 
 use super::figure::{Axis, Bar, Figure, Panel, Plot};
 use super::scale::Kind;
-use super::{pick, theme};
+use super::theme;
 use crate::report::survival::percent;
-use crate::results::Results;
-use crate::stats::Spread;
-use crate::survival::{Event, Outcome, Setting, outcomes};
+use crate::results::stats::Spread;
+use crate::results::survival::{Event, Outcome, Setting, outcomes};
+use crate::results::{Results, labels};
 
 /// One figure for each moment of the cuts. The first one belongs beside the headline's speeds.
 pub(crate) fn figures(results: &Results) -> Vec<Figure> {
@@ -40,7 +40,7 @@ fn figure(cuts: &[&Outcome<'_>], moment_s: u64) -> Option<Figure> {
     let note = without_durable(cuts, moment_s);
     let cuts = if repeats == 1 { "one cut".to_owned() } else { format!("{repeats} cuts, a dot each") };
     (!panels.is_empty()).then(|| Figure {
-        workload: crate::survival::NAME.to_owned(),
+        workload: crate::results::survival::NAME.to_owned(),
         stem: format!("survival-after-{moment_s}s"),
         title: format!("What survives a power cut {moment_s} s after writing began"),
         subtitle: format!("10,000 records a second are offered; who is slower acknowledged fewer · {cuts} · higher is better"),
@@ -68,8 +68,11 @@ fn without_durable(cuts: &[&Outcome<'_>], moment_s: u64) -> String {
         here.filter(|cut| bar(cut).is_some()).map(|cut| cut.rows[0].system.as_str()).collect()
     };
     let durable = shown(Setting::Durable);
-    let missing: Vec<&str> =
-        shown(Setting::Shipped).into_iter().filter(|system| !durable.contains(system)).map(pick::system_name).collect();
+    let missing: Vec<&str> = shown(Setting::Shipped)
+        .into_iter()
+        .filter(|system| !durable.contains(system))
+        .map(labels::system_name)
+        .collect();
     // Late cuts are for systems as shipped only.
     if durable.is_empty() || missing.is_empty() {
         return String::new();
@@ -81,6 +84,6 @@ fn bar(cut: &Outcome<'_>) -> Option<Bar> {
     let left: Vec<f64> = cut.rows.iter().filter_map(|row| row.lost_pct()).map(|lost| 100.0 - lost).collect();
     let median = Spread::of(&left)?.median;
     let embedded = (cut.rows[0].system == "walrus-embedded").then(|| "embedded".to_owned());
-    let label = std::iter::once(pick::system_name(&cut.rows[0].system).to_owned()).chain(embedded).collect();
+    let label = std::iter::once(labels::system_name(&cut.rows[0].system).to_owned()).chain(embedded).collect();
     Some(Bar { label, tone: theme::of_system(&cut.rows[0].system), median, repeats: left, lower_part: None })
 }

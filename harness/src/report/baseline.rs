@@ -7,12 +7,11 @@ use serde::Serialize;
 use walrus_drivers::walrus::BASELINE;
 
 use super::html::{Cell, table};
-use super::ratios::Measure;
 use super::tables::{ratio, value};
-use crate::chart::pick;
-use crate::compare::{aligned, work};
-use crate::results::{Group, RowKey};
-use crate::stats::{self, Better, PAIRS, Spread, paired_ratios, three_digits};
+use crate::report::compare::{aligned, work};
+use crate::results::comparisons::Measure;
+use crate::results::stats::{Better, PAIRS, Spread, paired_ratios, three_digits};
+use crate::results::{Group, RowKey, labels, stats};
 
 /// A median below this is a regression.
 pub const BAR: f64 = 0.95;
@@ -102,7 +101,7 @@ fn compare(new: &Group<'_>, old: &Group<'_>) -> Option<Twins> {
     };
     Some(Twins {
         work: work(&new.key),
-        row: pick::variant_name(&new.key),
+        row: labels::variant_name(&new.key),
         measure,
         new_median: new.spread(|row| measure.of(row))?.median,
         old_median: old.spread(|row| measure.of(row))?.median,
@@ -162,8 +161,8 @@ pub fn html(twins: &[Twins]) -> String {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::csv::{LoadMode, SummaryRow};
-    use crate::fixture::plain_row;
+    use crate::results::csv::{LoadMode, SummaryRow};
+    use crate::results::fixture::plain_row;
 
     /// The rows of one system, one a value.
     fn rows(system: &str, values: &[f64]) -> Vec<SummaryRow> {

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 
 use super::html::{Facts, escape, push};
-use super::ratios::caveats;
-use crate::chart::{pick, theme};
-use crate::csv::SummaryRow;
-use crate::results::{Group, RowKey};
-use crate::stats::{human, human_us, three_digits};
+use crate::chart::theme;
+use crate::results::comparisons::caveats;
+use crate::results::csv::SummaryRow;
+use crate::results::stats::{human, human_us, three_digits};
+use crate::results::{Group, RowKey, labels};
 
 /// What the form does.
 pub const SCRIPT: &str = include_str!("choice.js");
@@ -38,17 +38,17 @@ pub fn form(measured: &[Measured<'_>]) -> String {
     let machines = measured.iter().filter(|row| !row.machine.0.is_empty());
     let machines = distinct(machines.map(|row| (row.machine.0.clone(), row.machine.1.clone(), String::new())));
     let groups = || measured.iter().map(|row| &row.group);
-    let systems = distinct(groups().filter(|group| pick::is_system(group)).map(|group| {
-        let name = pick::system_name(&group.key.system);
-        (pick::slug(name), name.to_owned(), theme::of_system(&group.key.system).hex())
+    let systems = distinct(groups().filter(|group| labels::is_system(group)).map(|group| {
+        let name = labels::system_name(&group.key.system);
+        (labels::slug(name), name.to_owned(), theme::of_system(&group.key.system).hex())
     }));
     let tiers = distinct(groups().map(|group| {
-        let name = pick::tier_name(group.key.tier);
+        let name = labels::tier_name(group.key.tier);
         (name.to_owned(), name.to_owned(), String::new())
     }));
     let workloads = distinct(groups().map(|group| {
         let name = &group.key.workload;
-        (name.clone(), pick::workload_name(name).to_owned(), String::new())
+        (name.clone(), labels::workload_name(name).to_owned(), String::new())
     }));
     let mut html = String::from("<form id=\"choice\" hidden>\n");
     for (legend, name, boxes) in [
@@ -130,8 +130,9 @@ pub fn case_of(key: &RowKey) -> RowKey {
 
 /// A box of bars for each piece of work that at least two systems did.
 pub fn cases(measured: &[Measured<'_>]) -> String {
-    let compared =
-        measured.iter().filter(|row| pick::is_system(&row.group) && !CURVES.contains(&row.group.key.workload.as_str()));
+    let compared = measured
+        .iter()
+        .filter(|row| labels::is_system(&row.group) && !CURVES.contains(&row.group.key.workload.as_str()));
     let mut cases: Vec<(RowKey, Vec<&Measured<'_>>)> = Vec::new();
     for row in compared {
         let key = case_of(&row.group.key);
@@ -141,7 +142,7 @@ pub fn cases(measured: &[Measured<'_>]) -> String {
         }
     }
     cases.retain(|(_, rivals)| {
-        let names: BTreeSet<&str> = rivals.iter().map(|row| pick::system_name(&row.group.key.system)).collect();
+        let names: BTreeSet<&str> = rivals.iter().map(|row| labels::system_name(&row.group.key.system)).collect();
         names.len() > 1
     });
     let boxes: String = cases.iter().map(|(key, rivals)| case(key, rivals)).collect();
@@ -155,14 +156,14 @@ fn case(key: &RowKey, rivals: &[&Measured<'_>]) -> String {
     let most = bars.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
     // The best one stands first.
     bars.sort_by(|(_, a), (_, b)| if measure.more_is_better { b.total_cmp(a) } else { a.total_cmp(b) });
-    let facts = Facts { tier: pick::tier_name(key.tier), workload: key.workload.clone(), ..Facts::default() };
+    let facts = Facts { tier: labels::tier_name(key.tier), workload: key.workload.clone(), ..Facts::default() };
     let mut html = format!(
         "<section class=\"case\"{}><h3>{}</h3><p class=\"small\">{}, {}<br>{}<br>{}, {} is better</p><ol class=\"bars\">\n",
         facts.attributes(),
         escape(&title(key)),
-        pick::tier_name(key.tier),
-        pick::deployment_name(key.deployment),
-        escape(&pick::full_load(key)),
+        labels::tier_name(key.tier),
+        labels::deployment_name(key.deployment),
+        escape(&labels::full_load(key)),
         measure.unit,
         if measure.more_is_better { "more" } else { "less" },
     );
@@ -176,13 +177,13 @@ fn case(key: &RowKey, rivals: &[&Measured<'_>]) -> String {
 fn title(key: &RowKey) -> String {
     let extra = [(key.is_one_in_flight(), "one in flight"), (!key.phase.is_empty(), key.phase)];
     let extra = extra.iter().filter(|(holds, _)| *holds).map(|(_, words)| format!(", {words}"));
-    format!("{}{}", pick::workload_name(&key.workload), extra.collect::<String>())
+    format!("{}{}", labels::workload_name(&key.workload), extra.collect::<String>())
 }
 
 fn bar(row: &Measured<'_>, value: f64, share: f64, text: &str) -> String {
     let key = &row.group.key;
     let tone = theme::of_system(&key.system);
-    let system = pick::slug(pick::system_name(&key.system));
+    let system = labels::slug(labels::system_name(&key.system));
     let facts = Facts { system, machine: row.machine.0.clone(), ..Facts::default() };
     let machine = match row.machine.1.as_str() {
         "" => String::new(),
@@ -200,7 +201,7 @@ fn bar(row: &Measured<'_>, value: f64, share: f64, text: &str) -> String {
         facts.attributes(),
         tone.hex(),
         tone.dark_hex(),
-        escape(&pick::full_name(key)),
+        escape(&labels::full_name(key)),
         escape(text),
     )
 }

@@ -1,10 +1,9 @@
 //! `results/index.html`: all published runs, one machine beside the other.
 
-use super::choice::{self, Measured};
+use super::choice::Measured;
 use super::html::{Cell, Facts, escape, push, table_of};
-use super::{STYLE, provenance, sentence, survival};
-use crate::chart::pick;
-use crate::results::{Group, Results};
+use super::{STYLE, choice, provenance, sentence, survival};
+use crate::results::{Group, Results, labels};
 
 /// The page as one string; the newest run comes first.
 pub fn page(runs: &[Results]) -> String {
@@ -57,7 +56,7 @@ fn best(run: &Results) -> Vec<Measured<'_>> {
         })
     };
     let best: Vec<bool> = groups.iter().map(|group| !is_beaten(group)).collect();
-    let best = groups.into_iter().zip(best).filter(|(group, is_best)| *is_best && pick::is_system(group));
+    let best = groups.into_iter().zip(best).filter(|(group, is_best)| *is_best && labels::is_system(group));
     best.map(|(group, _)| Measured { machine: name(run), group }).collect()
 }
 

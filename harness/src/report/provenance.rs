@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 use super::html::{Cell, table};
-use crate::stats::human_bytes;
+use crate::results::stats::human_bytes;
 
 /// The command that made this run, as it was typed.
 pub fn command_line(env: &Value) -> Option<String> {

@@ -2,8 +2,8 @@
 
 use walrus_drivers::Deployment;
 
-use super::ratios::{Comparison, KAFKAS_CLIENT, Measure};
-use crate::stats::{REPEATS_MIN, Verdict, three_digits};
+use crate::results::comparisons::{Comparison, KAFKAS_CLIENT, Measure};
+use crate::results::stats::{REPEATS_MIN, Verdict, three_digits};
 
 /// The sentence that the report begins with.
 pub fn headline(comparisons: &[Comparison]) -> String {

@@ -1,9 +1,9 @@
 //! What survives: the sentence and the table.
 
 use super::html::{Cell, Facts, table_of};
-use crate::chart::pick::{slug, system_name};
-use crate::stats::{Spread, human, three_digits};
-use crate::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
+use crate::results::labels::{slug, system_name};
+use crate::results::stats::{Spread, human, three_digits};
+use crate::results::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
 
 /// What the first power cuts took at worst, in one sentence; `None` if there were none.
 pub fn sentence(rows: &[SurvivalRow]) -> Option<String> {

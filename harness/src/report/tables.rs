@@ -3,11 +3,10 @@
 use walrus_drivers::Deployment;
 
 use super::html::{Cell, Facts, table, table_of};
-use super::ratios::{self, Comparison, Kept, Measure};
-use crate::chart::pick;
-use crate::csv::SummaryRow;
-use crate::results::{Group, Results, RowKey};
-use crate::stats::{REPEATS_MIN, Spread, Verdict, human, human_us, three_digits};
+use crate::results::comparisons::{Comparison, Kept, Measure};
+use crate::results::csv::SummaryRow;
+use crate::results::stats::{REPEATS_MIN, Spread, Verdict, human, human_us, three_digits};
+use crate::results::{Group, Results, RowKey, comparisons, labels};
 
 /// The work of a comparison in words: `writes-burst, networked, page-cache`.
 pub fn work(c: &Comparison) -> String {
@@ -15,8 +14,8 @@ pub fn work(c: &Comparison) -> String {
     if !c.phase.is_empty() && !c.workload.contains(&c.phase) {
         words.push(c.phase.clone());
     }
-    words.push(pick::deployment_name(c.deployment).to_owned());
-    words.push(pick::tier_name(c.tier).to_owned());
+    words.push(labels::deployment_name(c.deployment).to_owned());
+    words.push(labels::tier_name(c.tier).to_owned());
     words.join(", ")
 }
 
@@ -68,8 +67,8 @@ pub fn ratios(comparisons: &[Comparison]) -> String {
         })
         .collect();
     let facts = comparisons.iter().map(|c| Facts {
-        system: pick::slug(pick::system_name(&c.rival)),
-        tier: pick::tier_name(c.tier),
+        system: labels::slug(labels::system_name(&c.rival)),
+        tier: labels::tier_name(c.tier),
         workload: c.workload.clone(),
         ..Facts::default()
     });
@@ -146,8 +145,8 @@ pub fn steady(results: &Results, groups: &[Group<'_>]) -> Option<String> {
             let range = |s: Spread| format!("{} ({}–{})", human(s.median), human(s.min), human(s.max));
             let seconds = g.spread(|row| Some(row.duration_s));
             vec![
-                Cell::text(pick::full_name(&g.key)),
-                Cell::text(pick::deployment_name(g.key.deployment)),
+                Cell::text(labels::full_name(&g.key)),
+                Cell::text(labels::deployment_name(g.key.deployment)),
                 Cell::number(seconds.map_or(String::new(), |s| three_digits(s.median))),
                 Cell::number(human(g.median_per_s())),
                 Cell::number(half.map_or(String::new(), range)),
@@ -172,7 +171,7 @@ pub fn topics(kept: &[Kept]) -> Option<String> {
         .map(|kept| {
             vec![
                 Cell::text(&kept.row),
-                Cell::text(pick::deployment_name(kept.deployment)),
+                Cell::text(labels::deployment_name(kept.deployment)),
                 Cell::number(kept.few.to_string()),
                 Cell::number(human(kept.few_median)),
                 Cell::number(kept.many.to_string()),
@@ -197,8 +196,8 @@ pub fn topics(kept: &[Kept]) -> Option<String> {
 pub fn all_rows(groups: &[Group<'_>]) -> String {
     let rows: Vec<Vec<Cell>> = groups.iter().map(group_row).collect();
     let facts = groups.iter().map(|group| Facts {
-        system: pick::slug(pick::system_name(&group.key.system)),
-        tier: pick::tier_name(group.key.tier),
+        system: labels::slug(labels::system_name(&group.key.system)),
+        tier: labels::tier_name(group.key.tier),
         workload: group.key.workload.clone(),
         ..Facts::default()
     });
@@ -246,9 +245,9 @@ fn group_row(group: &Group<'_>) -> Vec<Cell> {
     let duplicates: u64 = group.rows.iter().map(|row| row.duplicates).sum();
     vec![
         Cell::text(&key.workload),
-        Cell::text(pick::full_name(key)),
-        Cell::text(pick::deployment_name(key.deployment)),
-        Cell::text(pick::tier_name(key.tier)),
+        Cell::text(labels::full_name(key)),
+        Cell::text(labels::deployment_name(key.deployment)),
+        Cell::text(labels::tier_name(key.tier)),
         Cell::number(key.producers.to_string()),
         Cell::number(key.topics.to_string()),
         Cell::number(key.nodes.to_string()),
@@ -300,9 +299,9 @@ pub fn failures(results: &Results) -> Option<String> {
             let error = if row.error.is_empty() { "not proved" } else { row.error.as_str() };
             vec![
                 Cell::text(&row.workload),
-                Cell::text(pick::full_name(&key)),
-                Cell::text(pick::deployment_name(row.deployment)),
-                Cell::text(pick::tier_name(row.tier)),
+                Cell::text(labels::full_name(&key)),
+                Cell::text(labels::deployment_name(row.deployment)),
+                Cell::text(labels::tier_name(row.tier)),
                 Cell::number(row.repeat.to_string()),
                 Cell::classed(error, "error"),
             ]
@@ -343,8 +342,13 @@ pub fn markdown(comparisons: &[Comparison], kept: &[Kept]) -> String {
     }
     for k in kept {
         let (many, few) = (human(k.many_median), human(k.few_median));
-        let line =
-            format!("| {}, {} | {many} | {}: {few} | {} |\n", k.row, ratios::topics(k.many), k.few, ratio(&k.ratio));
+        let line = format!(
+            "| {}, {} | {many} | {}: {few} | {} |\n",
+            k.row,
+            comparisons::topics(k.many),
+            k.few,
+            ratio(&k.ratio)
+        );
         text.push_str(&line);
     }
     text

@@ -5,14 +5,14 @@ use std::sync::OnceLock;
 use serde_json::json;
 use walrus_drivers::{Deployment, Tier};
 
-use crate::chart::{self, Chart};
-use crate::compare;
-use crate::csv::SummaryRow;
-use crate::fixture::{self, Fixture, plain_row};
-use crate::report::{self, ratios, sentence};
-use crate::results::Results;
-use crate::stats::Verdict;
-use crate::survival::{Crash, Event, Setting, SurvivalRow};
+use crate::chart::Chart;
+use crate::report::{compare, sentence};
+use crate::results::csv::SummaryRow;
+use crate::results::fixture::{Fixture, plain_row};
+use crate::results::stats::Verdict;
+use crate::results::survival::{Crash, Event, Setting, SurvivalRow};
+use crate::results::{Results, comparisons, fixture};
+use crate::{chart, report};
 
 fn load(fixture: &Fixture) -> Results {
     let dir = tempfile::tempdir().expect("a directory");
@@ -31,7 +31,7 @@ fn full() -> &'static (Results, Vec<Chart>) {
 }
 
 fn sentence_of(fixture: &Fixture) -> String {
-    sentence::headline(&ratios::comparisons(&load(fixture).groups()))
+    sentence::headline(&comparisons::comparisons(&load(fixture).groups()))
 }
 
 /// Walrus against Kafka in a burst; `change` adapts Walrus's rows.
@@ -176,7 +176,7 @@ fn the_competitor_is_its_faster_client_and_a_loss_is_called_one() {
     f.add(&plain_row("writes-burst", "kafka-java", "tuned", 3_000_000.0), |_| {});
     let results = load(&f);
     let groups = results.groups();
-    let all = ratios::comparisons(&groups);
+    let all = comparisons::comparisons(&groups);
     assert_eq!(all.len(), 1);
     assert_eq!(all[0].theirs, "Kafka tuned, Java client");
     assert_eq!(all[0].verdict, Verdict::Slower);
@@ -189,7 +189,7 @@ fn driven_by_kafkas_client_our_broker_meets_kafkas_and_nobody_else() {
     f.add(&plain_row("writes-burst", "walrus-kafka", "tuned", 750_000.0), |_| {});
     f.add(&plain_row("writes-burst", "kafka", "tuned", 500_000.0), |_| {});
     let told = |f: &Fixture| -> Vec<String> {
-        ratios::comparisons(&load(f).groups()).iter().map(|c| format!("{} ÷ {}", c.ours, c.theirs)).collect()
+        comparisons::comparisons(&load(f).groups()).iter().map(|c| format!("{} ÷ {}", c.ours, c.theirs)).collect()
     };
     let same_client = "Walrus tuned, Kafka's client ÷ Kafka tuned";
     assert_eq!(told(&f), [same_client]);
@@ -225,7 +225,7 @@ fn what_held_a_system_back_stands_beside_its_ratio() {
 fn default_settings_that_beat_the_tuned_ones_are_the_competitor() {
     let mut f = duel(|_| {});
     f.add(&plain_row("writes-burst", "kafka", "vanilla", 600_000.0), |_| {});
-    let all = ratios::comparisons(&load(&f).groups());
+    let all = comparisons::comparisons(&load(&f).groups());
     assert_eq!((all.len(), all[0].theirs.as_str()), (1, "Kafka vanilla"));
 }
 
@@ -239,7 +239,7 @@ fn one_repeat_claims_nothing() {
 #[test]
 fn after_a_failover_the_shorter_gap_is_the_better_one() {
     let (results, _) = full();
-    let all = ratios::comparisons(&results.groups());
+    let all = comparisons::comparisons(&results.groups());
     let find = |workload: &str, mode: &str| all.iter().find(|c| c.workload == workload && c.mode == mode);
     let gap = find("failover", "put").expect("a comparison");
     assert_eq!((gap.verdict, gap.ours_median, gap.theirs_median), (Verdict::Faster, 1500.0, 4000.0));
@@ -255,7 +255,7 @@ fn waiting_for_more_and_losing_more_are_ways_of_their_own() {
         f.add(&plain_row("cluster", "walrus", variant, 200e3 + 10e3 * place as f64), |_| {});
     }
     f.add(&plain_row("cluster", "kafka", "tuned", 100e3), |_| {});
-    let all = ratios::comparisons(&load(&f).groups());
+    let all = comparisons::comparisons(&load(&f).groups());
     let modes: Vec<&str> = all.iter().map(|c| c.mode.as_str()).collect();
     assert_eq!(modes, ["put", "direct", "all", "direct-all", "raft"]);
 }
@@ -267,7 +267,7 @@ fn one_in_flight_meets_only_one_in_flight() {
     f.add(&plain_row("writes-burst", "rocksdb", "put-tuned", 200_000.0), |row| {
         row.in_flight = "1".into();
     });
-    assert!(ratios::comparisons(&load(&f).groups()).is_empty());
+    assert!(comparisons::comparisons(&load(&f).groups()).is_empty());
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn a_put_that_waits_for_its_flush_meets_only_what_waits_too() {
                 row.in_flight = in_flight.into();
             });
         }
-        let all = ratios::comparisons(&load(&f).groups());
+        let all = comparisons::comparisons(&load(&f).groups());
         assert_eq!(all.iter().any(|c| c.rival == "rocksdb"), are_compared, "{in_flight} in flight");
     }
 }
@@ -398,11 +398,11 @@ fn what_remains_with_many_topics_is_told_and_meets_the_rival_there() {
     let results = load(&f);
     let groups = results.groups();
     let kept: Vec<(String, u32, u32, f64)> =
-        ratios::kept(&groups).into_iter().map(|k| (k.row, k.few, k.many, round(k.ratio.median))).collect();
+        comparisons::kept(&groups).into_iter().map(|k| (k.row, k.few, k.many, round(k.ratio.median))).collect();
     let walrus = |many, ratio| ("Walrus PUT tuned".to_owned(), 10, many, ratio);
     assert_eq!(kept, [walrus(1000, 0.75), walrus(10_000, 0.5), ("Kafka tuned".to_owned(), 10, 1000, 0.2)]);
     let told: Vec<(String, f64)> =
-        ratios::comparisons(&groups).into_iter().map(|c| (c.phase, round(c.ratio.median))).collect();
+        comparisons::comparisons(&groups).into_iter().map(|c| (c.phase, round(c.ratio.median))).collect();
     let met = [("1000 topics".to_owned(), 15.0), ("10000 topics".to_owned(), 3.0)];
     assert_eq!(told, met, "Kafka was not asked for 10,000, RocksDB was");
 }
@@ -411,7 +411,7 @@ fn what_remains_with_many_topics_is_told_and_meets_the_rival_there() {
 fn a_row_that_was_run_once_does_not_take_the_place_of_one_with_repeats() {
     let mut f = duel(|_| {});
     f.add(&plain_row("writes-burst", "kafka", "tuned-idempotent", 600_000.0), |_| {});
-    let told = |f: &Fixture| ratios::comparisons(&load(f).groups()).remove(0);
+    let told = |f: &Fixture| comparisons::comparisons(&load(f).groups()).remove(0);
     assert!(told(&f).theirs.contains("idempotent"), "the better one");
     f.summary.pop();
     assert!(told(&f).theirs.contains("idempotent"), "one repeat has failed");

@@ -3,13 +3,13 @@
 use walrus_drivers::Tier;
 
 use super::{Outcome, Run, Task};
-use crate::csv::{LatencyRow, SummaryRow, ThroughputRow};
-use crate::latency;
-use crate::meter::Reading;
-use crate::proc::Device;
-use crate::verify::Proof;
-use crate::wire::{Drained, Load};
-use crate::workload::Kind;
+use crate::host::meter::Reading;
+use crate::host::proc::Device;
+use crate::plan::workload::Kind;
+use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
+use crate::worker::histogram;
+use crate::worker::protocol::{Drained, Load};
+use crate::worker::verify::Proof;
 
 impl Run<'_> {
     /// Fills the summary row from what the worker and the kernel said.
@@ -21,10 +21,10 @@ impl Run<'_> {
             row.error = "no record was acknowledged".into();
         }
         settled(row, settle_s);
-        row.p50_us = latency::at(&drained.latency_us, 50.0);
-        row.p99_us = latency::at(&drained.latency_us, 99.0);
-        row.p999_us = latency::at(&drained.latency_us, 99.9);
-        row.p9999_us = latency::at(&drained.latency_us, 99.99);
+        row.p50_us = histogram::at(&drained.latency_us, 50.0);
+        row.p99_us = histogram::at(&drained.latency_us, 99.0);
+        row.p999_us = histogram::at(&drained.latency_us, 99.9);
+        row.p9999_us = histogram::at(&drained.latency_us, 99.99);
         // A short run may be over within its first interval.
         row.peak_records_per_s = peak(&outcome.throughput).map(|best| best.max(row.records_per_s));
         reading.fill(row, self.env.cores);
@@ -41,7 +41,7 @@ impl Run<'_> {
         if let Some(ms) = drained.longest_pause_ms {
             row.add_mark(&format!("gap_ms={ms:.0}"));
         }
-        if let Some(late) = latency::at(&drained.lateness_us, 99.0) {
+        if let Some(late) = histogram::at(&drained.lateness_us, 99.0) {
             row.add_mark(&format!("late_p99_us={late:.0}"));
         }
         if task.case.tier == Tier::Synced {
@@ -184,7 +184,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::RecordBytes;
+    use crate::worker::record::RecordBytes;
 
     fn sample(t_ms: u64, records_acked: u64) -> ThroughputRow {
         ThroughputRow { run_id: "r".into(), t_ms, records_acked, bytes_acked: 0, dirty_bytes: 0 }
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn flushing_after_the_last_acknowledgement_is_told_and_costs_no_speed() {
-        let mut row = crate::fixture::plain_row("writes", "rocksdb", "batch-tuned", 1.0);
+        let mut row = crate::results::fixture::plain_row("writes", "rocksdb", "batch-tuned", 1.0);
         rates(&mut row, &Drained { duration_s: 2.0, records: 1000, bytes: 4_000_000, ..Drained::default() });
         settled(&mut row, 3.0);
         assert_eq!((row.duration_s, row.records_per_s, row.payload_mb_per_s), (2.0, 500.0, 2.0));

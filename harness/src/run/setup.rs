@@ -3,10 +3,10 @@
 use walrus_drivers::{Deployment, Setup};
 
 use super::{Env, Task};
-use crate::child::RunError;
-use crate::profile::RowName;
-use crate::settings;
-use crate::workload::Kind;
+use crate::plan::profile::RowName;
+use crate::plan::settings;
+use crate::plan::workload::Kind;
+use crate::run::worker_process::RunError;
 
 /// The setup of a task; `endpoint` and topics of a server that is shared come later.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {

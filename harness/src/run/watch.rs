@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use walrus_drivers::Server;
 
-use crate::child::{RunError, Worker};
-use crate::csv::ThroughputRow;
-use crate::meter::Meter;
-use crate::wire::{Drained, Event};
+use crate::host::meter::Meter;
+use crate::results::csv::ThroughputRow;
+use crate::run::worker_process::{RunError, Worker};
+use crate::worker::protocol::{Drained, Event};
 
 /// A worker that says nothing for so long is stuck.
 pub(super) const PATIENCE: Duration = Duration::from_mins(3);
@@ -47,7 +47,7 @@ pub(super) fn watch(
                     t_ms,
                     records_acked: records,
                     bytes_acked: bytes,
-                    dirty_bytes: crate::proc::dirty_bytes(),
+                    dirty_bytes: crate::host::proc::dirty_bytes(),
                 });
             }
             Event::Drained(drained) => {
@@ -56,7 +56,7 @@ pub(super) fn watch(
                     t_ms: Duration::from_secs_f64(drained.duration_s).as_millis() as u64 + 1,
                     records_acked: drained.records,
                     bytes_acked: drained.bytes,
-                    dirty_bytes: crate::proc::dirty_bytes(),
+                    dirty_bytes: crate::host::proc::dirty_bytes(),
                 });
                 return Ok(*drained);
             }

@@ -10,9 +10,10 @@ use walrus_drivers::{Ack, DriverError, Session, Setup};
 
 use super::read::{FETCH_WAIT, SILENCE_MAX, for_each_topic};
 use super::{WorkerError, say};
-use crate::record::{self, Assignment, Checker, HEADER_BYTES, Header, Pool, RecordBytes};
-use crate::verify::{Claim, Proof, TopicProof};
-use crate::wire::Event;
+use crate::worker::protocol::Event;
+use crate::worker::record;
+use crate::worker::record::{Assignment, Checker, HEADER_BYTES, Header, Pool, RecordBytes};
+use crate::worker::verify::{Claim, Proof, TopicProof};
 
 /// Producer of the new records: nobody's.
 const MARKER: u32 = u32::MAX;

@@ -9,11 +9,12 @@ use walrus_drivers::{Consumer, DriverError, Session, Setup};
 
 use super::write::sample;
 use super::{SAMPLE_EVERY, WorkerError, ready};
-use crate::latency::Latencies;
-use crate::load::{Progress, Schedule};
-use crate::record::{self, Assignment};
-use crate::verify::{Claim, Proof, TopicProof};
-use crate::wire::Drained;
+use crate::worker::histogram::Latencies;
+use crate::worker::load::{Progress, Schedule};
+use crate::worker::protocol::Drained;
+use crate::worker::record;
+use crate::worker::record::Assignment;
+use crate::worker::verify::{Claim, Proof, TopicProof};
 
 /// So long nothing may come before the rest counts as missing.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -260,11 +261,11 @@ fn tail(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::*;
     use walrus_drivers::{Ack, Producer, Tier, Tools};
 
-    use crate::load::{Lane, Limit};
-    use crate::record::RecordBytes;
+    use super::*;
+    use crate::worker::load::{Lane, Limit};
+    use crate::worker::record::RecordBytes;
 
     /// Keeps records in memory, acknowledges all of them, and loses one that it was told to lose.
     struct Forgetful {

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use walrus_drivers::{DriverError, Session, Setup};
 
 use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, ready, say};
-use crate::latency::Latencies;
-use crate::load::ledger::Ledger;
-use crate::load::{Lane, LaneResult, Limit, Progress, Schedule};
-use crate::record::Assignment;
-use crate::verify::Claim;
-use crate::wire::{Drained, Event, Load};
+use crate::worker::histogram::Latencies;
+use crate::worker::load::ack_log::Ledger;
+use crate::worker::load::{Lane, LaneResult, Limit, Progress, Schedule};
+use crate::worker::protocol::{Drained, Event, Load};
 use crate::worker::read::Tails;
+use crate::worker::record::Assignment;
+use crate::worker::verify::Claim;
 
 /// How lanes learn that the clock runs.
 #[derive(Default)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgAction, Parser, Subcommand, ValueEnum};
-use walrus_engine::client::ClientConfig;
+use walrus_client::ClientConfig;
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -3,9 +3,9 @@
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
 
-use walrus_engine::client::{ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
+use walrus_client::protocol::{ErrorCode, Retry};
+use walrus_client::{ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
 use walrus_engine::config::CLIENT_FRAME_BYTES_MAX;
-use walrus_engine::protocol::{ErrorCode, Retry};
 
 use crate::output::{per_second, thousands};
 

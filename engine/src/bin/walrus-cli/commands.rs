@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use walrus_engine::client::{Client, ClientConfig, ClientError, Reader, ReaderConfig};
-use walrus_engine::protocol::{ErrorCode, Retry, SeekTo, TopicSettings};
+use walrus_client::protocol::{ErrorCode, Retry, SeekTo, TopicSettings};
+use walrus_client::{Client, ClientConfig, ClientError, Reader, ReaderConfig};
 
 use crate::args::Command;
 use crate::bulk::{self, BulkError, Verb};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use nu_ansi_term::Style;
 use reedline::{Completer, CompletionResult, Highlighter, Span, StyledText, Suggestion};
 use serde_json::Value;
-use walrus_engine::client::{Client, ClientConfig};
-use walrus_engine::protocol::Verb;
+use walrus_client::protocol::Verb;
+use walrus_client::{Client, ClientConfig};
 
 use crate::shell::BUILTINS;
 

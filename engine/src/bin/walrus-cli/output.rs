@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use walrus_engine::protocol::ErrorCode;
+use walrus_client::protocol::ErrorCode;
 
 use crate::args::ColorChoice;
 use crate::commands::Failure;

@@ -14,7 +14,7 @@ use reedline::{
     Color, ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder, Prompt,
     PromptEditMode, PromptHistorySearch, Reedline, ReedlineEvent, ReedlineMenu, Signal, default_emacs_keybindings,
 };
-use walrus_engine::protocol::Verb;
+use walrus_client::protocol::Verb;
 
 use crate::args::{Command, ShellLine};
 use crate::commands::{Failure, Session};
@@ -94,7 +94,7 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
 /// Says where we are and whether the broker is there.
 fn greet(session: &mut Session) {
     let hint = "`help` explains the verbs, Tab completes, Ctrl-D leaves.";
-    match session.client().and_then(walrus_engine::client::Client::ping) {
+    match session.client().and_then(walrus_client::Client::ping) {
         Ok(()) => session.output.note(&format!("Connected to {}. {hint}", session.config.addr)),
         Err(error) => {
             session.output.failure(&error.into());

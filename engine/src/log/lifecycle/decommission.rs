@@ -7,15 +7,16 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::Bug;
+use walrus_common::types::SegmentUid;
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Command, Phase, Replica, SegmentInfo, State, TopicInfo};
+use walrus_store::SegmentSpec;
 
-use crate::bugs::{self, Bug};
 use crate::log::Log;
-use crate::log::calls::call;
-use crate::log::calls::messages::{Call, CallReply};
-use crate::metadata::spec::segment_spec;
-use crate::metadata::state::{Command, Phase, Replica, SegmentInfo, State, TopicInfo};
-use crate::store::SegmentSpec;
-use crate::types::SegmentUid;
+use crate::log::rpc::call;
+use crate::log::rpc::messages::{Call, CallReply};
 
 /// Segments in one round.
 const SEGMENTS_MAX: usize = 256;
@@ -80,7 +81,7 @@ fn departure(
 
 /// The first of these nodes that is not known to hold the segment to its end.
 async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: &[Replica]) -> Option<u64> {
-    if bugs::is_on(Bug::LetGoUnasked) {
+    if injected_bugs::is_on(Bug::LetGoUnasked) {
         return None;
     }
     for replica in nodes.iter().filter(|replica| replica.node_id != log.config.node_id) {

@@ -17,21 +17,22 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::Bug;
+use walrus_common::platform::exec;
+use walrus_common::platform::lock::lock;
+use walrus_common::types::SegmentUid;
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Phase, SegmentAt, SegmentInfo, State, TopicInfo};
+use walrus_store::{Segment, SegmentSpec};
+
+use super::recovery::Recovery;
+use super::{disk_full, recovery, removal, retention, rollover};
+use crate::log::Log;
+use crate::log::partition::{AppendState, Chain, Link, Topic};
 use crate::log::replication::leader::LedSegment;
 use crate::log::replication::queue::ReplicaQueue;
 use crate::log::replication::sender::Sender;
-
-use super::recovery::{self, Recovery};
-use super::{removal, retention, rollover, space};
-use crate::bugs::{self, Bug};
-use crate::log::Log;
-use crate::log::topic::{AppendState, Chain, Link, Topic};
-use crate::machine::exec;
-use crate::machine::lock::lock;
-use crate::metadata::spec::segment_spec;
-use crate::metadata::state::{Phase, SegmentAt, SegmentInfo, State, TopicInfo};
-use crate::store::{Segment, SegmentSpec};
-use crate::types::SegmentUid;
 
 /// How long a sealed segment's copies may go on being fed by its leader.
 const LINGER: Duration = Duration::from_secs(5);
@@ -383,7 +384,7 @@ fn prepare(log: &Arc<Log>, topic: &Arc<Topic>, info: TopicInfo) -> Opening {
         (log.store.create(spec), None)
     } else {
         let needed = topic.config().acks.needed(last.write_quorum as usize, last.replicas.len());
-        let needed = if bugs::is_on(Bug::AckedByOne) { 1 } else { needed };
+        let needed = if injected_bugs::is_on(Bug::AckedByOne) { 1 } else { needed };
         let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.lease.clone());
         let leading = Arc::new(leading);
         (log.store.create_observed(spec, Arc::<LedSegment>::clone(&leading)), Some(leading))
@@ -456,7 +457,7 @@ fn lead(log: &Log, chain: &mut Chain, segment: Segment) {
     }
     chain.cursors_here = true;
     chain.writing = AppendState::Open;
-    space::refuse_if_the_disk_does(log, chain);
+    disk_full::refuse_if_the_disk_does(log, chain);
 }
 
 /// A topic that was deleted.

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::Offset;
+use walrus_metadata::state::seal_times::SealTimes;
+use walrus_metadata::state::segment_spec::record_bytes;
+use walrus_metadata::state::{Command, Phase, State, TopicInfo};
 
 use super::rollover;
 use crate::log::Log;
-use crate::log::topic::Topic;
-use crate::machine::clock::now_ms;
-use crate::metadata::seal_times::SealTimes;
-use crate::metadata::spec::record_bytes;
-use crate::metadata::state::{Command, Phase, State, TopicInfo};
-use crate::types::Offset;
+use crate::log::partition::Topic;
 
 /// A wall clock that differs from the even one by more than this was set.
 const JUMP_MS: u64 = 1000;
@@ -180,10 +180,11 @@ impl WallClock {
 
 #[cfg(test)]
 mod tests {
+    use walrus_common::types::{AckPolicy, Rotation, Tier};
+    use walrus_metadata::state::{SegmentInfo, TopicConfig};
+    use walrus_store::format::DATA_START;
+
     use super::*;
-    use crate::metadata::state::{SegmentInfo, TopicConfig};
-    use crate::store::format::DATA_START;
-    use crate::types::{AckPolicy, Rotation, Tier};
 
     fn segment(number: u64, phase: Phase) -> SegmentInfo {
         SegmentInfo {

@@ -3,22 +3,22 @@
 //! The leader stops assigning, waits until what is in flight is committed, and proposes to close the
 //! segment there. From then on it neither assigns nor delivers in it, whatever it hears or does not
 //! hear: it repeats the identical proposal until its metadata show what became of it. What cannot
-//! be committed in time is left to a recovery. The [`super::reconciler`] opens what comes next,
+//! be committed in time is left to a recovery. The [`crate::log::lifecycle::reconciler`] opens what comes next,
 //! here or on another node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use walrus_common::platform::clock::now_ms;
+use walrus_metadata::MetadataError;
+use walrus_metadata::state::{Closing, Command, Phase, Placement, SegmentAt};
+use walrus_store::{Segment, StoreError};
 
-use super::{space, watchdog};
+use super::{disk_full, watchdog};
 use crate::error::{ErrorKind, Refusal};
 use crate::log::Log;
-use crate::log::topic::{AppendState, Topic};
-use crate::machine::clock::now_ms;
-use crate::metadata::MetadataError;
-use crate::metadata::state::{Closing, Command, Phase, Placement, SegmentAt};
-use crate::store::{Segment, StoreError};
+use crate::log::partition::{AppendState, Topic};
 
 /// Longest wait for what is in flight to be committed, before a recovery is asked for.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ pub fn start(log: &Arc<Log>, topic: &Arc<Topic>, segment: &Segment, failure: Opt
     tokio::spawn(async move {
         if failed {
             // Most failures are of one segment, and the next one takes records at once.
-            space::try_again(&log).await;
+            disk_full::try_again(&log).await;
         }
         match close(&log, &topic, &segment).await {
             Ok(closing) => propose(&log, vec![(Arc::clone(&topic), closing)]).await,
@@ -86,7 +86,7 @@ fn stop_assigning(log: &Log, topic: &Topic, segment: &Segment, failure: Option<&
             chain.waits_for_disk = false;
             // Waiting for space could take for ever, so writers are told.
             if failure.is_some_and(StoreError::is_shortage) {
-                space::refuse_if_the_disk_does(log, chain);
+                disk_full::refuse_if_the_disk_does(log, chain);
             }
         }
         mine
@@ -103,7 +103,7 @@ async fn close(log: &Log, topic: &Topic, segment: &Segment) -> Result<Closing, S
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
     #[cfg(feature = "sim")]
-    segment.took(crate::sim::steps::Step::Close { count });
+    segment.took(walrus_common::sim::steps::Step::Close { count });
     // Delivered from now on would be delivered twice. (Of several that close it the last one may come when the next is open.)
     topic.change(|chain| chain.cursors_here &= chain.last().number != at.uid.number);
     Ok(Closing {
@@ -229,9 +229,10 @@ fn is_last(log: &Log, at: SegmentAt) -> bool {
 
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
+    use walrus_common::types::TopicSettings;
+
     use super::*;
     use crate::node::test_nodes::{RECORDS, Running, eventually};
-    use crate::types::TopicSettings;
 
     /// As when many writers hear at once that the disk is full.
     #[test]

@@ -19,12 +19,12 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use walrus_common::records::PREFIX_BYTES;
+use walrus_common::types::{SegmentUid, Tier};
+use walrus_metadata::state::{Replica, SegmentAt};
+use walrus_store::SegmentSpec;
 
 use crate::config::CLIENT_FRAME_BYTES_MAX;
-use crate::metadata::state::{Replica, SegmentAt};
-use crate::records::PREFIX_BYTES;
-use crate::store::SegmentSpec;
-use crate::types::{SegmentUid, Tier};
 
 /// Bytes of an `Append` before its batches, length and kind included.
 pub const APPEND_HEAD_BYTES: usize = PREFIX_BYTES + 1 + 4 * 8;

@@ -17,14 +17,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use walrus_common::platform::lock::lock;
+use walrus_common::platform::net::TcpStream;
+use walrus_common::types::SegmentUid;
+use walrus_metadata::state::SegmentAt;
+use walrus_store::{Batch, Segment};
 
 use super::messages::Message;
-use super::outgoing::Outgoing;
-use crate::machine::lock::lock;
-use crate::machine::net::TcpStream;
-use crate::metadata::state::SegmentAt;
-use crate::store::{Batch, Segment};
-use crate::types::SegmentUid;
+use super::send_buffer::Outgoing;
 
 /// Batches that wait for one node's socket, in bytes. They hold memory of the write buffers, of
 /// which all streams together must leave enough for the local writes.
@@ -273,12 +273,12 @@ impl ReplicaQueue {
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
     use tokio::io::AsyncReadExt;
+    use walrus_common::platform::net::{bind, connect};
+    use walrus_common::types::Tier;
+    use walrus_store::{Observer, SegmentSpec, Store, StoreConfig, Take};
 
-    use super::super::messages::APPEND_HEAD_BYTES;
     use super::*;
-    use crate::machine::net::{bind, connect};
-    use crate::store::{Observer, SegmentSpec, Store, StoreConfig, Take};
-    use crate::types::Tier;
+    use crate::log::replication::messages::APPEND_HEAD_BYTES;
 
     /// Keeps the last batch that was submitted.
     #[derive(Debug, Default)]

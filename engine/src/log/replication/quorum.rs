@@ -1,7 +1,8 @@
 //! Counting copies: up to where records are committed, and where a lost segment ends. Pure.
 
-use crate::bugs::{self, Bug};
-use crate::store::{Certainty, FencedCopy};
+use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::Bug;
+use walrus_store::{Certainty, FencedCopy};
 
 /// First index that is not stored by `quorum` of the copies. The leader's copy is one like any other.
 ///
@@ -43,7 +44,8 @@ pub struct End {
 /// When every disk has answered and still too few are certain, the longest one is all that is
 /// left, and whoever lost records is told.
 pub fn end(answers: &[Option<Answer>], write_quorum: usize) -> Option<End> {
-    let needed = (answers.len() + 1).saturating_sub(write_quorum) - usize::from(bugs::is_on(Bug::FewerWitnesses));
+    let needed =
+        (answers.len() + 1).saturating_sub(write_quorum) - usize::from(injected_bugs::is_on(Bug::FewerWitnesses));
     let held = || {
         answers.iter().flatten().filter_map(|answer| match answer {
             Answer::Holds(standing) => Some(standing),

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use crate::bugs::{self, Bug};
-use crate::machine::lock::lock;
-use crate::metadata::state::SegmentAt;
+use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::Bug;
+use walrus_common::platform::lock::lock;
+use walrus_metadata::state::SegmentAt;
 
 /// The segments that this node recovers now. In an epoch there is one recovery: a second one may hear other copies, decide on
 /// another end, and have the old leader acknowledge what the first one cuts off.
@@ -15,7 +16,7 @@ pub struct Recoveries(Arc<Mutex<HashSet<SegmentAt>>>);
 impl Recoveries {
     /// Claims a segment in an epoch. `None`: its recovery has begun already.
     pub fn begin(&self, at: SegmentAt) -> Option<UnderWay> {
-        let is_new = lock(&self.0).insert(at) || bugs::is_on(Bug::RecoveredTwice);
+        let is_new = lock(&self.0).insert(at) || injected_bugs::is_on(Bug::RecoveredTwice);
         is_new.then(|| UnderWay { at, all: Arc::clone(&self.0) })
     }
 }

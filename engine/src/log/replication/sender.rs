@@ -1,5 +1,5 @@
 //! The stream to a node that keeps copies of segments which this node leads. One task connects, receives acknowledgements,
-//! and sends whatever those who bring a batch have not sent themselves ([`super::queue`]).
+//! and sends whatever those who bring a batch have not sent themselves ([`crate::log::replication::queue`]).
 
 use std::io;
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
+use walrus_common::platform::lock::lock;
+use walrus_common::platform::net::TcpStream;
+use walrus_common::platform::{exec, net};
+use walrus_metadata::Metadata;
+use walrus_peer::{DataConnection, Peers};
 
 use super::leader::{LedSegments, Next};
 use super::messages::{Message, Purpose, next_message};
-use super::outgoing::ROUND_BYTES;
 use super::queue::{Item, ReplicaQueue};
-use crate::machine::exec;
-use crate::machine::lock::lock;
-use crate::machine::net::{self, TcpStream};
-use crate::metadata::Metadata;
-use crate::peer::{DataConnection, Peers};
+use super::send_buffer::ROUND_BYTES;
 use crate::shutdown::Shutdown;
 
 /// Bytes read for a laggard at once.

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use bytes::BufMut;
+use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
+use walrus_common::types::REPLICAS_DEFAULT;
+use walrus_metadata::state::{ConfigChange, TopicConfig};
 
 use super::connection::{Connection, Request};
 use super::errors::{Code, Refused, refused};
 use super::wire::{Encoding, Reader, begin_reply, end_reply, put_count, put_no_string, put_string};
 use crate::broker::{Broker, topics};
-use crate::metadata::state::{ConfigChange, TopicConfig};
-use crate::records::kafka::TIME_AHEAD_MS_MAX;
-use crate::server::channel::Close;
-use crate::types::REPLICAS_DEFAULT;
+use crate::server::connection::Close;
 
 /// A resource that has settings: a topic.
 const TOPIC: i8 = 2;

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use walrus_common::records::PREFIX_BYTES;
+
 use super::leader_wait::ProducedPartitions;
 use super::produce::{Awaited, Patience, Produced};
 use super::validation::Validator;
@@ -12,8 +14,7 @@ use super::versions::{Api, put_versions};
 use super::wire::{Malformed, Reader};
 use super::{frame_bytes, frame_bytes_max};
 use crate::error::{ErrorKind, Refusal};
-use crate::records::PREFIX_BYTES;
-use crate::server::channel::{Channel, Close, End, Event};
+use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::gate;
 use crate::server::input::Input;
 

@@ -1,8 +1,9 @@
 //! Kafka's numbers for what can happen. Clients act on them: most are tried again, some after a look for the new leader.
 
+use walrus_common::records::kafka::BadBatch;
+
 use crate::error::{ErrorKind, Refusal};
-use crate::groups::consumers::GroupError;
-use crate::records::kafka::BadBatch;
+use crate::groups::kafka::GroupError;
 
 /// An error code of Kafka's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

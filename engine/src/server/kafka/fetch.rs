@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use tokio::time::{Instant, timeout_at};
+use walrus_common::records::Form;
+use walrus_common::types::Offset;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::leader_wait::LeaderWait;
 use super::partition;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_string};
-use crate::broker::messages::Ask;
+use crate::broker::forward::messages::Ask;
 use crate::broker::{Answer, Asker, Broker, Origin, TRY_AGAIN};
 use crate::error::ErrorKind;
-use crate::log::topic::reader::{Read, wait_past};
-use crate::log::topic::{Route, Topic};
-use crate::records::Form;
-use crate::server::channel::Close;
+use crate::log::partition::reader::{Read, wait_past};
+use crate::log::partition::{Route, Topic};
+use crate::server::connection::Close;
 use crate::server::reply_memory::ReplyMemory;
 use crate::server::stored_reply::{Part, Source};
-use crate::types::Offset;
 
 /// A leader that goes over to the next segment mostly leads again within this time.
 const ROLLOVER_TIME: Duration = Duration::from_millis(200);
@@ -335,8 +335,9 @@ mod tests {
     #[cfg(not(feature = "sim"))]
     #[test]
     fn a_node_that_does_not_lead_sends_consumers_to_the_one_that_does() {
+        use walrus_common::types::TopicSettings;
+
         use crate::node::test_nodes::{Running, eventually};
-        use crate::types::TopicSettings;
 
         let dirs = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
         let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);

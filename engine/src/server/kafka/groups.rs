@@ -8,16 +8,17 @@ use bytes::BufMut;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::init_producer_id::NO_TRANSACTIONS;
 use super::metadata::address_of;
-use super::producers::NO_TRANSACTIONS;
 use super::wire::{
     Encoding, Malformed, Reader, begin_reply, end_reply, put_bytes, put_count, put_no_string, put_string,
 };
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
-use crate::groups::consumers::{self, Description, GroupError, Joined, Joining};
-use crate::log::topic::Route;
-use crate::server::channel::Close;
+use crate::groups::kafka;
+use crate::groups::kafka::{Description, GroupError, Joined, Joining};
+use crate::log::partition::Route;
+use crate::server::connection::Close;
 
 /// An assignment of nothing, as consumers write it: some cannot read one that has no bytes.
 const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
@@ -330,7 +331,7 @@ fn put_group(out: &mut Vec<u8>, name: &str, described: &Result<Description, Grou
 /// Node id, host and port of a group's coordinator. The first group has the internal topic made.
 async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
     if broker.consumers.partition_of(group).is_err() {
-        let made = topics::register(broker, consumers::TOPIC, consumers::topic_settings()).await;
+        let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings()).await;
         if made.is_err_and(|refusal| refusal.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }

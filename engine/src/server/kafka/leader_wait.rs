@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::log::Log;
-use crate::log::topic::Topic;
+use crate::log::partition::Topic;
 
 /// The wait of one read request, shared by its partitions.
 #[derive(Clone, Copy)]

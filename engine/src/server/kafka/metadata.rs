@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::BufMut;
+use walrus_common::types::{Rotation, TopicSettings, partition_name};
+use walrus_metadata::state::{State, TopicInfo};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -11,12 +13,10 @@ use super::topics::check_name;
 use super::wire::{Encoding, begin_reply, end_reply};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
-use crate::groups::consumers;
+use crate::groups::kafka;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::topic::Route;
-use crate::metadata::state::{State, TopicInfo};
-use crate::server::channel::Close;
-use crate::types::{Rotation, TopicSettings, partition_name};
+use crate::log::partition::Route;
+use crate::server::connection::Close;
 
 /// Nobody was asked which operations the client may do.
 const NO_OPERATIONS: i32 = i32::MIN;
@@ -204,7 +204,7 @@ fn put_topic(out: &mut Vec<u8>, topic: &Described, version: i16, encoding: Encod
         out.put_u128(0);
     }
     if version >= 1 {
-        out.put_u8(u8::from(topic.name == consumers::TOPIC));
+        out.put_u8(u8::from(topic.name == kafka::TOPIC));
     }
     encoding.put_count(out, topic.partitions.len());
     for (index, partition) in topic.partitions.iter().enumerate() {

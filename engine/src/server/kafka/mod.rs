@@ -9,26 +9,27 @@
 //! `wire` reads and writes the primitives. The messages are few, small, and mostly in their oldest versions that today's
 //! clients speak, so each is read where it is answered.
 
-mod commits;
 mod configs;
 mod connection;
 mod errors;
 mod fetch;
 mod groups;
+mod init_producer_id;
 mod leader_wait;
+mod list_offsets;
 mod metadata;
-mod offsets;
+mod offset_commit;
+mod partition_admin;
 mod produce;
-mod producers;
-mod records;
 mod topics;
 mod validation;
 mod versions;
 mod wire;
 
+use walrus_common::types::partition_name;
+
 pub(super) use self::connection::Connection;
 use crate::config::Config;
-use crate::types::partition_name;
 
 /// The name of a partition within the broker. `None`: there can be none.
 fn partition(topic: &str, index: i32) -> Option<String> {

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use tokio::time::{Instant, timeout};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::records::kafka::{RecordBatch, Stamp, TIME_AHEAD_MS_MAX};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -15,13 +17,11 @@ use super::partition;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_no_string, put_string};
 use crate::broker::TRY_AGAIN;
 use crate::error::{ErrorKind, Refusal};
-use crate::groups::consumers;
+use crate::groups::kafka;
 use crate::log::Log;
 use crate::log::append::{Accepted, Blocked, Taken, try_append_batch};
-use crate::log::topic::Topic;
-use crate::machine::clock::now_ms;
-use crate::records::kafka::{RecordBatch, Stamp, TIME_AHEAD_MS_MAX};
-use crate::server::channel::{Close, Owed};
+use crate::log::partition::Topic;
+use crate::server::connection::{Close, Owed};
 
 /// Most requests that one connection may have unanswered.
 const REQUESTS_MAX: usize = 1024;
@@ -129,7 +129,7 @@ impl Connection {
         if version < VERSION_MIN {
             return refused(Code::UnsupportedVersion);
         }
-        if consumers::is_internal(name) {
+        if kafka::is_internal(name) {
             return refused(Code::InvalidTopic);
         }
         let Some(name) = partition(name, index) else { return refused(Code::UnknownTopicOrPartition) };

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use bytes::BufMut;
+use walrus_client::protocol::valid_name;
+use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
+use walrus_metadata::state::{ConfigChange, TopicConfig};
 
 use super::configs::{change, put_settings};
 use super::connection::{Connection, Request};
 use super::errors::{Code, Refused, of_change, refused};
 use super::wire::{Encoding, Malformed, Reader, begin_reply, end_reply, put_count, put_string};
 use crate::broker::{Broker, topics};
-use crate::metadata::state::{ConfigChange, TopicConfig};
-use crate::protocol::valid_name;
-use crate::server::channel::Close;
-use crate::types::{PARTITIONS_MAX, Rotation, TopicSettings};
+use crate::server::connection::Close;
 
 /// From this version on, `CreateTopics` tells how a topic was made.
 const CONFIG_VERSION: i16 = 5;

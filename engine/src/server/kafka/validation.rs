@@ -1,8 +1,9 @@
 //! Validates the records of compressed batches without stalling the other connections of a thread.
 
-use crate::machine::exec;
+use walrus_common::platform::exec;
+use walrus_common::records::kafka::{BadBatch, RecordBatch};
+
 use crate::memory::decompression::{DecoderPermit, Decoders};
-use crate::records::kafka::{BadBatch, RecordBatch};
 
 /// Maximum size of a batch that is validated on the connection's own thread, compressed and decompressed. That takes
 /// a millisecond or two; for a typical batch, changing threads would cost more than the validation.

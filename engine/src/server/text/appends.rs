@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::acks::Batch;
+use walrus_common::records::Records;
+use walrus_store::Take;
+
 use super::connection::Connection;
-use crate::broker::scattered::Scattered;
+use super::pending_acks::Batch;
+use crate::broker::route_appends::Scattered;
 use crate::broker::topics::find_or_create;
 use crate::log::append::{Blocked, try_append, try_append_list};
-use crate::log::topic::Topic;
-use crate::records::Records;
-use crate::server::channel::Close;
-use crate::store::Take;
+use crate::log::partition::Topic;
+use crate::server::connection::Close;
 
 /// Where the records of a group went.
 enum Stored {

@@ -1,15 +1,16 @@
-//! Reads frames, hands writes on (see [`super::appends`]), answers in the order of the requests.
+//! Reads frames, hands writes on (see [`crate::server::text::appends`]), answers in the order of the requests.
 //!
 //! `PUT`s, `APPEND`s and `PING`s are taken without waiting for one another. Any other verb is a
 //! barrier: it runs once everything before it is settled, and nothing after it is looked at before
 //! it is answered.
 
-use super::acks::Acks;
-use super::writes::{Gathered, Writes};
+use walrus_client::protocol::{FrameError, Frames, Request, reply};
+
+use super::pending_acks::Acks;
+use super::put_batch::{Gathered, Writes};
 use crate::error::{ErrorKind, Refusal};
-use crate::log::topic::cursors::SHARED_GROUP;
-use crate::protocol::{FrameError, Frames, Request, reply};
-use crate::server::channel::{Channel, Close, End, Event};
+use crate::log::partition::cursors::SHARED_GROUP;
+use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::input::Input;
 use crate::server::reply_memory::SMALL_BYTES;
 

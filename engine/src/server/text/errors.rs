@@ -1,7 +1,8 @@
 //! The protocol's codes for what can happen. Their names are stable: clients act on them.
 
+use walrus_client::protocol::{ErrorCode, reply};
+
 use crate::error::{ErrorKind, Refusal};
-use crate::protocol::{ErrorCode, reply};
 
 /// Writes the `ERR` reply for a refusal.
 pub(super) fn put_refusal(out: &mut Vec<u8>, refusal: &Refusal) {

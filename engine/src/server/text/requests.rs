@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
+use walrus_client::protocol::command::DEFAULT_FETCH_BYTES;
+use walrus_client::protocol::{Request, reply};
+use walrus_common::records::{Form, PREFIX_BYTES, put_prefix};
+use walrus_common::types::{Offset, partition_name, split_partition};
+
 use super::connection::Connection;
 use super::errors::put_refusal;
-use crate::broker::messages::Ask;
+use crate::broker::forward::messages::Ask;
 use crate::broker::{Answer, Asker, Broker, Origin, status, topics};
 use crate::error::{ErrorKind, Refusal};
-use crate::log::topic::cursors::SHARED_GROUP;
-use crate::protocol::command::DEFAULT_FETCH_BYTES;
-use crate::protocol::{Request, reply};
-use crate::records::{Form, PREFIX_BYTES, put_prefix};
-use crate::server::channel::Close;
+use crate::log::partition::cursors::SHARED_GROUP;
+use crate::server::connection::Close;
 use crate::server::gate;
 use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
 use crate::server::stored_reply::{Part, Source};
-use crate::types::{Offset, partition_name, split_partition};
 
 /// Carries out a request, behind the lease gate if its response depends on cluster metadata. See [`gate`].
 async fn carry_out_gated(broker: &Arc<Broker>, request: Request<'_>, asker: Asker) -> Result<Answer, Refusal> {

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use walrus_engine::types::Tier;
+use walrus_common::types::Tier;
 use walrus_faults::long_runs::LongRun;
 
 use super::plan::Plan;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use walrus_engine::types::Tier;
+use walrus_common::types::Tier;
 use walrus_faults::DiskCache;
 
 use crate::support::dice::Dice;

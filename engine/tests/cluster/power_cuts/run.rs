@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use walrus_engine::types::Tier;
+use walrus_common::types::Tier;
 use walrus_faults::DiskSize;
 
 use super::plan::{Cut, Moment, Plan, Who};

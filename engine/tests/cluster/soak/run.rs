@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use walrus_engine::types::Tier;
+use walrus_common::types::Tier;
 use walrus_faults::DiskSize;
 use walrus_faults::long_runs::LongRun;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use walrus_engine::types::Tier;
+use walrus_common::types::Tier;
 
 use crate::support::cluster::Cluster;
 use crate::support::dice::Dice;

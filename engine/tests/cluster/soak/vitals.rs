@@ -1,8 +1,7 @@
 //! What a process holds.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
+use std::{fmt, fs};
 
 use crate::support::cluster::Cluster;
 

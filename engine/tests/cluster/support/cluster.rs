@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use walrus_engine::client::{Client, ClientError};
-use walrus_engine::protocol::{ErrorCode, TopicSettings};
+use walrus_client::protocol::{ErrorCode, TopicSettings};
+use walrus_client::{Client, ClientError};
 use walrus_faults::{DiskCache, cut_power};
 
 use super::checker::{self, Log, Violation};

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use walrus_engine::client::{self, Client, ClientConfig, ClientError, Pipeline, PipelineConfig};
-use walrus_engine::protocol::ErrorCode;
-use walrus_engine::protocol::error_code::Retry;
+use walrus_client::protocol::ErrorCode;
+use walrus_client::protocol::error_code::Retry;
+use walrus_client::{Client, ClientConfig, ClientError, Pipeline, PipelineConfig};
 
 use super::cluster::Cluster;
 use super::history::{Answer, Delivery, Fetch, History, Id, Outcome, Sent, decode, encode, now};
@@ -283,11 +283,11 @@ impl<'a> Putting<'a> {
             };
             let mut errors = Vec::new();
             let answered = pipeline.recv_replies(shared.manner.patience, |reply| match reply {
-                client::Outcome::Ok(count) => {
+                walrus_client::Outcome::Ok(count) => {
                     settle(count, Outcome::Acked(None));
                     shared.acked.fetch_add(count, Ordering::Relaxed);
                 }
-                client::Outcome::Err { code, text } => {
+                walrus_client::Outcome::Err { code, text } => {
                     settle(1, outcome_of(code));
                     errors.push(ClientError::Refusal { code, text: text.to_owned() });
                 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kafka_protocol::messages::{ProduceResponse, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion};
-use walrus_engine::types::split_partition;
+use walrus_common::types::split_partition;
 
 use super::history::{History, Id, Outcome, Sent, encode, now};
 use super::load::{CONNECT_TIMEOUT, PACE, REPLY_TIMEOUT, Shared};

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use walrus_engine::client::{Client, ClientConfig};
+use walrus_client::{Client, ClientConfig};
 use walrus_faults::{DiskSize, Machine, or_skip};
 
 use super::{eventually, within_patience};

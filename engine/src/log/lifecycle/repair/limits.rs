@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
+use walrus_common::platform::lock::lock;
 
-use crate::log::calls::IDLE_MAX;
-use crate::machine::lock::lock;
+use crate::log::rpc::IDLE_MAX;
 
 /// Maximum number of bytes requested in one fetch.
 pub(super) const FETCH_BYTES: usize = 1 << 20;

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use walrus_common::platform::exec;
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Phase, SegmentInfo};
+use walrus_store::{BatchError, Segment, StoreError};
 
 use super::Job;
 use super::limits::{FETCH_BYTES, Limits};
 use crate::log::Log;
-use crate::log::calls::call;
-use crate::log::calls::messages::{Call, CallReply};
-use crate::log::topic::Topic;
-use crate::machine::exec;
-use crate::metadata::spec::segment_spec;
-use crate::metadata::state::{Phase, SegmentInfo};
-use crate::store::{BatchError, Segment, StoreError};
+use crate::log::partition::Topic;
+use crate::log::rpc::call;
+use crate::log::rpc::messages::{Call, CallReply};
 
 /// Pause before an append is retried while the write buffers are full.
 const POOL_RETRY: Duration = Duration::from_millis(20);

@@ -1,0 +1,9 @@
+//! Types, record formats and platform abstractions that all Walrus crates share.
+
+pub mod injected_bugs;
+pub mod platform;
+pub mod records;
+#[cfg(feature = "sim")]
+pub mod sim;
+pub mod topic_settings;
+pub mod types;

@@ -1,0 +1,23 @@
+//! Where work runs that may block: on threads of its own, or, in the simulation, in tasks of the one
+//! thread that there is.
+
+#[cfg(not(feature = "sim"))]
+pub use tokio::task::spawn_blocking;
+
+/// As tokio's function of this name, without a thread. What may block waits for a disk that hangs.
+#[cfg(feature = "sim")]
+pub fn spawn_blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> tokio::task::JoinHandle<R> {
+    tokio::spawn(async move {
+        crate::sim::disk_latency::answer().await;
+        work()
+    })
+}
+
+/// Runs CPU-heavy work that borrows from its task. The other tasks of the thread move to another thread meanwhile,
+/// unless the runtime has only one, as in the simulation.
+pub fn block_in_place<R>(work: impl FnOnce() -> R) -> R {
+    match tokio::runtime::Handle::current().runtime_flavor() {
+        tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}

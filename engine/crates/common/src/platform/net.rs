@@ -1,0 +1,257 @@
+//! The network, as every part of a node uses it: tokio's sockets, or the simulation's.
+//!
+//! A socket belongs to the runtime that opened it. One that moves to another runtime is detached
+//! there and attached here.
+//!
+//! Connections over loopback addresses are not paced: see [`unpace_loopback`].
+
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+
+#[cfg(not(feature = "sim"))]
+pub use real::{
+    DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_received,
+    read_into, reset_on_close,
+};
+#[cfg(not(feature = "sim"))]
+pub use tokio::net::tcp::OwnedReadHalf;
+#[cfg(not(feature = "sim"))]
+pub use tokio::net::{TcpListener, TcpStream};
+
+#[cfg(feature = "sim")]
+pub use crate::sim::net::DetachedListener;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::DetachedStream;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::OwnedReadHalf;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::TcpListener;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::TcpStream;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::attach;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::attach_listener;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::bind;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::bind_detached;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::connect;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::detach;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::has_received;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::read_into;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::reset_on_close;
+
+/// Congestion control for connections that congest nothing: in every kernel, open to every user, and without
+/// pacing.
+#[cfg(target_os = "linux")]
+const UNPACED: &str = "reno";
+
+/// Keeps pacing from beginning on a socket if `address` (of the other end, or that a listener is
+/// bound to) is a loopback one. Call it before the socket is connected: pacing once begun does not
+/// end with another algorithm. What a listener accepts inherits it.
+///
+/// Some systems have BBR as their default (Cardwell et al., "BBR: Congestion-Based Congestion Control", ACM
+/// Queue 14(5), 2016), which spreads what it sends by timers. Over loopback there is no link to share and
+/// the timers only cost: a quarter of the writes a second in long runs. If the system refuses, all works
+/// as before.
+pub fn unpace_loopback(socket: &impl AsFd, address: IpAddr) {
+    #[cfg(not(target_os = "linux"))]
+    let _ = (socket, address);
+    #[cfg(target_os = "linux")]
+    if address.to_canonical().is_loopback() {
+        let _ = socket2::SockRef::from(socket).set_tcp_congestion(UNPACED.as_bytes());
+    }
+}
+
+#[cfg(not(feature = "sim"))]
+mod real {
+    use std::io;
+    use std::net::SocketAddr;
+    use std::os::fd::{AsFd, AsRawFd};
+    use std::time::Duration;
+
+    use bytes::BufMut;
+    use socket2::{SockRef, TcpKeepalive};
+    use tokio::io::Interest;
+    use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+
+    use super::unpace_loopback;
+
+    /// A listener without a runtime.
+    pub type DetachedListener = std::net::TcpListener;
+    /// A stream without a runtime.
+    pub type DetachedStream = std::net::TcpStream;
+
+    /// Keeps an idle connection known to the firewalls on its way, and lets both ends notice when the other one is gone.
+    /// What a listener accepts inherits it. If the system refuses, all works as before.
+    fn keep_alive(socket: &impl AsFd) {
+        let (time, interval) = (Duration::from_secs(60), Duration::from_secs(10));
+        let keepalive = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(3);
+        let _ = SockRef::from(socket).set_tcp_keepalive(&keepalive);
+    }
+
+    /// Connects to `host:port`, trying each address of the host in turn.
+    pub async fn connect(address: &str) -> io::Result<TcpStream> {
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
+        for candidate in lookup_host(address).await? {
+            match connect_to(candidate).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        unpace_loopback(&socket, address.ip());
+        keep_alive(&socket);
+        socket.connect(address).await
+    }
+
+    /// Listens at `host:port`.
+    pub async fn bind(address: &str) -> io::Result<TcpListener> {
+        let listener = TcpListener::bind(address).await?;
+        unpace_loopback(&listener, listener.local_addr()?.ip());
+        keep_alive(&listener);
+        Ok(listener)
+    }
+
+    /// Listens at `host:port`, before it is known on which runtime.
+    pub async fn bind_detached(address: &str) -> io::Result<DetachedListener> {
+        let listener = DetachedListener::bind(address)?;
+        unpace_loopback(&listener, listener.local_addr()?.ip());
+        keep_alive(&listener);
+        Ok(listener)
+    }
+
+    /// Takes a listener over to the current runtime.
+    pub fn attach_listener(listener: DetachedListener) -> io::Result<TcpListener> {
+        listener.set_nonblocking(true)?;
+        TcpListener::from_std(listener)
+    }
+
+    /// Takes a stream from its runtime.
+    pub fn detach(stream: TcpStream) -> io::Result<DetachedStream> {
+        stream.into_std()
+    }
+
+    /// Reads what is there, as far as `buffer` has room; fails with `WouldBlock` if there is nothing. Returns how many
+    /// bytes came (0: the other end has finished sending), and whether that was all: then the stream counts as not
+    /// readable until more comes, without a call that finds nothing.
+    pub fn read_into(stream: &TcpStream, buffer: &mut impl BufMut) -> io::Result<(usize, bool)> {
+        // SAFETY: the kernel writes to the room and reads nothing from it.
+        let room = unsafe { buffer.chunk_mut().as_uninit_slice_mut() };
+        let mut all = None;
+        let read = stream.try_io(Interest::READABLE, || {
+            let bytes = SockRef::from(stream).recv(room)?;
+            if bytes == 0 || bytes == room.len() {
+                return Ok((bytes, false));
+            }
+            // What comes from now on is a new event, so this one can be forgotten, as after a read that found nothing.
+            all = Some((bytes, true));
+            Err(io::ErrorKind::WouldBlock.into())
+        });
+        let (bytes, all) = all.map_or(read, Ok)?;
+        // SAFETY: the kernel has just written so many bytes.
+        unsafe { buffer.advance_mut(bytes) };
+        Ok((bytes, all))
+    }
+
+    /// Returns true if the kernel holds at least `bytes` unread bytes. If not, lets the socket's receive buffer grow to
+    /// hold them, within the system's limit (on Linux half of the maximum in `net.ipv4.tcp_rmem`).
+    pub fn has_received(stream: &TcpStream, bytes: usize) -> bool {
+        let mut queued: libc::c_int = 0;
+        // SAFETY: the descriptor is open, and `FIONREAD` writes one `c_int`.
+        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::FIONREAD, &raw mut queued) };
+        if result == 0 && queued as usize >= bytes {
+            return true;
+        }
+        // Linux grows the buffer to fit a low-water mark, and keeps that size. Unlike `SO_RCVBUF`, this leaves
+        // autotuning on. The factor covers the kernel's bookkeeping.
+        #[cfg(target_os = "linux")]
+        for mark in [libc::c_int::try_from(2 * bytes).unwrap_or(libc::c_int::MAX), 1] {
+            let (value, length) = ((&raw const mark).cast(), size_of_val(&mark) as libc::socklen_t);
+            // SAFETY: the descriptor is open, and `value` points to `length` bytes.
+            unsafe { libc::setsockopt(stream.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, length) };
+        }
+        // A read makes the kernel announce the larger window at once.
+        let _ = SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]);
+        false
+    }
+
+    /// Makes the stream send a TCP reset when it is dropped. If the system refuses, it closes in the usual way.
+    pub fn reset_on_close(stream: &TcpStream) {
+        let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+    }
+
+    /// Takes a stream over to the current runtime.
+    pub fn attach(stream: DetachedStream) -> io::Result<TcpStream> {
+        TcpStream::from_std(stream)
+    }
+}
+
+#[cfg(all(test, target_os = "linux", not(feature = "sim")))]
+mod tests {
+    use socket2::SockRef;
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn both_ends_of_a_connection_within_the_machine_are_not_paced() {
+        let listener = bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let (connected, accepted) = tokio::join!(connect(&address), listener.accept());
+        let control = |stream: &TcpStream| SockRef::from(stream).tcp_congestion().expect("it has one");
+        let named = |control: Vec<u8>| String::from_utf8_lossy(&control).trim_end_matches('\0').to_owned();
+        assert_eq!(named(control(&connected.expect("connects"))), UNPACED);
+        assert_eq!(named(control(&accepted.expect("accepts").0)), UNPACED);
+    }
+
+    /// Else one whose other end has lost its power, or that a firewall has forgotten, would stay for ever.
+    #[tokio::test]
+    async fn both_ends_of_a_connection_notice_when_the_other_is_gone() {
+        let listener = bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let (connected, accepted) = tokio::join!(connect(&address), listener.accept());
+        let (connected, accepted) = (connected.expect("connects"), accepted.expect("accepts").0);
+        for stream in [&connected, &accepted] {
+            assert!(SockRef::from(stream).keepalive().expect("it is on or off"));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_from_which_all_was_taken_is_readable_again_once_more_comes() {
+        let listener = bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let (sender, accepted) = tokio::join!(connect(&address), listener.accept());
+        let (mut sender, receiver) = (sender.expect("connects"), accepted.expect("accepts").0);
+        let mut buffer = [0; 4];
+        for (sent, all) in [(&b"abc"[..], true), (&b"abcd"[..], false), (&b"a"[..], true)] {
+            sender.write_all(sent).await.expect("sent");
+            receiver.readable().await.expect("there is something");
+            let came = read_into(&receiver, &mut &mut buffer[..]).expect("it is there");
+            assert_eq!((&buffer[..came.0], came), (sent, (sent.len(), all)));
+            let more = read_into(&receiver, &mut &mut buffer[..]).expect_err("nothing is left");
+            assert_eq!(more.kind(), std::io::ErrorKind::WouldBlock);
+        }
+        drop(sender);
+        receiver.readable().await.expect("the end counts as something");
+        assert_eq!(read_into(&receiver, &mut &mut buffer[..]).expect("the end"), (0, false));
+    }
+
+    #[test]
+    fn connections_to_other_machines_keep_what_the_system_has_chosen() {
+        let socket = || socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
+        let (untouched, elsewhere) = (socket(), socket());
+        unpace_loopback(&elsewhere, [192, 0, 2, 1].into());
+        assert_eq!(elsewhere.tcp_congestion().expect("one"), untouched.tcp_congestion().expect("one"));
+    }
+}

@@ -1,0 +1,286 @@
+//! The records within a batch.
+//!
+//! ```text
+//! │ length │ attributes │ time delta │ offset delta │ key length │ key │ value length │ value │ headers │
+//! ```
+//! All numbers but the attributes (one byte) are zigzag varints; a length of −1 stands for nothing.
+
+use std::io::{self, BufRead, Read, Take};
+
+use super::compression::{Decoder, Stream};
+use super::{APPEND_TIME, CODEC_MASK, HEAD_BYTES, Head, batches};
+use crate::records::{PREFIX_BYTES, put_prefix};
+
+/// Uncompressed bytes of a record that readers of text take: no larger one can come through their own protocol.
+const RECORD_BYTES_MAX: usize = 128 << 20;
+
+/// One record, as far as anybody here wants to know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Record {
+    /// Its offset less that of the batch.
+    pub delta: u64,
+    /// Its time, in milliseconds since 1970.
+    pub time_ms: i64,
+    /// Size of its value; 0 if it has none.
+    pub value_bytes: usize,
+}
+
+/// Walks over the records of one batch, and uncompresses as it goes. It keeps no record in memory.
+pub struct RecordReader<'a> {
+    head: Head,
+    left: i32,
+    /// Limited to the rest of the current record.
+    input: Take<Stream<'a>>,
+}
+
+impl<'a> RecordReader<'a> {
+    /// At the first record of a whole batch.
+    pub fn new(head: &Head, batch: &'a [u8], decoder: &'a mut Decoder) -> Self {
+        let input = decoder.open(head.attributes & CODEC_MASK, &batch[HEAD_BYTES..], usize::MAX).take(0);
+        RecordReader { head: *head, left: head.count, input }
+    }
+
+    /// Advances to the value of the next record. Returns `None` after the last one.
+    pub fn next_record(&mut self) -> io::Result<Option<Record>> {
+        if self.left <= 0 {
+            return Ok(None);
+        }
+        self.left -= 1;
+        let (head, input) = (&self.head, &mut self.input);
+        let rest = input.limit();
+        skip(input, rest)?;
+        let length = read_length(input.get_mut())?;
+        input.set_limit(length);
+        let Fields { time_delta, offset_delta, value_bytes } = read_fields(input)?;
+        if value_bytes > input.limit() {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        // Earlier versions stored batches with wrong deltas, which must not lead a reader past the batch.
+        let delta = offset_delta.clamp(0, i64::from(head.last_delta.max(0))) as u64;
+        let is_append_time = head.attributes & APPEND_TIME != 0;
+        let time_ms = if is_append_time { head.times.max_ms } else { head.times.base_ms.wrapping_add(time_delta) };
+        Ok(Some(Record { delta, time_ms, value_bytes: value_bytes as usize }))
+    }
+
+    /// Appends the value of the current record to a list of payloads. Leaves the list unchanged on failure.
+    fn put_value(&mut self, record: &Record, list: &mut Vec<u8>) -> io::Result<()> {
+        let start = list.len();
+        list.reserve(PREFIX_BYTES + record.value_bytes);
+        put_prefix(list, record.value_bytes);
+        let read = for_each_chunk(&mut self.input, record.value_bytes as u64, |chunk| list.extend_from_slice(chunk));
+        read.inspect_err(|_| list.truncate(start))
+    }
+}
+
+/// The fields of a record that precede its value.
+struct Fields {
+    time_delta: i64,
+    offset_delta: i64,
+    value_bytes: u64,
+}
+
+#[inline]
+fn read_fields(record: &mut impl BufRead) -> io::Result<Fields> {
+    let _attributes = read_byte(record)?;
+    let (time_delta, offset_delta) = (read_varlong(record)?, read_varint(record)?);
+    let key_bytes = read_nullable_length(record)?;
+    skip(record, key_bytes)?;
+    Ok(Fields { time_delta, offset_delta, value_bytes: read_nullable_length(record)? })
+}
+
+/// Checks that `input` consists of exactly `count` well-formed records whose offset deltas count up from 0. Returns the
+/// sum of their lengths.
+pub(super) fn validate(mut input: impl BufRead, count: i32) -> io::Result<usize> {
+    let mut bytes = 0;
+    for index in 0..i64::from(count) {
+        let length = read_length(&mut input)?;
+        // Most records are contiguous in memory, and a slice is faster to parse.
+        let unread = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
+            validate_record(&mut record, index)?;
+            let unread = record.len() as u64;
+            input.consume(length as usize);
+            unread
+        } else {
+            let mut record = (&mut input).take(length);
+            validate_record(&mut record, index)?;
+            record.limit()
+        };
+        if unread > 0 {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        bytes += length as usize;
+    }
+    if input.fill_buf()?.is_empty() { Ok(bytes) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+#[inline]
+fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<()> {
+    let fields = read_fields(record)?;
+    if fields.offset_delta != index {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    skip(record, fields.value_bytes)?;
+    for _header in 0..read_length(record)? {
+        let key_bytes = read_length(record)?;
+        skip(record, key_bytes)?;
+        let value_bytes = read_nullable_length(record)?;
+        skip(record, value_bytes)?;
+    }
+    Ok(())
+}
+
+#[inline]
+fn skip(input: &mut impl BufRead, bytes: u64) -> io::Result<()> {
+    for_each_chunk(input, bytes, |_| {})
+}
+
+/// Consumes exactly `bytes` and passes them to `visit`.
+#[inline]
+fn for_each_chunk(input: &mut impl BufRead, mut bytes: u64, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+    while bytes > 0 {
+        let available = input.fill_buf()?;
+        let step = available.len().min(bytes as usize);
+        if step == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        visit(&available[..step]);
+        input.consume(step);
+        bytes -= step as u64;
+    }
+    Ok(())
+}
+
+#[inline]
+fn read_length(input: &mut impl BufRead) -> io::Result<u64> {
+    u64::try_from(read_varint(input)?).map_err(|_| io::ErrorKind::InvalidData.into())
+}
+
+/// Reads a length in which a negative number stands for null, and returns 0 for that.
+#[inline]
+fn read_nullable_length(input: &mut impl BufRead) -> io::Result<u64> {
+    Ok(read_varint(input)?.max(0) as u64)
+}
+
+#[inline]
+fn read_byte(input: &mut impl BufRead) -> io::Result<u8> {
+    let byte = *input.fill_buf()?.first().ok_or(io::ErrorKind::UnexpectedEof)?;
+    input.consume(1);
+    Ok(byte)
+}
+
+/// Reads a 32-bit number. Consumers would fail on a wider one, or truncate it.
+#[inline]
+fn read_varint(input: &mut impl BufRead) -> io::Result<i64> {
+    i32::try_from(read_zigzag(input, 5)?).map(i64::from).map_err(|_| io::ErrorKind::InvalidData.into())
+}
+
+#[inline]
+fn read_varlong(input: &mut impl BufRead) -> io::Result<i64> {
+    read_zigzag(input, 10)
+}
+
+#[inline]
+fn read_zigzag(input: &mut impl BufRead, bytes_max: u32) -> io::Result<i64> {
+    let mut number = 0;
+    for index in 0..bytes_max {
+        let byte = read_byte(input)?;
+        number |= u64::from(byte & 0x7f) << (7 * index);
+        if byte & 0x80 == 0 {
+            return Ok((number >> 1) as i64 ^ -((number & 1) as i64));
+        }
+    }
+    Err(io::ErrorKind::InvalidData.into())
+}
+
+/// How much [`payloads`] returns.
+#[derive(Debug, Clone, Copy)]
+pub struct PayloadLimits {
+    /// Maximum number of records.
+    pub max_records: u64,
+    /// Maximum size of the list, unless it has only one record.
+    pub max_bytes: usize,
+    /// Maximum size of a list with one record: what the caller has reserved memory for.
+    pub reserved_bytes: usize,
+}
+
+/// Why [`payloads`] returns no record.
+#[derive(Debug, thiserror::Error)]
+pub enum PayloadError {
+    /// The caller must reserve this many bytes for the first record.
+    #[error("the record needs {0} bytes")]
+    TooLarge(usize),
+    /// The batch is malformed, or exceeds the decoder's limits.
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+}
+
+/// The payloads of consecutive records.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Payloads {
+    /// Each `[u32 little-endian: length][bytes]`.
+    pub list: Vec<u8>,
+    /// How many.
+    pub count: u64,
+    /// Offset behind the last of them, or, if there are none, behind the batches: less that of the first batch.
+    pub next: u64,
+}
+
+/// The payloads of the records in stored batches, from the one at `skip` (an offset less that of the first batch) on:
+/// within `limits`, at least one if there is one. Ends before offsets without a record, and
+/// passes over them at its start. What cannot be uncompressed ends it, and is an error only if nothing comes before.
+pub fn payloads(
+    bytes: &[u8],
+    skip: u64,
+    limits: PayloadLimits,
+    decoder: &mut Decoder,
+) -> Result<Payloads, PayloadError> {
+    let mut found = Payloads { next: skip, ..Payloads::default() };
+    match gather(&mut found, bytes, limits, decoder) {
+        Err(error) if found.count == 0 => Err(error),
+        _ => Ok(found),
+    }
+}
+
+fn gather(
+    found: &mut Payloads,
+    bytes: &[u8],
+    limits: PayloadLimits,
+    decoder: &mut Decoder,
+) -> Result<(), PayloadError> {
+    let PayloadLimits { max_records, max_bytes, reserved_bytes } = limits;
+    let mut base = 0;
+    for (head, batch) in batches(bytes) {
+        let end = base + head.span();
+        let mut records = RecordReader::new(&head, batch, decoder);
+        while end > found.next
+            && let Some(record) = records.next_record()?
+        {
+            let at = base + record.delta;
+            if at < found.next {
+                continue;
+            }
+            let is_next = found.count == 0 || at == found.next;
+            let list_bytes = found.list.len() + PREFIX_BYTES + record.value_bytes;
+            let fits = found.count == 0 || list_bytes <= max_bytes;
+            if !is_next || !fits || found.count == max_records {
+                return Ok(());
+            }
+            if record.value_bytes > RECORD_BYTES_MAX {
+                return Err(io::Error::other("the record is larger than 128 MiB").into());
+            }
+            if list_bytes > max_bytes.max(reserved_bytes) {
+                return Err(PayloadError::TooLarge(list_bytes));
+            }
+            records.put_value(&record, &mut found.list)?;
+            (found.count, found.next) = (found.count + 1, at + 1);
+        }
+        if found.count > 0 && found.next < end {
+            return Ok(());
+        }
+        (base, found.next) = (end, found.next.max(end));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

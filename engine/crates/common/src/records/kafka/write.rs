@@ -1,0 +1,65 @@
+//! Record batches for payloads that came through another protocol.
+
+use bytes::BufMut;
+
+use super::{APPEND_TIME, CRC_END, HEAD_BYTES, place};
+use crate::records::{PREFIX_BYTES, RecordIter};
+use crate::types::Offset;
+
+/// Bytes of a record beside its payload: lengths, deltas, attributes.
+const RECORD_BYTES_MAX: usize = 16;
+const NO_PRODUCER: [u8; 14] = [0xff; 14];
+
+/// Writes a list of payloads ([`crate::records::Records`]) as one batch: uncompressed, without keys, all stored at `time_ms`.
+pub fn from_payloads(list: &[u8], count: u64, offset: Offset, time_ms: u64) -> Vec<u8> {
+    let mut batch = Vec::with_capacity(HEAD_BYTES + list.len() + count as usize * (RECORD_BYTES_MAX - PREFIX_BYTES));
+    batch.resize(CRC_END, 0);
+    batch.put_i16(APPEND_TIME);
+    batch.put_i32(count as i32 - 1);
+    batch.put_u64(time_ms);
+    batch.put_u64(time_ms);
+    batch.put_slice(&NO_PRODUCER);
+    batch.put_i32(count as i32);
+    for (delta, payload) in RecordIter::of(list).enumerate() {
+        put_record(&mut batch, delta as i64, payload);
+    }
+    let place = place(offset, batch.len());
+    batch[..place.len()].copy_from_slice(&place);
+    batch[place.len()] = 2;
+    let crc = crc_fast::crc32_iscsi(&batch[CRC_END..]);
+    batch[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
+    batch
+}
+
+/// A record without key and headers: see [`crate::records::kafka::read`].
+fn put_record(out: &mut Vec<u8>, delta: i64, payload: &[u8]) {
+    let value_bytes = payload.len() as i64;
+    // Attributes, time delta, length of the key, number of headers.
+    let fixed_bytes = 4;
+    let body_bytes = fixed_bytes + varint_bytes(delta) + varint_bytes(value_bytes) + value_bytes;
+    put_varint(out, body_bytes);
+    out.put_slice(&[0, 0]);
+    put_varint(out, delta);
+    put_varint(out, -1);
+    put_varint(out, value_bytes);
+    out.put_slice(payload);
+    out.put_u8(0);
+}
+
+/// Small numbers of either sign become small ones without a sign.
+fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)) as u64
+}
+
+fn varint_bytes(number: i64) -> i64 {
+    i64::from((64 - (zigzag(number) | 1).leading_zeros()).div_ceil(7))
+}
+
+fn put_varint(out: &mut Vec<u8>, number: i64) {
+    let mut rest = zigzag(number);
+    while rest >= 0x80 {
+        out.put_u8(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    out.put_u8(rest as u8);
+}

@@ -1,0 +1,51 @@
+//! The steps of the replication protocol that are changes of the metadata, for [`walrus_common::sim::steps`].
+
+use walrus_common::sim::steps::{Holder, Step, leads_to_news, node, segment};
+use walrus_common::types::{SegmentUid, Tier};
+
+use crate::state::{Command, Outcome, State};
+
+/// A node has applied a command, which has led to this state. What the first one does counts.
+pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
+    if !leads_to_news(state.commands) {
+        return;
+    }
+    match (command, outcome) {
+        (Command::RegisterNode { node_id, info }, Outcome::Registered(_)) => {
+            node(*node_id, Step::Registered { disk: &info.disk_id });
+        }
+        (Command::CreateTopic { config, .. }, Outcome::Created(id)) => {
+            (0..u64::from(config.partitions)).for_each(|number| opened(state, id + number));
+        }
+        (Command::BeginSeal { segments, recoverers }, Outcome::Applied(done)) => {
+            for ((at, to), _) in segments.iter().zip(recoverers).zip(done).filter(|(_, done)| **done) {
+                let step = Step::BeginSeal { epoch: at.epoch + 1, recoverer: to.node_id, run: to.run_id };
+                segment(0, at.uid, step);
+            }
+        }
+        (Command::SealAndOpen { closings, .. }, Outcome::Applied(done)) => {
+            for (closing, _) in closings.iter().zip(done).filter(|(_, done)| **done) {
+                let (at, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
+                segment(0, at.uid, Step::Sealed { epoch: at.epoch, count, possible_loss });
+                opened(state, at.uid.topic_id);
+            }
+        }
+        (Command::RecordLoss { uid, left, .. }, Outcome::Applied(_)) => segment(0, *uid, Step::Lost { left: *left }),
+        _ => {}
+    }
+}
+
+fn opened(state: &State, topic_id: u64) {
+    let Some((_, topic)) = state.topic_by_id(topic_id) else { return };
+    let last = topic.last();
+    let holders = last.replicas.iter().map(|replica| Holder { node_id: replica.node_id, disk_id: &replica.disk_id });
+    let step = Step::Open {
+        run: last.leader_run,
+        epoch: last.epoch,
+        base: last.base_offset.0,
+        replicas: holders.collect(),
+        write_quorum: last.write_quorum,
+        synced: topic.config.tier == Tier::Synced,
+    };
+    segment(last.leader, SegmentUid { topic_id, number: last.number }, step);
+}

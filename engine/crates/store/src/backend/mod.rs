@@ -1,0 +1,15 @@
+//! The I/O backends that carry out queued writes: io_uring, blocking system calls, and the simulation.
+
+#[cfg(not(feature = "sim"))]
+mod blocking;
+#[cfg(all(target_os = "linux", not(feature = "sim")))]
+pub(crate) mod eventfd;
+#[cfg(feature = "sim")]
+pub(crate) mod sim;
+#[cfg(not(feature = "sim"))]
+pub(crate) mod threads;
+#[cfg(all(target_os = "linux", not(feature = "sim")))]
+mod uring;
+
+#[cfg(feature = "sim")]
+pub(crate) use self::sim::{self as eventfd, self as threads};

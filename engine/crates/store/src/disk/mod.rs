@@ -1,0 +1,6 @@
+//! Segment files and the health of the disk that holds them.
+
+pub mod faulty;
+pub(crate) mod health;
+pub(crate) mod segment_files;
+pub(crate) mod stall_detector;

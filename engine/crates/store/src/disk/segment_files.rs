@@ -1,0 +1,333 @@
+//! The store's directory of segment files, and an LRU of open descriptors.
+
+use std::collections::HashMap;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+#[cfg(not(feature = "sim"))]
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
+
+use walrus_common::platform::atomic_file::sync_dir;
+use walrus_common::platform::lock::lock;
+use walrus_common::types::SegmentUid;
+
+/// Segment files by uid.
+#[derive(Debug)]
+pub struct Files {
+    dir: PathBuf,
+    open: Mutex<Lru>,
+    dir_changed: AtomicBool,
+    /// Held while the directory is flushed: who finds nothing to do must not go on before that is over.
+    syncing: Mutex<()>,
+    remover: Remover,
+}
+
+#[derive(Debug)]
+struct Lru {
+    files: HashMap<SegmentUid, (Arc<File>, u64)>,
+    clock: u64,
+    capacity: usize,
+    /// Files that were removed so far. A file that was opened at another count may have no name any more.
+    removals: u64,
+}
+
+impl Lru {
+    fn touch(&mut self, uid: SegmentUid) -> Option<Arc<File>> {
+        self.clock += 1;
+        let clock = self.clock;
+        self.files.get_mut(&uid).map(|(file, used)| {
+            *used = clock;
+            Arc::clone(file)
+        })
+    }
+
+    /// Keeps a file that was opened when `removals` files had been removed.
+    fn insert(&mut self, uid: SegmentUid, file: &Arc<File>, removals: u64) {
+        if self.removals != removals {
+            // It may be this one. The next one who wants it opens it by its name.
+            return;
+        }
+        if self.files.len() >= self.capacity {
+            // Half of them at once, so that the sort is paid once in many openings.
+            let mut ages: Vec<u64> = self.files.values().map(|(_, used)| *used).collect();
+            ages.sort_unstable();
+            let cut = ages[ages.len() / 2];
+            self.files.retain(|_, (_, used)| *used > cut);
+        }
+        self.clock += 1;
+        self.files.insert(uid, (Arc::clone(file), self.clock));
+    }
+}
+
+/// Removes large files on a thread of its own: giving back the space of a large one takes tens of milliseconds, and whoever removes
+/// thousands of them has other work that must not wait. They bear another name by then, and are found by it after a crash.
+#[derive(Debug)]
+struct Remover(#[cfg(not(feature = "sim"))] Sender<(PathBuf, Option<Arc<File>>)>);
+
+/// What a file takes on the disk to be a large one.
+const LARGE_BYTES: u64 = 64 << 20;
+/// The extension of such a file.
+const REMOVED: &str = "removed";
+
+impl Remover {
+    #[cfg(not(feature = "sim"))]
+    fn start() -> io::Result<Self> {
+        let (sender, files) = channel();
+        std::thread::Builder::new()
+            .name("walrus-remover".into())
+            .spawn(move || files.into_iter().for_each(|(path, open): (PathBuf, _)| remove_now(&path, open)))?;
+        Ok(Remover(sender))
+    }
+
+    #[cfg(not(feature = "sim"))]
+    fn remove(&self, path: PathBuf, open: Option<Arc<File>>) {
+        // The thread lives as long as this.
+        let _ = self.0.send((path, open));
+    }
+
+    /// In the simulation there is one thread.
+    #[cfg(feature = "sim")]
+    #[expect(clippy::unnecessary_wraps, reason = "a thread may fail to start")]
+    fn start() -> io::Result<Self> {
+        Ok(Remover())
+    }
+
+    #[cfg(feature = "sim")]
+    #[expect(clippy::unused_self, clippy::needless_pass_by_value, reason = "there is a thread otherwise")]
+    fn remove(&self, path: PathBuf, open: Option<Arc<File>>) {
+        remove_now(&path, open);
+    }
+}
+
+fn remove_now(path: &Path, open: Option<Arc<File>>) {
+    match fs::remove_file(path) {
+        // The same segment was removed twice, and both files had this name.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(path = %path.display(), %error, "a file could not be removed; the next start tries again");
+        }
+        _ => {}
+    }
+    drop(open);
+}
+
+impl Files {
+    /// Opens (or makes) the directory; keeps at most `capacity` descriptors.
+    pub fn open(dir: PathBuf, capacity: usize) -> io::Result<Self> {
+        fs::create_dir_all(&dir)?;
+        let remover = Remover::start()?;
+        for entry in fs::read_dir(&dir)? {
+            // Of an earlier run.
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == REMOVED) {
+                remover.remove(path, None);
+            }
+        }
+        let open = Lru { files: HashMap::new(), clock: 0, capacity: capacity.max(8), removals: 0 };
+        Ok(Files {
+            dir,
+            open: Mutex::new(open),
+            dir_changed: AtomicBool::new(true),
+            syncing: Mutex::default(),
+            remover,
+        })
+    }
+
+    /// Where the files are.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Closes all descriptors: what is removed gives its space back only then.
+    pub fn close(&self) {
+        lock(&self.open).files.clear();
+    }
+
+    /// Where the segment's file is.
+    pub fn path(&self, uid: SegmentUid) -> PathBuf {
+        self.dir.join(format!("{:016x}-{:010}.seg", uid.topic_id, uid.number))
+    }
+
+    /// The existing file of a segment.
+    pub fn get(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
+        let removals = {
+            let mut open = lock(&self.open);
+            if let Some(file) = open.touch(uid) {
+                return Ok(file);
+            }
+            open.removals
+        };
+        let file = self.open_file(uid, OpenOptions::new().read(true).write(true))?;
+        lock(&self.open).insert(uid, &file, removals);
+        Ok(file)
+    }
+
+    /// Makes an empty file for a new segment.
+    pub fn create(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
+        let removals = lock(&self.open).removals;
+        let file = self.open_file(uid, OpenOptions::new().read(true).write(true).create(true).truncate(true))?;
+        self.dir_changed.store(true, Ordering::Release);
+        lock(&self.open).insert(uid, &file, removals);
+        Ok(file)
+    }
+
+    /// Opens a file. If the process or the system is out of descriptors, those that are kept here are given
+    /// back first.
+    fn open_file(&self, uid: SegmentUid, how: &OpenOptions) -> io::Result<Arc<File>> {
+        let path = self.path(uid);
+        let opened = match how.open(&path) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => {
+                let kept = std::mem::take(&mut lock(&self.open).files);
+                drop(kept);
+                how.open(&path)
+            }
+            opened => opened,
+        };
+        opened.map(Arc::new)
+    }
+
+    /// Removes a segment's file, if there is one. Nobody finds it afterwards, also who was about to open
+    /// it: a file without a name must not pass for a copy.
+    pub fn remove(&self, uid: SegmentUid) -> io::Result<()> {
+        let (path, aside) = (self.path(uid), self.path(uid).with_extension(REMOVED));
+        // The space of the others is there again when this returns: on a small disk, whoever opens a segment may need it.
+        let is_large = fs::metadata(&path).is_ok_and(|file| file.blocks() * 512 >= LARGE_BYTES);
+        let is_aside = is_large && fs::rename(&path, &aside).is_ok();
+        let removed = if is_aside { Ok(()) } else { fs::remove_file(&path) };
+        self.dir_changed.store(true, Ordering::Release);
+        let mut open = lock(&self.open);
+        open.removals += 1;
+        let kept = open.files.remove(&uid).map(|(file, _)| file);
+        drop(open);
+        if is_aside {
+            self.remover.remove(aside, kept);
+        }
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives a file another name beside its own, under which nobody here looks for it. Returns that name.
+    pub fn keep_aside(&self, uid: SegmentUid) -> io::Result<PathBuf> {
+        let aside = self.path(uid).with_extension("seg.unreadable");
+        match fs::hard_link(self.path(uid), &aside) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => Ok(aside),
+        }
+    }
+
+    /// Makes creations and removals so far durable.
+    pub fn sync_dir(&self) -> io::Result<()> {
+        let _syncing = lock(&self.syncing);
+        if self.dir_changed.swap(false, Ordering::AcqRel) {
+            sync_dir(&self.dir).inspect_err(|_| self.dir_changed.store(true, Ordering::Release))?;
+        }
+        Ok(())
+    }
+
+    /// Uids of all files, in order.
+    pub fn list(&self) -> io::Result<Vec<SegmentUid>> {
+        let mut uids = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            uids.extend(entry?.file_name().to_str().and_then(parse_name));
+        }
+        uids.sort_unstable();
+        Ok(uids)
+    }
+}
+
+fn parse_name(name: &str) -> Option<SegmentUid> {
+    let (topic, number) = name.strip_suffix(".seg")?.split_once('-')?;
+    Some(SegmentUid { topic_id: u64::from_str_radix(topic, 16).ok()?, number: number.parse().ok()? })
+}
+
+/// Free bytes for us on a directory's file system; 0 if that cannot be told.
+pub fn free_bytes(dir: &Path) -> u64 {
+    use std::os::unix::ffi::OsStrExt;
+    let Ok(path) = std::ffi::CString::new(dir.as_os_str().as_bytes()) else { return 0 };
+    let mut stats = std::mem::MaybeUninit::<libc::statvfs>::uninit();
+    // SAFETY: `path` is a C string, and `stats` has room for what the call fills in.
+    if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
+        return 0;
+    }
+    // SAFETY: the call succeeded, so it is filled in.
+    let stats = unsafe { stats.assume_init() };
+    stats.f_bavail * stats.f_frsize
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU64;
+
+    use super::*;
+
+    #[test]
+    fn keeps_few_descriptors_and_finds_all_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = Files::open(dir.path().join("segments"), 8).unwrap();
+        for topic_id in 0..50 {
+            files.create(SegmentUid { topic_id, number: 1 }).unwrap();
+        }
+        assert!(lock(&files.open).files.len() <= 8);
+        let listed = files.list().unwrap();
+        assert_eq!(listed.len(), 50);
+        let aside = files.keep_aside(listed[7]).unwrap();
+        assert_eq!((files.keep_aside(listed[7]).unwrap(), files.list().unwrap().len()), (aside.clone(), 50));
+        for uid in listed {
+            files.get(uid).unwrap();
+            files.remove(uid).unwrap();
+            assert!(files.get(uid).is_err());
+            files.remove(uid).unwrap();
+        }
+        assert!(aside.exists());
+    }
+
+    #[cfg(not(feature = "sim"))]
+    #[test]
+    fn a_large_file_has_lost_its_name_at_once_and_goes_later_also_after_a_crash() {
+        use walrus_common::platform::disk::{Disk, RealDisk};
+        let dir = tempfile::tempdir().unwrap();
+        let (uid, older) = (SegmentUid { topic_id: 1, number: 1 }, dir.path().join("older.removed"));
+        File::create(&older).unwrap();
+        let files = Files::open(dir.path().to_owned(), 8).unwrap();
+        RealDisk.reserve(&files.create(uid).unwrap(), 0, LARGE_BYTES).unwrap();
+        files.remove(uid).unwrap();
+        assert!(files.get(uid).is_err() && files.list().unwrap().is_empty());
+        while fs::read_dir(dir.path()).unwrap().next().is_some() {
+            std::thread::yield_now();
+        }
+    }
+
+    /// Whoever opens a file while it is removed must not leave its descriptor for others to find.
+    #[test]
+    fn a_removed_file_is_not_found_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = Files::open(dir.path().join("segments"), 8).unwrap();
+        let uid = SegmentUid { topic_id: 1, number: 1 };
+        let (opened, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+        let mut ghosts = 0;
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    // It may be there or not.
+                    let _ = files.get(uid);
+                    opened.fetch_add(1, Ordering::Release);
+                }
+            });
+            for _ in 0..500 {
+                files.create(uid).unwrap();
+                files.remove(uid).unwrap();
+                let before = opened.load(Ordering::Acquire);
+                while opened.load(Ordering::Acquire) == before {
+                    std::thread::yield_now();
+                }
+                ghosts += u64::from(files.get(uid).is_ok());
+            }
+            stop.store(true, Ordering::Relaxed);
+        });
+        assert_eq!(ghosts, 0, "so many of 500 removed files could still be opened");
+    }
+}

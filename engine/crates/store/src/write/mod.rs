@@ -1,0 +1,10 @@
+//! The write path: buffering, group commit, the journal and background fsync.
+
+mod arena;
+pub(crate) mod background_fsync;
+pub(crate) mod batch;
+pub(crate) mod buffer_pool;
+pub(crate) mod group_commit;
+pub(crate) mod journal;
+pub(crate) mod preallocate;
+pub(crate) mod zero_copy;

@@ -1,0 +1,104 @@
+//! Encoded records that are enough for a write of their own go to the file from where they lie:
+//! they are not copied into a buffer first, and are in the kernel when the append returns.
+//!
+//! Only while nothing of the segment is pending or being written; else it is copied and joins what
+//! is. To everybody else it looks like a batch on its way (`in_flight`).
+
+use std::io::{self, IoSlice};
+use std::sync::{Arc, MutexGuard};
+
+use walrus_common::platform::clock::now_ms;
+
+use super::buffer_pool::Pool;
+use super::{group_commit, preallocate};
+use crate::Appended;
+use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
+use crate::segment::Inner;
+use crate::segment::state::{Incoming, State};
+
+/// From here on a write of its own costs less than a copy and a share of a later, larger write.
+const BYTES_MIN: usize = 32 * 1024;
+/// The same if the copy would go to cold memory: that is so while many topics have something pending.
+const CROWDED_BYTES_MIN: usize = 16 * 1024;
+
+/// Is a list of so many bytes worth a write of its own?
+pub(crate) fn is_worth_it(bytes: usize, pool: &Pool) -> bool {
+    bytes >= BYTES_MIN || bytes >= CROWDED_BYTES_MIN && pool.is_crowded()
+}
+
+/// Gives encoded records the next indices and writes them here and now. How the write went
+/// shows in the watermark, or in the segment's failure.
+pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, incoming: Incoming<'_>) -> Appended {
+    let (bytes, count) = ((BATCH_HEADER_BYTES + incoming.bytes()) as u64, incoming.count());
+    let (first_index, position) = (state.next_index, state.durable_position.max(DATA_START));
+    let reserved_end = state.reserved_end;
+    state.in_flight = true;
+    state.pending_bytes += bytes;
+    state.next_index += count;
+    let full = state.close_if_full(&segment.spec);
+    drop(state);
+
+    let beat = segment.begin_operation();
+    let place;
+    let pieces: [&[u8]; 2] = match incoming {
+        Incoming::RecordBatch { batch, base_offset } => {
+            place = batch.place(base_offset + first_index);
+            [&place, batch.rest()]
+        }
+        Incoming::List { bytes, .. } => [bytes, &[]],
+        Incoming::Records(_) => [&[], &[]],
+    };
+    let header = header(segment, first_index, &incoming, pieces);
+    let result = preallocate::make_place(segment, position + bytes, reserved_end).and_then(|file| {
+        let disk = &segment.shared.disk;
+        let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
+        segment.shared.slow_writes.watch(|| disk.write(&file, position, pieces, false))
+    });
+    drop(beat);
+    settle(segment, position, bytes, first_index..first_index + count, result);
+    Appended { first_index, count, full }
+}
+
+fn header(segment: &Inner, base_index: u64, incoming: &Incoming<'_>, pieces: [&[u8]; 2]) -> [u8; BATCH_HEADER_BYTES] {
+    let mut crc = Crc::new();
+    pieces.iter().for_each(|piece| crc.update(piece));
+    let header = BatchHeader {
+        form: incoming.form(),
+        crc: 0,
+        length: incoming.bytes() as u32,
+        uid: segment.spec.uid,
+        epoch: segment.spec.epoch,
+        base_index,
+        count: incoming.count() as u32,
+        filler: 0,
+        timestamp_ms: now_ms(),
+    };
+    header.seal(crc)
+}
+
+fn settle(segment: &Arc<Inner>, position: u64, bytes: u64, records: std::ops::Range<u64>, result: io::Result<()>) {
+    match result {
+        Ok(()) => {
+            if group_commit::written(segment, position, bytes, records) {
+                segment.hand_over();
+            }
+        }
+        Err(error) => segment.fail_write(&error, "writing"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn smaller_lists_are_worth_a_write_only_while_much_is_pending() {
+        let pool = Pool::new(16 << 20);
+        assert!(is_worth_it(BYTES_MIN, &pool) && !is_worth_it(BYTES_MIN - 1, &pool));
+        let mut pending = Vec::new();
+        assert!(pool.take(pool.max_request(), &mut pending), "half of the pool is free");
+        assert!(is_worth_it(CROWDED_BYTES_MIN, &pool) && !is_worth_it(CROWDED_BYTES_MIN - 1, &pool));
+        pool.give_back(&mut pending);
+        assert!(!is_worth_it(CROWDED_BYTES_MIN, &pool), "nothing is pending any more");
+    }
+}

@@ -1,0 +1,99 @@
+//! Converts between the members of a group and the [`Assignment`] that the log stores.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Group, Phase, check_capacity};
+use crate::groups::kafka::GroupError;
+use crate::groups::kafka::member::{Member, member_bytes};
+use crate::groups::kafka::records::{Assigned, Assignment};
+use crate::memory::MemoryBudget;
+
+impl Group {
+    /// Checks that the assignments that the leader sent, by member id, fit the budget.
+    pub(in crate::groups::kafka) fn check_assignment(
+        &self,
+        given: &HashMap<String, Vec<u8>>,
+        budget: &Arc<MemoryBudget>,
+    ) -> Result<(), GroupError> {
+        let (mut bytes, mut held) = (0, 0);
+        for (id, member) in &self.members {
+            bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
+            bytes += given.get(id).map_or(0, Vec::len);
+            held += member.memory.bytes();
+        }
+        check_capacity(budget, bytes, held)
+    }
+
+    /// Returns the members with the assignments that the leader sent, or with their current ones.
+    pub(in crate::groups::kafka) fn assignment(&self, given: Option<&HashMap<String, Vec<u8>>>) -> Assignment {
+        let member = |(id, member): (&String, &Member)| Assigned {
+            id: id.clone(),
+            instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            address: member.address,
+            session_ms: member.session.as_millis() as u64,
+            rebalance_ms: member.rebalance.as_millis() as u64,
+            metadata: member.metadata(&self.protocol),
+            partitions: given
+                .map_or_else(|| member.partitions.clone(), |given| given.get(id).cloned().unwrap_or_default()),
+        };
+        Assignment {
+            generation: self.generation,
+            protocol_type: self.protocol_type.clone(),
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
+            members: self.members.iter().map(|(id, known)| member((id, known))).collect(),
+        }
+    }
+
+    /// Returns the current assignment, or `None` during a rebalance.
+    pub(in crate::groups::kafka) fn settled_assignment(&self) -> Option<Assignment> {
+        matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
+    }
+
+    /// Applies an assignment from the log. The sessions of members that were unknown here start now.
+    pub(in crate::groups::kafka) fn assign(
+        &mut self,
+        assignment: Assignment,
+        budget: &Arc<MemoryBudget>,
+        now: Instant,
+    ) {
+        self.answer_all(now);
+        let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
+        self.has_members_in_log = !members.is_empty();
+        self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
+        let mut before = std::mem::take(&mut self.members);
+        for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members
+        {
+            let known = before.remove(&id);
+            let seen = known.as_ref().map_or(now, |known| known.seen);
+            // The leader's `SyncGroup` only counts once its assignment is in the log.
+            let sync_by = known.as_ref().and_then(|known| known.sync_by).filter(|_| id != leader);
+            let joined_here = known.filter(|known| known.has_joined_here);
+            let has_joined_here = joined_here.is_some();
+            let protocols = joined_here.map_or_else(|| vec![(protocol.clone(), metadata)], |known| known.protocols);
+            let bytes = member_bytes(&client_id, instance_id.as_deref(), &protocols) + partitions.len();
+            let member = Member {
+                instance_id,
+                client_id,
+                address,
+                session: Duration::from_millis(session_ms),
+                rebalance: Duration::from_millis(rebalance_ms),
+                protocols,
+                partitions,
+                seen,
+                waits: false,
+                sync_by,
+                has_joined_here,
+                memory: budget.force_reserve(bytes),
+            };
+            self.members.insert(id, Box::new(member));
+        }
+        (self.generation, self.protocol_type, self.protocol, self.leader) =
+            (generation, protocol_type, protocol, leader);
+    }
+}

@@ -1,0 +1,150 @@
+//! What the log of an internal partition says of its groups.
+//!
+//! *Invariant:* requests never grow the groups and committed offsets of an internal partition beyond its share of
+//! `--group-state-bytes`. The budget is per internal partition so that it still holds when a node takes over from
+//! another.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use walrus_common::types::Offset;
+
+use super::rebalance::Group;
+use super::records::{Committed, Event};
+use super::{GroupError, Positions};
+use crate::log::append::Accepted;
+use crate::log::partition::producer_state::Opened;
+use crate::memory::MemoryBudget;
+
+/// Memory charged for a group, not counting its name, members and committed offsets.
+const GROUP_BYTES: usize = 1536;
+/// Memory charged for a committed offset, not counting its metadata.
+const OFFSET_BYTES: usize = 128;
+
+/// The groups, up to an offset.
+pub(super) struct State {
+    /// The segment that takes records while this is what the log says.
+    pub(super) segment: u64,
+    /// Offset behind the last event.
+    pub(super) end: Offset,
+    /// The last append: once it is committed, everything is.
+    pub(super) last: Option<Arc<Accepted>>,
+    pub(super) groups: HashMap<String, Group>,
+    /// Memory charged for the groups and their committed offsets.
+    pub(super) bytes: usize,
+    bytes_max: usize,
+}
+
+fn offset_bytes(committed: &Committed) -> usize {
+    if committed.is_none() { 0 } else { OFFSET_BYTES + committed.note.len() }
+}
+
+impl State {
+    /// Creates a state without groups.
+    pub(super) fn new(segment: u64, end: Offset, bytes_max: usize) -> Self {
+        State { segment, end, last: None, groups: HashMap::new(), bytes: 0, bytes_max }
+    }
+
+    /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
+    /// additional memory is always allowed.
+    pub(super) fn has_capacity(&self, name: &str, offsets: &[(u64, Committed)]) -> bool {
+        let group = self.groups.get(name);
+        let growth = |(id, committed): &(u64, Committed)| {
+            let replaced = group.and_then(|group| group.offsets.get(id)).map_or(0, offset_bytes);
+            offset_bytes(committed).saturating_sub(replaced)
+        };
+        let bytes = group.map_or(GROUP_BYTES + name.len(), |_| 0) + offsets.iter().map(growth).sum::<usize>();
+        bytes == 0 || self.bytes + bytes <= self.bytes_max
+    }
+
+    /// Returns the group with this name, and creates it if needed.
+    pub(super) fn group_or_new(&mut self, name: String) -> &mut Group {
+        self.groups.entry(name).or_insert_with_key(|name| {
+            self.bytes += GROUP_BYTES + name.len();
+            Group::default()
+        })
+    }
+
+    /// Removes the committed offsets of the partitions for which `exists` returns false.
+    pub(super) fn retain_offsets(&mut self, exists: impl Fn(u64) -> bool) {
+        for group in self.groups.values_mut() {
+            let removed = group.offsets.extract_if(|id, _| !exists(*id));
+            self.bytes -= removed.map(|(_, committed)| offset_bytes(&committed)).sum::<usize>();
+            group.offsets.shrink_to(2 * group.offsets.len());
+        }
+    }
+
+    /// Returns the event that deletes the group if it is unused, or else the one that records its current members.
+    pub(super) fn membership_event(&mut self, name: &str, now: Instant) -> Option<Event> {
+        let group = self.group(name, now).ok()?;
+        if group.is_unknown() {
+            return Some(Event::Deleted { group: name.to_owned() });
+        }
+        // During a rebalance the last assignment is obsolete, and the next one will be written.
+        group.settled_assignment().map(|assignment| Event::Assigned { group: name.to_owned(), assignment })
+    }
+
+    /// Returns the events that recreate a group.
+    pub(super) fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
+        let Some(group) = self.groups.get(name) else { return Vec::new() };
+        let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.clone())).collect();
+        let committed = Event::Committed { group: name.to_owned(), offsets };
+        [committed].into_iter().chain(self.membership_event(name, now)).collect()
+    }
+
+    /// Does this still hold, now that `open` takes records? Only if the next segment begins where this ends.
+    pub(super) fn follow(&mut self, open: Opened) -> bool {
+        let follows = open.number == self.segment + 1 && open.base_offset == self.end && !open.after_loss;
+        if follows {
+            self.segment = open.number;
+        }
+        self.segment == open.number
+    }
+
+    /// It does not hold any more, for whatever comes next.
+    pub(super) fn give_up(&mut self) {
+        // Segments count from 1, and no log is so long.
+        (self.segment, self.end) = (0, Offset(u64::MAX));
+    }
+
+    pub(super) fn apply(&mut self, event: Event, members: &Arc<MemoryBudget>, now: Instant) {
+        match event {
+            Event::Committed { group, offsets } => {
+                let known = &mut self.group_or_new(group).offsets;
+                let (mut added, mut removed) = (0, 0);
+                for (id, committed) in offsets {
+                    added += offset_bytes(&committed);
+                    let before = if committed.is_none() { known.remove(&id) } else { known.insert(id, committed) };
+                    removed += before.as_ref().map_or(0, offset_bytes);
+                }
+                known.shrink_to(2 * known.len());
+                self.bytes = self.bytes + added - removed;
+            }
+            Event::Assigned { group, assignment } => self.group_or_new(group).assign(assignment, members, now),
+            Event::Deleted { group } => {
+                if let Some(removed) = self.groups.remove(&group) {
+                    self.bytes -= GROUP_BYTES + group.len() + removed.offsets.values().map(offset_bytes).sum::<usize>();
+                }
+                debug_assert!(!self.groups.is_empty() || self.bytes == 0, "{} bytes belong to no group", self.bytes);
+            }
+        }
+    }
+
+    pub(super) fn positions(&mut self, only: Option<&str>, now: Instant) -> Vec<Positions> {
+        let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
+        let positions = asked.map(|(name, group)| {
+            group.look_at(now);
+            let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.offset)).collect();
+            Positions { group: name.clone(), members: group.describe().members.len(), offsets }
+        });
+        positions.collect()
+    }
+
+    /// A group that there is, after a look at the clock.
+    pub(super) fn group(&mut self, name: &str, now: Instant) -> Result<&mut Group, GroupError> {
+        let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
+        group.look_at(now);
+        Ok(group)
+    }
+}

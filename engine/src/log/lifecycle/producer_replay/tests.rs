@@ -1,0 +1,131 @@
+//! Nodes that may lead next.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use bytes::Buf;
+use tempfile::tempdir;
+
+use super::*;
+use crate::broker::topics;
+use crate::log::append::try_append_batch;
+use crate::node::test_nodes::{RECORDS, Running, eventually};
+
+#[path = "../../../../tests/kafka/frames.rs"]
+#[expect(dead_code, reason = "other tests use the rest")]
+mod frames;
+
+/// Where the error code of one partition stands in a reply to `Produce`, if its topic has a name of one letter.
+const CODE_AT: usize = 19;
+
+/// Has a node take a record of producer 7. `None`: it does not lead.
+fn produce(node: &Running, number: i32) -> Option<()> {
+    (send(node, number).0 == 0).then_some(())
+}
+
+/// Sends a record of producer 7. Returns the error code and the offset.
+fn send(node: &Running, number: i32) -> (i16, i64) {
+    let mut stream = TcpStream::connect(node.node.client_address()).expect("connects");
+    let request = frames::produce_request("t", frames::numbered(&["x"], (7, 0, number)), -1);
+    stream.write_all(&frames::frame(&request, 7, number)).expect("sent");
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).expect("answered");
+    let mut reply = vec![0; u32::from_be_bytes(length) as usize];
+    stream.read_exact(&mut reply).expect("answered");
+    let mut partition = &reply[CODE_AT..];
+    (partition.get_i16(), partition.get_i64())
+}
+
+/// Sends a record until a node stores it, and returns its offset. Panics on an error that clients do not retry.
+fn produce_to_leader(nodes: &[Running], number: i32) -> i64 {
+    let attempt = |node| {
+        let (code, offset) = send(node, number);
+        assert!([0, 3, 6, 7].contains(&code), "sequence {number} got the fatal error {code}");
+        (code == 0).then_some(offset)
+    };
+    eventually("a node leads", || nodes.iter().find_map(attempt))
+}
+
+/// Deletes the records before `upto` and waits until all nodes have applied that. Returns the index of the leader.
+fn delete_records(nodes: &[Running], upto: u64) -> usize {
+    let delete =
+        |node: &Running| node.runtime.block_on(topics::delete_records(node.broker(), "t", Some(Offset(upto)))).is_ok();
+    let leader = eventually("the leader deletes", || nodes.iter().position(delete));
+    let has_applied = |node: &Running| node.log().topics.get("t").is_some_and(|topic| topic.bounds().0.0 >= upto);
+    eventually("all nodes have applied it", || nodes.iter().all(has_applied).then_some(()));
+    leader
+}
+
+/// The followers have read the first segment ahead. The producer's later batches are deleted before they read on.
+#[test]
+fn a_producer_survives_deleted_records_and_a_failover() {
+    let dirs = [(); 3].map(|()| tempdir().expect("a directory"));
+    let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    nodes[0].client().call_raw(b"REGISTER t rotate=balance").expect("registered");
+    let next = RECORDS as i32 + 3;
+    (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
+    for node in &nodes {
+        eventually("it leads or has read ahead", || {
+            let topic = node.log().topics.get("t")?;
+            node.runtime.block_on(read_ahead(node.log(), &topic)).ok()?;
+            let open = topic.chain().opened();
+            (open.number > 1 && (topic.is_led_here() || topic.producers().reaches(open))).then_some(())
+        });
+    }
+    nodes[0].client().put("t", b"keeps the second segment in the log").expect("stored");
+    drop(nodes.remove(delete_records(&nodes, next as u64)));
+    let offset = produce_to_leader(&nodes, next);
+    assert_eq!(produce_to_leader(&nodes, next), offset, "a retry is deduplicated");
+}
+
+/// Leadership rotates with each segment, so the first leader returns with the table of the first segment.
+#[test]
+fn a_producer_survives_deleted_records_and_the_return_of_an_earlier_leader() {
+    let dirs = [(); 3].map(|()| tempdir().expect("a directory"));
+    let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    nodes[0].client().call_raw(b"REGISTER t rotate=always").expect("registered");
+    let next = RECORDS as i32 + 3;
+    (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
+    delete_records(&nodes, next as u64);
+    let mut client = nodes[0].client();
+    (next as u64..3 * RECORDS).for_each(|_| client.put("t", b"from another writer").expect("stored"));
+    assert_eq!(produce_to_leader(&nodes, next), 3 * RECORDS as i64);
+}
+
+/// A producer whose leader is lost does not wait until the next one has read a quarter of an hour of the log.
+#[test]
+fn whoever_may_lead_next_knows_already_who_has_written_what() {
+    let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
+    let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
+    nodes[0].client().call_raw(b"REGISTER t rotate=balance").expect("registered");
+    for number in 0..3 * RECORDS as i32 {
+        eventually("a node leads", || nodes.iter().find_map(|node| produce(node, number)));
+    }
+    let topic = |node: &Running| eventually("it knows the topic", || node.log().topics.get("t"));
+    let follows = |node: &&Running| matches!(topic(node).chain().route(), Route::Node(_));
+    eventually("two nodes follow, and know what was sealed", || {
+        let knows = |node: &Running| {
+            let topic = topic(node);
+            node.runtime.block_on(read_ahead(node.log(), &topic)).expect("read");
+            let open = topic.chain().opened();
+            open.number > 2 && topic.producers().reaches(open)
+        };
+        (nodes.iter().filter(follows).filter(|node| knows(node)).count() == 2).then_some(())
+    });
+}
+
+/// The first batch of a new producer was refused, and comes again: the second one is not to pass for the first.
+#[test]
+fn no_producer_begins_with_a_batch_that_was_sent_behind_a_refused_one() {
+    let dir = tempdir().expect("a directory");
+    let node = Running::start(1, dir.path(), &[]);
+    node.client().call_raw(b"REGISTER t").expect("registered");
+    let topic = node.log().topics.get("t").expect("it is there");
+    node.runtime.block_on(learn(node.log(), &topic)).expect("read");
+    let is_taken = |number, is_behind| {
+        let bytes = frames::numbered(&["x"], (7, 0, number));
+        let batch = kafka::RecordBatch::parse(&bytes).expect("it is sound");
+        try_append_batch(node.log(), &topic, batch, is_behind).is_ok()
+    };
+    assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
+}

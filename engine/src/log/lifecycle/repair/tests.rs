@@ -1,0 +1,143 @@
+//! What repairs remember, and in which order they come.
+
+use walrus_common::types::{AckPolicy, Rotation, Tier, TopicSettings};
+use walrus_metadata::state::{Placement, TopicConfig};
+use walrus_store::disk::faulty::FaultDisk;
+use walrus_store::{SegmentSpec, Store, StoreConfig, Take};
+
+use super::*;
+use crate::node::test_nodes::{RECORDS, Running, eventually};
+
+#[test]
+fn what_is_gone_is_forgotten() {
+    let config = TopicConfig {
+        partitions: 1,
+        rotation: Rotation::Always,
+        compact: false,
+        replicas: 1,
+        tier: Tier::PageCache,
+        acks: AckPolicy::Quorum,
+        segment_entries: 10,
+        segment_bytes: 1000,
+        retention_bytes: None,
+        retention_ms: None,
+    };
+    let (mut state, mut memory) = (State::default(), Memory::default());
+    for number in 0..10_000 {
+        let name = format!("t{number}");
+        let placement = Placement::default();
+        state.apply(&Command::CreateTopic {
+            name: name.clone(),
+            config: config.clone(),
+            placement,
+            others: Vec::new(),
+            at_ms: 1,
+        });
+        let id = state.topics[&name].id;
+        memory.whole.insert(SegmentUid { topic_id: id, number: 1 });
+        memory.settled.insert(id, id);
+        memory.forget_gone(&state);
+        if number % 100 != 0 {
+            state.apply(&Command::DeleteTopic { name, id });
+        }
+    }
+    assert!(memory.settled.len() + memory.whole.len() <= 2 * FORGET_AT_MIN);
+    assert!(state.topics.values().all(|topic| memory.settled.contains_key(&topic.id)), "what is there stays");
+}
+
+/// Hundreds may fail for as long as a node is off.
+#[test]
+fn what_has_failed_comes_after_everything_else() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    let mut client = node.client();
+    client.register("t", TopicSettings::default()).expect("is registered");
+    for _ in 0..=JOBS_MAX {
+        client.append("t", [b"a record".as_slice(); RECORDS as usize]).expect("is taken");
+    }
+    let is_sealed = |segment: &&SegmentInfo| matches!(segment.phase, Phase::Sealed { .. });
+    let sealed = |state: &State| {
+        let topic = &state.topics["t"];
+        let uid = |segment: &SegmentInfo| SegmentUid { topic_id: topic.id, number: segment.number };
+        topic.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
+    };
+    let sealed = eventually("more are sealed than a round takes", || {
+        Some(node.log().metadata.view(sealed)).filter(|sealed| sealed.len() > JOBS_MAX)
+    });
+    let (last, failed) = sealed.split_last().expect("there are many");
+    let long_ago = Instant::now().checked_sub(GRACE).expect("the machine has run for longer");
+    let mut memory = Memory::default();
+    memory.failed_at.extend(failed.iter().map(|uid| (*uid, long_ago)));
+    let jobs = node.log().metadata.view(|state| plan(node.log(), state, &mut memory));
+    assert_eq!((jobs[0].info.number, jobs.len()), (last.number, JOBS_MAX));
+}
+
+/// Its operator looks at that before the next disk is taken away.
+#[test]
+fn a_copy_that_was_left_behind_counts_once_it_is_whole() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
+    let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    let mut client = nodes[0].client();
+    let leader = |name: &str| nodes[0].log().metadata.view(|state| state.topics[name].last().leader);
+    let name = ["a", "b", "c"].into_iter().find(|name| {
+        client.register(name, TopicSettings::default()).expect("is registered");
+        leader(name) != 3
+    });
+    let name = name.expect("leaders take turns");
+    client.put(name, b"a record").expect("is stored");
+    drop(nodes.pop());
+    // Otherwise the leader expects node 3 to catch up, and only a second rollover within its lease would mark it.
+    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.refused(3));
+    let lacks = |node: &Running| {
+        node.log().metadata.view(|state| state.topics[name].segments.iter().any(|info| info.short == [3]))
+    };
+    eventually("a segment is closed without it", || {
+        (0..RECORDS).for_each(|_| client.put(name, b"a record").expect("two nodes are enough"));
+        lacks(&nodes[0]).then_some(())
+    });
+    let _back = Running::start(3, dirs[2].path(), &[&nodes[0]]);
+    eventually("it has the rest", || (!lacks(&nodes[0])).then_some(()));
+}
+
+#[test]
+fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("temp dir"));
+    let node = Running::start(1, dirs[0].path(), &[]);
+    node.client().register("t", TopicSettings::default()).expect("is registered");
+    let log = node.log();
+    let topic = eventually("the topic is open", || log.topics.get("t"));
+    // The metadata do not list this segment, so the node's own repair task ignores it.
+    let uid = SegmentUid { topic_id: topic.id, number: 99 };
+    eventually("the backlog is initialized", || {
+        log.backlog.insert(uid);
+        log.backlog.contains(uid).then(|| log.backlog.remove(uid))
+    });
+    let open = log.metadata.view(|state| state.topics["t"].last().clone());
+    let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
+    let sound = vec![Replica { node_id: 2, disk_id: "other".into() }];
+    let job = Job { topic_id: topic.id, info, sound, kind: Kind::Check };
+
+    let disk = Arc::new(FaultDisk::default());
+    let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");
+    let spec = SegmentSpec { uid, epoch: 1, tier: Tier::Synced, segment_entries: 10, segment_bytes: 1 << 20 };
+    let segment = store.create(spec);
+    segment.try_append(&[&b"x"[..]], Take::AllOrNone).expect("is accepted");
+    segment.wait_watermark_blocking(1).expect("is written");
+    let hanging = disk.hang();
+    segment.try_append(&[&b"x"[..]], Take::AllOrNone).expect("is accepted");
+    segment.start_writing();
+    segment.end_at(2);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("a runtime").block_on(async {
+        let limits = Limits::new(1);
+        let mut checked = std::pin::pin!(check(log, &limits, &topic, segment.clone(), &job));
+        let early = tokio::time::timeout(TRAILING_TIMEOUT / 2, &mut checked).await;
+        drop(hanging);
+        assert!(!log.backlog.contains(uid), "the node became unready");
+        assert!(early.is_err(), "the check waits for the last batch");
+        segment.wait_watermark_blocking(2).expect("is written");
+        assert!(checked.await.expect("is verified"));
+        assert!(!log.backlog.contains(uid));
+    });
+}

@@ -1,0 +1,71 @@
+//! Copies that fail while their segment is open.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tempfile::tempdir;
+use walrus_common::platform::Machine;
+use walrus_common::types::{SegmentUid, Tier, TopicSettings};
+use walrus_store::disk::faulty::{Fault, FaultDisk};
+
+use crate::log::replication::local_replicas::LOST_AFTER;
+use crate::node::test_nodes::{Running, eventually};
+
+/// The two others go on without it, and would need it if one of them were lost.
+#[test]
+fn a_copy_that_has_failed_is_there_again_with_the_next_segment() {
+    let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
+    let disk = Arc::new(FaultDisk::default());
+    let failing = Machine { disk: Arc::clone(&disk) as _, ..Machine::default() };
+    let machines = [Machine::default(), Machine::default(), failing];
+    let nodes = Running::start_cluster_on(&machines, &[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
+    let mut client = nodes[0].client();
+    let settings = || TopicSettings { tier: Some(Tier::PageCache), ..TopicSettings::default() };
+    let last = |name: &str| {
+        let of_topic = |info: &walrus_metadata::state::TopicInfo| {
+            (SegmentUid { topic_id: info.id, number: info.last().number }, info.last().leader)
+        };
+        nodes[0].log().metadata.view(|state| of_topic(&state.topics[name]))
+    };
+    let name = ["a", "b", "c"].into_iter().find(|name| {
+        client.register(name, settings()).expect("is registered");
+        last(name).1 != 3
+    });
+    let name = name.expect("leaders take turns");
+    let mut stored_there = |uid: SegmentUid| {
+        client.put(name, b"a record").expect("two nodes are enough");
+        nodes[2].log().copies.get(uid).is_some_and(|copy| copy.segment.watermark() > 0).then_some(())
+    };
+    let (uid, leader) = last(name);
+    eventually("the third node has a copy", || stored_there(uid));
+    disk.set(Fault::Write { errno: libc::EIO, after_bytes: 0 });
+    eventually("that copy fails", || {
+        let _ = stored_there(uid);
+        let (_, leading) = nodes[leader as usize - 1].log().led.get(uid)?;
+        leading.failed_for()
+    });
+    disk.set(Fault::None);
+    let next =
+        eventually("the segment is closed for it", || Some(last(name).0).filter(|next| next.number > uid.number));
+    eventually("the third node has a copy of the next one", || stored_there(next));
+}
+
+/// Both must hold every record, so the segment can only be closed once the copy that has failed takes records again.
+#[test]
+fn a_set_of_two_goes_on_soon_after_a_flush_has_failed() {
+    let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory")];
+    let disk = Arc::new(FaultDisk::default());
+    let failing = Machine { disk: Arc::clone(&disk) as _, ..Machine::default() };
+    let nodes = Running::start_cluster_on(&[Machine::default(), failing], &[dirs[0].path(), dirs[1].path()]);
+    let mut client = nodes[0].client();
+    for name in ["led here", "led there"].map(|name| name.replace(' ', "-")) {
+        client.register(&name, TopicSettings::default()).expect("is registered");
+        client.put(&name, b"a record").expect("is stored");
+        disk.set(Fault::Flush { errno: libc::EIO });
+        let _ = client.put(&name, b"another");
+        disk.set(Fault::None);
+        let since = Instant::now();
+        eventually("there is a leader again", || client.put(&name, b"one more").ok());
+        assert!(since.elapsed() < LOST_AFTER / 2, "{name}: {:?}", since.elapsed());
+    }
+}

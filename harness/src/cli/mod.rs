@@ -1,0 +1,457 @@
+//! The command line.
+
+mod exit;
+pub mod show;
+
+use std::collections::HashMap;
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::builder::ArgPredicate;
+use clap::{Args, Parser, Subcommand};
+use walrus_drivers::raw::server::RawServerConfig;
+use walrus_drivers::walrus::Baseline;
+use walrus_drivers::{System, Tools, registry};
+
+use self::exit::{EXIT_INCOMPLETE, EXIT_INTERRUPTED, conclude};
+use crate::host::Throttle;
+use crate::host::bench_dir::BenchDir;
+use crate::host::proc::Device;
+use crate::plan::profile::RowName;
+use crate::plan::{Plan, Wishes, profile, resume};
+use crate::results::survival;
+use crate::run::preflight::Finding;
+use crate::run::provenance::Earlier;
+use crate::run::session::{Session, SessionError};
+use crate::run::worker_process::{RunError, STOP};
+use crate::run::{Env, estimate, preflight, progress, provenance, tune};
+use crate::{host, worker};
+
+const RUN_EXIT_CODES: &str = "\
+Exit codes: 0 all rows were measured and proved, and none is slower than the baseline; 1 some are missing, or have \
+too few pairs to tell; 2 the command is wrong; 3 a row is slower than the baseline (median ratio below 0.95); 130 interrupted.";
+
+/// The command itself was wrong.
+const EXIT_USAGE: i32 = 2;
+
+#[allow(clippy::doc_markdown, reason = "the text is the help page")]
+/// Runs the same workload on Walrus, Kafka and RocksDB, proves what was stored, and draws it.
+#[derive(Debug, Parser)]
+#[command(name = "harness", version)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Measure; results go to a directory of CSV files.
+    #[command(after_help = RUN_EXIT_CODES)]
+    Run {
+        #[command(flatten)]
+        args: RunArgs,
+        /// Only list the blocks, with the minutes that each will take.
+        #[arg(long)]
+        plan: bool,
+    },
+    #[command(flatten)]
+    Show(show::Show),
+    /// List the systems that can be measured, and what is missing for the others.
+    Systems(Folders),
+    /// Sweep the grids of the systems' settings; results go beside the settings.
+    Tune(TuneArgs),
+    /// The networked ceiling (started by `run`).
+    #[command(hide = true)]
+    RawServer(RawServerArgs),
+    /// A process in which a client runs (started by `run`).
+    #[command(hide = true)]
+    Worker,
+}
+
+#[derive(Debug, Args)]
+struct RawServerArgs {
+    /// Existing directory for the files.
+    #[arg(long)]
+    data_dir: PathBuf,
+    /// Port on the loopback interface.
+    #[arg(long)]
+    port: u16,
+    /// Flush each write before it is answered.
+    #[arg(long)]
+    synced: bool,
+    /// Bytes that one read takes at most.
+    #[arg(long, default_value_t = 1 << 20)]
+    read_bytes: usize,
+}
+
+// What every command that measures wants to know. (As a doc comment it would become the help text of those commands.)
+#[derive(Debug, Args)]
+struct Common {
+    /// Only these systems.
+    #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
+    systems: Vec<String>,
+    /// Where the systems put their data (a directory of ours is made in it).
+    #[arg(long, env = "BENCH_DIR", default_value = "/var/tmp")]
+    bench_dir: PathBuf,
+    #[command(flatten)]
+    folders: Folders,
+    /// Do not ask before a long run.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// What is tuned if nobody says what.
+const TUNED_ROWS: [&str; 6] = [
+    "walrus/put-tuned",
+    "walrus-embedded/tuned",
+    "kafka/tuned",
+    "kafka-java/tuned",
+    "rocksdb/batch-tuned",
+    "upstream/batch-tuned",
+];
+
+#[derive(Debug, Args)]
+struct TuneArgs {
+    #[command(flatten)]
+    common: Common,
+    /// Workloads of which one case each is tried.
+    #[arg(long, value_delimiter = ',', default_value = "writes-burst,latency,writes-synced")]
+    workload: Vec<String>,
+    /// Longest trial in seconds.
+    #[arg(long, value_parser = seconds, default_value = "5")]
+    seconds: f64,
+    /// Rows to tune, `system/variant`. Default: the tuned row of each of the systems.
+    #[arg(long, value_delimiter = ',')]
+    rows: Vec<String>,
+    /// Trials of every row with each workload.
+    #[arg(long, default_value_t = 12)]
+    trials: usize,
+}
+
+#[derive(Debug, Args)]
+struct Folders {
+    /// Directory of the systems: what they are, how they are started and set. Those that it lacks are built in.
+    #[arg(long, value_name = "DIR", default_value = "drivers/systems")]
+    settings: PathBuf,
+}
+
+#[derive(Debug, Args)]
+struct RunArgs {
+    /// Rows, seconds and repeats: smoke, quick, reference (what `results/reference` shows), full, baseline (the default
+    /// with --baseline), or a file like those in harness/profiles.
+    #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
+    profile: String,
+    /// Only these workloads (repeatable, or separated by commas).
+    #[arg(long, value_delimiter = ',')]
+    workload: Vec<String>,
+    /// Another build of the broker, a `walrus` program: each row of `walrus` is run with it, too, in nine pairs, and
+    /// the end says whether this build is slower. Only networked rows can be compared so: the engine of
+    /// walrus-embedded is compiled into the harness. Without --systems, nothing but `walrus` is run.
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
+    /// Repeats of each row, instead of the profile's.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    repeats: Option<u32>,
+    /// Seconds of each timed run, instead of the profile's.
+    #[arg(long, value_parser = seconds)]
+    seconds: Option<f64>,
+    /// Results directory; an existing one is continued, with the same programs, settings and seconds. Default:
+    /// results/<date>-<profile>.
+    #[arg(long)]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// A length of time that a run can have.
+fn seconds(text: &str) -> Result<f64, String> {
+    const DAY_S: f64 = 86_400.0;
+    let seconds = text.parse::<f64>().ok().filter(|seconds| *seconds > 0.0 && *seconds <= DAY_S);
+    seconds.ok_or_else(|| format!("a run takes more than 0 seconds, and {DAY_S} at most"))
+}
+
+/// Parses and runs; the exit code of the process.
+pub(crate) fn main() -> i32 {
+    match Cli::parse().command {
+        Command::Worker => worker::main(),
+        Command::RawServer(args) => raw_server(&args),
+        Command::Tune(args) => report(tune(&args)),
+        Command::Systems(folders) => systems(&folders),
+        Command::Show(command) => report(show::run(&command).map(|()| 0).map_err(|error| error.to_string())),
+        Command::Run { args, plan } => report(run(&args, plan)),
+    }
+}
+
+fn report(result: Result<i32, String>) -> i32 {
+    result.unwrap_or_else(|error| {
+        eprintln!("harness: {error}");
+        EXIT_USAGE
+    })
+}
+
+/// The broker that is measured lies beside the harness.
+fn tools(baseline: Option<&Path>, folders: &Folders) -> Tools {
+    // A bare name would be looked for in PATH.
+    let baseline_bin = baseline.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
+    let harness_bin = std::env::current_exe().ok();
+    let walrus_bin = harness_bin.as_deref().and_then(Path::parent).map(|dir| dir.join("walrus"));
+    Tools {
+        walrus_bin: walrus_bin.filter(|path| path.exists()),
+        baseline_bin,
+        kafka_libs: None,
+        harness_bin,
+        systems_dir: Some(folders.settings.clone()),
+    }
+}
+
+fn systems(folders: &Folders) -> i32 {
+    let tools = tools(None, folders);
+    for system in registry::systems(&tools) {
+        let state = match system.check(&tools) {
+            Ok(()) => system.version(&tools),
+            Err(error) => format!("cannot run: {error}"),
+        };
+        let deployment = format!("{:?}", system.deployment()).to_lowercase();
+        println!("{:<16} {deployment:<10} {state}", system.name());
+    }
+    0
+}
+
+fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
+    watch_signals()?;
+    if args.baseline.is_some() {
+        Baseline.check(&args.tools()).map_err(|error| error.to_string())?;
+    }
+    let throttle = Throttle::read();
+    let (mut plan, missing) = possible_plan(args, throttle)?;
+    let out = args.out.clone().unwrap_or_else(|| default_out(&args.profile));
+    let before = Earlier::of(&out).map_err(|error| error.to_string())?;
+    plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
+    announce(&plan, &out);
+    if before.rows > 0 {
+        println!("{} rows are there already; of these, only repeats that lack a row are run again", before.rows);
+    }
+    if only_plan {
+        // Its reader may have seen enough, as `head` has after some lines.
+        let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
+        return Ok(0);
+    }
+    if !args.common.yes && !agreed(estimate::of_plan(&plan).seconds)? {
+        return Ok(EXIT_INTERRUPTED);
+    }
+    let place = BenchDir::make(&args.common.bench_dir)?;
+    std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
+    let env = Env { raw_settings: before.raw_settings, ..environment(args.tools(), &place.0) };
+    let found = preflight::look(&plan, &place.0, &env.tools, env.cores);
+    let warnings = judge(missing.into_iter().chain(found).collect())?;
+    let described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
+    resume::check(&out, &described["fingerprint"])?;
+    let prepared = host::warm_memory(&env.bench_dir, plan.profile.warm_memory_bytes, plan.burst_bytes);
+    let result = prepared.map_err(SessionError::from).and_then(|()| {
+        provenance::keep(&out, &described).map_err(RunError::from)?;
+        Session::open(env, &plan, &out)?.run()
+    });
+    drop(place);
+    conclude(result, &out)
+}
+
+/// The plan without systems that cannot run here, and why they cannot: who lacks one gets all else.
+fn possible_plan(args: &RunArgs, throttle: Throttle) -> Result<(Plan, Vec<Finding>), String> {
+    let (mut plan, tools) = (Plan::make(&args.wishes(), throttle)?, args.tools());
+    let missing = preflight::missing(&plan, &tools);
+    let can_run = |name: &str, deployment, tier| {
+        !missing.contains_key(name)
+            && registry::find(&tools, name, deployment).is_some_and(|system| system.offers(tier))
+    };
+    plan.retain(|row, case| can_run(&row.system, row.deployment, case.tier));
+    crate::plan::survival::choose(&mut plan.survival, |subject| {
+        can_run(&subject.system, subject.deployment, subject.trial.setting.tier())
+    });
+    let findings: Vec<Finding> = missing.into_values().collect();
+    if plan.blocks.is_empty() && plan.survival.is_empty() {
+        let reasons: Vec<&str> = findings.iter().map(|finding| finding.text.as_str()).collect();
+        return Err(format!("nothing is left to be run\n{}", reasons.join("\n")));
+    }
+    Ok((plan, findings))
+}
+
+impl RunArgs {
+    fn tools(&self) -> Tools {
+        tools(self.baseline.as_deref(), &self.common.folders)
+    }
+
+    fn wishes(&self) -> Wishes {
+        let has_baseline = self.baseline.is_some();
+        let only_ours = has_baseline && self.common.systems.is_empty();
+        Wishes {
+            profile: self.profile.clone(),
+            workloads: self.workload.clone(),
+            systems: if only_ours { vec!["walrus".to_owned()] } else { self.common.systems.clone() },
+            repeats: self.repeats,
+            seconds: self.seconds,
+            has_baseline,
+        }
+    }
+}
+
+fn announce(plan: &Plan, out: &Path) {
+    let estimate = estimate::of_plan(plan);
+    let minutes = (estimate.seconds / 60.0).ceil();
+    let plural = if minutes > 1.0 { "s" } else { "" };
+    println!(
+        "{}: about {minutes:.0} minute{plural}, {:.0} GB written, {:.1} GB of disk; results in {}",
+        plan.profile.about,
+        estimate.written_bytes / 1e9,
+        estimate.held_bytes / 1e9,
+        out.display()
+    );
+}
+
+/// Asks before more than half an hour, if there is somebody to ask.
+fn agreed(seconds: f64) -> Result<bool, String> {
+    if seconds < 1800.0 || !std::io::stdin().is_terminal() {
+        return Ok(true);
+    }
+    print!("Start? [Y/n] ");
+    let mut answer = String::new();
+    std::io::stdout().flush().map_err(|e| e.to_string())?;
+    std::io::stdin().read_line(&mut answer).map_err(|e| e.to_string())?;
+    Ok(!answer.trim().to_lowercase().starts_with('n'))
+}
+
+fn environment(tools: Tools, bench_dir: &Path) -> Env {
+    Env {
+        device: Device::of(bench_dir),
+        bench_dir: bench_dir.to_owned(),
+        tools,
+        raw_settings: HashMap::new(),
+        cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
+        settings_override: None,
+    }
+}
+
+/// Prints what the preflight found; the warnings, unless something is fatal.
+fn judge(findings: Vec<Finding>) -> Result<Vec<String>, String> {
+    for finding in findings.iter().filter(|finding| !finding.is_fatal) {
+        eprintln!("warning: {}", finding.text);
+    }
+    let fatal: Vec<&str> =
+        findings.iter().filter(|finding| finding.is_fatal).map(|finding| finding.text.as_str()).collect();
+    if !fatal.is_empty() {
+        return Err(fatal.join("\n"));
+    }
+    Ok(findings.into_iter().map(|finding| finding.text).collect())
+}
+
+fn tune(args: &TuneArgs) -> Result<i32, String> {
+    watch_signals()?;
+    let Common { systems: wanted, bench_dir, folders, yes } = &args.common;
+    let rows = rows_to_tune(&args.rows, wanted)?;
+    if rows.is_empty() {
+        return Err(format!("no row of {} is to be tuned; name some with --rows system/variant", wanted.join(",")));
+    }
+    let sweep = tune::Sweep { rows, workloads: args.workload.clone(), trials: args.trials, seconds: args.seconds };
+    if !yes && !agreed(sweep.seconds_max())? {
+        return Ok(EXIT_INTERRUPTED);
+    }
+    let place = BenchDir::make(bench_dir)?;
+    let env = environment(tools(None, folders), &place.0);
+    let result = tune::sweep(&env, &sweep, &folders.settings);
+    drop(place);
+    match result {
+        Ok(()) => Ok(0),
+        Err(tune::TuneError::Run(RunError::Interrupted)) => Ok(EXIT_INTERRUPTED),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// The rows that were named, of the systems that were. Without any: what is tuned by default, and those that somebody has added.
+fn rows_to_tune(named: &[String], systems: &[String]) -> Result<Vec<RowName>, String> {
+    let defaults = TUNED_ROWS.iter().map(|row| (*row).to_owned());
+    let is_known = |system: &String| TUNED_ROWS.iter().any(|row| row.split('/').next() == Some(system.as_str()));
+    let added = systems.iter().filter(|system| !is_known(system)).map(|system| format!("{system}/tuned"));
+    let all = if named.is_empty() { defaults.chain(added).collect() } else { named.to_vec() };
+    let mut rows: Vec<RowName> = all.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
+    rows.retain(|row| systems.is_empty() || systems.contains(&row.system));
+    Ok(rows)
+}
+
+fn raw_server(args: &RawServerArgs) -> i32 {
+    let config = RawServerConfig {
+        data_dir: args.data_dir.clone(),
+        port: args.port,
+        synced: args.synced,
+        read_bytes: args.read_bytes,
+    };
+    match walrus_drivers::raw::server::run(&config) {
+        Ok(()) => 0,
+        Err(error) => {
+            eprintln!("raw-server: {error}");
+            EXIT_INCOMPLETE
+        }
+    }
+}
+
+fn watch_signals() -> Result<(), String> {
+    // A second signal ends the process at once; its children die with it.
+    for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
+        let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
+        signal_hook::flag::register_conditional_shutdown(signal, EXIT_INTERRUPTED, stop.clone())
+            .and_then(|_| signal_hook::flag::register(signal, stop))
+            .map_err(|error| format!("signal handler: {error}"))?;
+        // SAFETY: the action only stores to an atomic.
+        unsafe {
+            signal_hook::low_level::register(signal, || {
+                STOP.store(true, std::sync::atomic::Ordering::Relaxed);
+            })
+        }
+        .map_err(|error| format!("signal handler: {error}"))?;
+    }
+    Ok(())
+}
+
+fn default_out(profile: &str) -> PathBuf {
+    let now = provenance::utc_now().replace(':', "");
+    PathBuf::from("results").join(format!("{now}-{}", profile::short_name(profile)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(words: &[&str]) -> String {
+        let parsed = Cli::try_parse_from(["harness"].iter().chain(words));
+        parsed.map_or_else(|error| error.to_string(), |cli| panic!("{words:?}: {cli:?}"))
+    }
+
+    #[test]
+    fn a_length_of_time_that_no_run_can_have_is_refused() {
+        for wrong in ["-1", "0", "nan", "inf", "1e300", "soon"] {
+            let told = refused(&["run", &format!("--seconds={wrong}")]);
+            assert!(told.contains("more than 0 seconds"), "{told}");
+        }
+        assert_eq!(seconds("2.5"), Ok(2.5));
+    }
+
+    #[test]
+    fn a_system_that_somebody_has_added_is_tuned_when_it_is_named() {
+        let systems = |named: &[&str], wanted: &[&str]| {
+            let owned = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
+            let rows = rows_to_tune(&owned(named), &owned(wanted)).unwrap_or_default();
+            rows.into_iter().map(|row| row.system).collect::<Vec<_>>()
+        };
+        assert_eq!(systems(&[], &[]).len(), TUNED_ROWS.len());
+        assert_eq!(systems(&[], &["kafka", "mine"]), ["kafka", "mine"]);
+        assert!(systems(&["kafka/tuned"], &["walrus"]).is_empty());
+    }
+
+    #[test]
+    fn tuning_takes_no_word_that_it_would_ignore() {
+        for word in ["--profile=full", "--repeats=2", "--out=there", "--baseline=walrus"] {
+            assert!(refused(&["tune", word]).contains("unexpected argument"), "{word}");
+        }
+        let words = ["harness", "tune", "--yes", "--systems=kafka", "--bench-dir=/var/tmp", "--workload=latency"];
+        assert!(Cli::try_parse_from(words).is_ok());
+    }
+}

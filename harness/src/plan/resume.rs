@@ -1,0 +1,122 @@
+//! What all rows of a results directory must have in common: programs, settings, seconds.
+//!
+//! A run that goes on keeps the rows that are there. They may only stand beside new ones if these are measured in
+//! the same way.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Map, Value, json};
+use walrus_drivers::Tools;
+
+use crate::plan::profile::Profile;
+use crate::results;
+use crate::results::ENV_FILE;
+
+/// A value for each thing that figures depend on, by its name. `settings` are those of each system.
+pub fn of(tools: &Tools, profile: &Profile, settings: &BTreeMap<String, Value>) -> Value {
+    // Not the harness: it differs with the systems that it was compiled for, and its engine is that of the broker beside it.
+    let programs = [("walrus", &tools.walrus_bin), ("the baseline", &tools.baseline_bin)];
+    // A program that cannot be read cannot be run either, and is told as missing elsewhere.
+    let of_file = |path: &Path| fs::read(path).ok().map(|bytes| checksum(&bytes));
+    let programs = programs.into_iter().filter_map(|(name, path)| Some((name.to_owned(), of_file(path.as_deref()?)?)));
+    let of_table =
+        |(name, table): (&String, &Value)| (format!("settings of {name}"), checksum(table.to_string().as_bytes()));
+    let seconds = ("seconds".to_owned(), json!(seconds(profile)));
+    Value::Object(programs.chain(settings.iter().map(of_table)).chain([seconds]).collect())
+}
+
+fn checksum(bytes: &[u8]) -> Value {
+    json!(format!("{:016x}", crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes)))
+}
+
+/// What the profile and `--seconds` say about time and volume.
+fn seconds(profile: &Profile) -> String {
+    let Profile { closed_s_max, sustained_s, timed_s, open_s, open_warmup_s, .. } = profile;
+    let Profile { warmup_window_s, warmup_s_max, volume_bytes, burst_bytes_max, .. } = profile;
+    format!(
+        "closed loops {closed_s_max} s at most, sustained {sustained_s} s, timed {timed_s} s, open {open_s} s after \
+         {open_warmup_s} s; brokers warmed for {warmup_s_max} s at most, in windows of {warmup_window_s} s; \
+         {volume_bytes} bytes, bursts {burst_bytes_max} at most"
+    )
+}
+
+/// Refuses to go on in a directory whose rows were measured in another way.
+pub fn check(out: &Path, now: &Value) -> Result<(), String> {
+    if !results::has_rows(out) {
+        return Ok(());
+    }
+    let env = results::read_env(&out.join(ENV_FILE)).map_err(|error| error.to_string())?;
+    // Each part of a run that went on has its own.
+    let parts = std::iter::once(&env).chain(env["continued"].as_array().into_iter().flatten());
+    let mut changed: Vec<&str> = parts
+        .flat_map(|part| part["fingerprint"].as_object().map_or(vec!["programs"], |before| changes(before, now)))
+        .collect();
+    changed.sort_unstable();
+    changed.dedup();
+    if changed.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} holds rows that were measured with something else ({}), and new ones could not be compared with them; \
+         choose another directory with --out",
+        out.display(),
+        changed.join(", ")
+    ))
+}
+
+/// Names of what is there in both, and differs. What only one of them has is in no row of the other.
+fn changes<'b>(before: &'b Map<String, Value>, now: &Value) -> Vec<&'b str> {
+    let differs = |name: &str, value: &Value| now.get(name).is_some_and(|now| now != value);
+    before.iter().filter(|(name, value)| differs(name, value)).map(|(name, _)| name.as_str()).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::plan::profile;
+    use crate::results::csv;
+
+    /// The fingerprint of a run with these contents of the broker and this setting of Kafka.
+    fn fingerprint(broker: &str, setting: u32, sustained_s: f64) -> Value {
+        let dir = tempfile::tempdir().unwrap();
+        let walrus_bin = dir.path().join("walrus");
+        fs::write(&walrus_bin, broker).unwrap();
+        let tools = Tools { walrus_bin: Some(walrus_bin), ..Tools::default() };
+        let profile = Profile { sustained_s, ..profile::find("smoke").unwrap() };
+        of(&tools, &profile, &BTreeMap::from([("kafka".to_owned(), json!({ "tuned": { "linger.ms": setting } }))]))
+    }
+
+    #[test]
+    fn a_run_goes_on_with_what_it_began_with_and_else_says_what_changed() {
+        let out = tempfile::tempdir().unwrap();
+        let before = fingerprint("a build", 5, 2.0);
+        fs::write(out.path().join(ENV_FILE), json!({ "fingerprint": before }).to_string()).unwrap();
+        let another = fingerprint("another build", 5, 2.0);
+        assert_eq!(check(out.path(), &another), Ok(()), "nothing was measured yet");
+
+        fs::write(out.path().join(csv::SUMMARY_FILE), "").unwrap();
+        assert_eq!(check(out.path(), &before), Ok(()));
+        let gone_on = json!({ "fingerprint": before, "continued": [{ "fingerprint": { "settings of mine": 1 } }] });
+        fs::write(out.path().join(ENV_FILE), gone_on.to_string()).unwrap();
+        assert_eq!(check(out.path(), &before), Ok(()));
+        assert!(check(out.path(), &json!({ "settings of mine": 2 })).is_err(), "a system that was added later");
+        for (now, changed) in [
+            (another, "(walrus)"),
+            (fingerprint("a build", 6, 2.0), "(settings of kafka)"),
+            (fingerprint("a build", 5, 3.0), "(seconds)"),
+        ] {
+            let refused = check(out.path(), &now).unwrap_err();
+            assert!(refused.contains(changed) && refused.contains("another directory with --out"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn rows_of_which_nobody_knows_the_programs_are_left_alone() {
+        let out = tempfile::tempdir().unwrap();
+        fs::write(out.path().join(csv::SUMMARY_FILE), "").unwrap();
+        assert!(check(out.path(), &fingerprint("a build", 5, 2.0)).is_err());
+    }
+}

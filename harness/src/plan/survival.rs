@@ -1,0 +1,123 @@
+//! Who is crashed, how often, and how long it takes.
+
+use serde::Deserialize;
+use walrus_drivers::Deployment;
+use walrus_drivers::walrus::BASELINE;
+
+use crate::plan::profile::natural_deployment;
+use crate::results::survival::{Crash, Event, Setting, Trial};
+use crate::worker::record::RecordBytes;
+
+/// Producers, each with a topic of its own.
+pub const PRODUCERS: u32 = 10;
+/// Records a second over all producers: what every system keeps up with in every setting.
+pub const RATE_PER_S: f64 = 10_000.0;
+/// Sizes of the records.
+pub const RECORD_BYTES: RecordBytes = RecordBytes { min: 500, max: 1024 };
+
+/// Not asked: the ceilings store nothing, and the others have the server of somebody else on this list.
+const LEFT_OUT: [&str; 4] = ["null", "raw", "kafka-java", BASELINE];
+
+/// Part of a profile.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Table {
+    /// Names of the systems.
+    pub systems: Vec<String>,
+    /// When processes are killed, in seconds after writing began.
+    pub kills_s: Vec<f64>,
+    /// When the power is cut.
+    pub power_cuts_s: Vec<f64>,
+    /// The same, for systems as shipped only: later on, little changes for the others.
+    #[serde(default)]
+    pub late_power_cuts_s: Vec<f64>,
+}
+
+/// A system, and what it goes through.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Subject {
+    /// Name of the system.
+    pub system: String,
+    /// Where it runs.
+    pub deployment: Deployment,
+    /// Setting and crashes.
+    pub trial: Trial,
+}
+
+/// Each system in both settings. `wanted` takes the place of the table's systems, if it names any.
+pub fn subjects(table: &Table, wanted: &[String]) -> Vec<Subject> {
+    let names = if wanted.is_empty() { &table.systems } else { wanted };
+    let mut subjects = Vec::new();
+    for system in names.iter().filter(|name| !LEFT_OUT.contains(&name.as_str())) {
+        for setting in [Setting::Shipped, Setting::Durable] {
+            let trial = Trial { setting, crashes: crashes(table, setting) };
+            subjects.push(Subject { system: system.clone(), deployment: natural_deployment(system), trial });
+        }
+    }
+    subjects
+}
+
+/// Leaves out who cannot run here. The disk of the first durable one that stays will lie, too: the control.
+pub fn choose(subjects: &mut Vec<Subject>, can_run: impl Fn(&Subject) -> bool) {
+    subjects.retain(can_run);
+    // One is enough to show that the cuts would notice.
+    if let Some(control) = subjects.iter_mut().find(|subject| subject.trial.setting == Setting::Durable) {
+        let crashes = &mut control.trial.crashes;
+        let cut = crashes.iter().find(|crash| crash.event == Event::PowerCut).copied();
+        crashes.extend(cut.map(|cut| Crash { event: Event::LyingDisk, ..cut }));
+    }
+}
+
+fn crashes(table: &Table, setting: Setting) -> Vec<Crash> {
+    let all = |event, times: &[f64]| -> Vec<Crash> { times.iter().map(|&after_s| Crash { event, after_s }).collect() };
+    let mut crashes = all(Event::Kill, &table.kills_s);
+    crashes.extend(all(Event::PowerCut, &table.power_cuts_s));
+    if setting == Setting::Shipped {
+        crashes.extend(all(Event::PowerCut, &table.late_power_cuts_s));
+    }
+    crashes
+}
+
+/// Seconds that they take together.
+pub fn seconds(subjects: &[Subject]) -> f64 {
+    let of = |subject: &Subject| {
+        let (start_s, restart_s) = if subject.system.starts_with("kafka") { (7.0, 8.0) } else { (1.0, 1.5) };
+        start_s + subject.trial.crashes.iter().map(|crash| crash.after_s + restart_s).sum::<f64>()
+    };
+    subjects.iter().map(of).sum()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn table() -> Table {
+        let text = "systems = ['walrus', 'kafka', 'rocksdb']\nkills_s = [2.0]\npower_cuts_s = [2.8, 3.0]\nlate_power_cuts_s = [45.0]";
+        toml::from_str(text).unwrap()
+    }
+
+    #[test]
+    fn the_first_durable_setting_that_can_run_is_the_control() {
+        for missing in ["", "walrus"] {
+            let mut subjects = subjects(&table(), &[]);
+            choose(&mut subjects, |subject| subject.system != missing);
+            let lies = |subject: &Subject| subject.trial.crashes.iter().any(|crash| crash.event == Event::LyingDisk);
+            let controls: Vec<usize> = (0..subjects.len()).filter(|&index| lies(&subjects[index])).collect();
+            assert_eq!(controls, [1], "{subjects:?}");
+            assert_eq!(subjects[1].trial.setting, Setting::Durable);
+        }
+    }
+
+    #[test]
+    fn ceilings_second_clients_and_what_is_missing_are_left_out_and_late_cuts_hit_what_is_shipped() {
+        let names = ["kafka", "kafka-java", "raw", "redis"].map(str::to_owned);
+        let mut subjects = subjects(&table(), &names);
+        choose(&mut subjects, |subject| subject.system != "redis");
+        assert!(subjects.len() == 2 && subjects.iter().all(|subject| subject.system == "kafka"));
+        for subject in &subjects {
+            let is_late = subject.trial.crashes.iter().any(|crash| crash.after_s > 40.0);
+            assert_eq!(is_late, subject.trial.setting == Setting::Shipped);
+        }
+    }
+}

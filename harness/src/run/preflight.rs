@@ -1,0 +1,177 @@
+//! Before anything runs: can it work here? Each finding has its remedy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::{Tools, registry};
+
+use crate::host::proc;
+use crate::host::proc::MachineCpu;
+use crate::plan::{Plan, settings};
+use crate::run;
+use crate::run::estimate::Estimate;
+use crate::run::provenance::{Mount, free_bytes};
+use crate::run::tuned_host::Machine;
+use crate::run::{estimate, tuned_host};
+
+/// Descriptors that 1,000 topics and their clients need.
+const DESCRIPTORS_MIN: u64 = 16_384;
+/// Memory that systems and clients take beside the page cache.
+const MEMORY_BYTES_MIN: u64 = 3 << 30;
+
+/// How long the processors are looked at.
+const LOOK: Duration = Duration::from_millis(500);
+/// Others may have so much of their time.
+const BUSY_PCT_MAX: f64 = 20.0;
+
+/// What each broker of a Kafka cluster takes: a heap of 512 MB, and as much again beside it.
+const BROKER_BYTES: u64 = 1 << 30;
+
+/// Something that is in the way.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// Nothing can be measured until it is mended.
+    pub is_fatal: bool,
+    /// What it is, and what to do about it.
+    pub text: String,
+}
+
+fn fatal(text: String) -> Finding {
+    Finding { is_fatal: true, text }
+}
+
+fn warning(text: String) -> Finding {
+    Finding { is_fatal: false, text }
+}
+
+/// Looks at disk, memory, filesystem, limits, load, and at how each system is set.
+pub fn look(plan: &Plan, dir: &Path, tools: &Tools, cores: u32) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    findings.extend(disk(&estimate::of_plan(plan), dir));
+    findings.extend(memory(plan));
+    findings.extend(filesystem(dir));
+    findings.extend(descriptors());
+    findings.extend(busy());
+    findings.extend(profiles(plan, tools.systems_dir.as_deref(), &Machine::here(dir, cores)));
+    findings
+}
+
+fn disk(estimate: &Estimate, dir: &Path) -> Option<Finding> {
+    let needed = estimate.held_bytes + 1e9;
+    let free = free_bytes(dir)? as f64;
+    (free < needed).then(|| {
+        fatal(format!(
+            "{} has {:.1} GB free, {:.1} GB are needed; free some, or choose another directory with BENCH_DIR=",
+            dir.display(),
+            free / 1e9,
+            needed / 1e9
+        ))
+    })
+}
+
+fn memory(plan: &Plan) -> Option<Finding> {
+    let available = proc::meminfo_bytes("MemAvailable");
+    let brokers = plan.blocks.iter().filter(|block| block.rows.iter().any(|row| row.system.starts_with("kafka")));
+    let more_brokers = brokers.map(|block| u64::from(block.case.nodes - 1)).max().unwrap_or(0);
+    let needed = MEMORY_BYTES_MIN + plan.burst_bytes + more_brokers * BROKER_BYTES;
+    (available < needed).then(|| {
+        warning(format!(
+            "{:.1} GB of memory are available, {:.1} GB are wanted; close other programs",
+            available as f64 / 1e9,
+            needed as f64 / 1e9
+        ))
+    })
+}
+
+fn filesystem(dir: &Path) -> Option<Finding> {
+    let mount = Mount::of(dir)?;
+    matches!(mount.kind.as_str(), "tmpfs" | "ramfs" | "devtmpfs").then(|| {
+        fatal(format!(
+            "{} is on {}, which is memory: rows of the tiers page-cache and synced would be wrong; \
+             choose a directory on a disk with BENCH_DIR=",
+            dir.display(),
+            mount.kind
+        ))
+    })
+}
+
+/// Raises the soft limit to the hard one; too low even so is a warning.
+fn descriptors() -> Option<Finding> {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: both calls only read and write the struct that is passed.
+    unsafe {
+        libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);
+        limit.rlim_cur = limit.rlim_max;
+        libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
+    }
+    (limit.rlim_max < DESCRIPTORS_MIN).then(|| {
+        warning(format!(
+            "a process may open {} files, rows with many topics need {DESCRIPTORS_MIN}; \
+             raise `ulimit -Hn`",
+            limit.rlim_max
+        ))
+    })
+}
+
+/// Looks at the processors for a moment. The load average would still show the compiler that has just ended.
+fn busy() -> Option<Finding> {
+    let before = MachineCpu::read();
+    std::thread::sleep(LOOK);
+    let busy_pct = MachineCpu::read().busy_pct_since(before);
+    (busy_pct > BUSY_PCT_MAX).then(|| {
+        warning(format!(
+            "the machine is busy (its processors for {busy_pct:.0} % of the time); the figures will suffer; stop what else \
+             is running"
+        ))
+    })
+}
+
+/// Systems of the plan that cannot run here, with cause and remedy.
+pub fn missing(plan: &Plan, tools: &Tools) -> BTreeMap<String, Finding> {
+    let rows = plan.blocks.iter().flat_map(|block| &block.rows);
+    let crashed = plan.survival.iter().map(|subject| (subject.system.clone(), subject.deployment));
+    let names: BTreeSet<_> = rows.map(|row| (row.system.clone(), row.deployment)).chain(crashed).collect();
+    let reason = |name: &str, deployment| match registry::find(tools, name, deployment) {
+        None => Some(run::unknown(name)),
+        // A server that runs elsewhere needs nothing of ours.
+        Some(_) if settings::external(tools.systems_dir.as_deref(), name).is_ok_and(|found| found.is_some()) => None,
+        Some(system) => system.check(tools).err().map(|error| format!("{name} is missing: {error}")),
+    };
+    let finding = |(name, deployment)| Some((String::clone(&name), warning(reason(&name, deployment)?)));
+    names.into_iter().filter_map(finding).collect()
+}
+
+fn profiles(plan: &Plan, settings_dir: Option<&Path>, here: &Machine) -> Vec<Finding> {
+    let rows = plan.blocks.iter().flat_map(|block| &block.rows);
+    // The baseline has the settings of `walrus`.
+    let names: BTreeSet<&str> = rows.map(|row| row.system.as_str()).filter(|name| *name != BASELINE).collect();
+    let look = |name: &&str| match tuned_host::warning(settings_dir, name, here) {
+        Ok(found) => found.map(warning),
+        Err(error) => Some(fatal(error.to_string())),
+    };
+    names.iter().filter_map(look).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_and_a_memory_disk_are_in_the_way() {
+        let estimate = Estimate { seconds: 1.0, written_bytes: 1e18, held_bytes: 1e18 };
+        let found = disk(&estimate, Path::new("/"));
+        assert!(found.is_some_and(|f| f.is_fatal && f.text.contains("BENCH_DIR")));
+        if Mount::of(Path::new("/dev/shm")).is_some_and(|mount| mount.kind == "tmpfs") {
+            assert!(filesystem(Path::new("/dev/shm")).is_some_and(|f| f.is_fatal));
+        }
+    }
+
+    #[test]
+    fn a_busy_machine_is_only_a_warning() {
+        assert!(busy().is_none_or(|finding| !finding.is_fatal));
+        let (before, after) = (MachineCpu::default(), MachineCpu::read());
+        assert!((0.0..=100.0).contains(&after.busy_pct_since(before)));
+    }
+}

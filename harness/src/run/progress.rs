@@ -1,0 +1,74 @@
+//! What the user sees while a run goes on: the page, which grows with each block, the headline in the
+//! terminal as soon as it is there, and what comes next.
+
+use std::path::Path;
+
+use crate::plan::{Block, Plan};
+use crate::results::{ReportError, Results, survival};
+use crate::run::estimate;
+use crate::run::estimate::Pace;
+use crate::{chart, report, results};
+
+/// After the block at `index`: brings the page up to date, and says what there is and what comes.
+pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> Result<String, ReportError> {
+    report::write(out)?;
+    results::point_latest_at(out);
+    let (done, rest) = plan.blocks.split_at(index + 1);
+    let mut text = String::new();
+    if index == 0 {
+        text = format!("\n{}\n", crate::report::terminal::burst(&Results::load(out)?.groups()));
+    }
+    let page = out.join(report::PAGE_FILE);
+    text.push_str(&format!("{} of {} blocks: {}", done.len(), plan.blocks.len(), page.display()));
+    // Crashes come right after the headline.
+    let crashes = (index == 0 && !plan.survival.is_empty()).then(|| survival::NAME.to_owned());
+    if let Some(next) = crashes.or_else(|| rest.first().map(title)) {
+        let mut seconds = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
+        if index == 0 {
+            seconds += crate::plan::survival::seconds(&plan.survival);
+        }
+        text.push_str(&format!("; next: {next}; about {:.0} min left", (seconds / 60.0).ceil()));
+    }
+    Ok(text + "\n")
+}
+
+/// All blocks in the order in which they will run, a line each, with their minutes.
+pub(crate) fn outline(plan: &Plan) -> String {
+    let line = |seconds: f64, name: &str, rows: &str| format!("{:>6.1} min  {name:<28} {rows}\n", seconds / 60.0);
+    let mut lines: Vec<String> = Vec::new();
+    for block in &plan.blocks {
+        let rows = format!("{} rows × {}", block.rows.len(), block.repeats);
+        lines.push(line(estimate::of_block(plan, block).seconds, &title(block), &rows));
+    }
+    if !plan.survival.is_empty() {
+        let settings = format!("{} settings", plan.survival.len());
+        lines.insert(
+            1.min(lines.len()),
+            line(crate::plan::survival::seconds(&plan.survival), survival::NAME, &settings),
+        );
+    }
+    lines.concat()
+}
+
+/// A block in words.
+pub(crate) fn title(block: &Block) -> String {
+    let rate = block.case.rate_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
+    format!("{}{rate}", block.workload)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::host::Throttle;
+    use crate::plan::Wishes;
+
+    #[test]
+    fn the_outline_has_a_line_for_each_block_and_the_crashes_after_the_headline() {
+        let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
+        let plan = Plan::make(&Wishes { profile: "quick".into(), ..Wishes::default() }, throttle).unwrap();
+        let outline = outline(&plan);
+        assert_eq!(outline.lines().count(), plan.blocks.len() + 1, "{outline}");
+        assert!(outline.lines().nth(1).unwrap().contains(survival::NAME), "{outline}");
+    }
+}

@@ -1,0 +1,318 @@
+//! `env.json`: on what machine, with what versions and settings, by what command.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::CString;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::Command;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::{System, Tier, registry};
+
+use crate::host::{Throttle, proc};
+use crate::plan::{Plan, resume, settings};
+use crate::results;
+use crate::results::csv::SummaryRow;
+use crate::results::{ENV_FILE, ReportError, csv};
+use crate::run::Env;
+
+/// The filesystem below a directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    /// `ext4`, `xfs`, `tmpfs` …
+    pub kind: String,
+    /// What is mounted.
+    pub source: String,
+    /// Options of mount and superblock.
+    pub options: String,
+}
+
+impl Mount {
+    /// From `/proc/self/mountinfo`: the longest mount point that is a prefix of `dir`.
+    pub fn of(dir: &Path) -> Option<Mount> {
+        let dir = fs::canonicalize(dir).ok()?;
+        let text = fs::read_to_string("/proc/self/mountinfo").ok()?;
+        let mounts = text.lines().filter_map(|line| {
+            let (left, right) = line.split_once(" - ")?;
+            let left: Vec<&str> = left.split(' ').collect();
+            let right: Vec<&str> = right.split(' ').collect();
+            let options = format!("{},{}", left.get(5)?, right.get(2)?);
+            let mount = Mount { kind: (*right.first()?).into(), source: (*right.get(1)?).into(), options };
+            Some((left.get(4)?.to_owned(), mount))
+        });
+        let below = mounts.filter(|(point, _)| dir.starts_with(point));
+        below.max_by_key(|(point, _)| point.len()).map(|(_, mount)| mount)
+    }
+}
+
+/// Free bytes for ordinary users on the filesystem of `dir`.
+pub fn free_bytes(dir: &Path) -> Option<u64> {
+    let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
+    // SAFETY: an all-zero `statvfs` is a valid value of that plain C struct.
+    let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the path ends with a zero byte, and the struct lives through the call.
+    let failed = unsafe { libc::statvfs(path.as_ptr(), &raw mut stat) } != 0;
+    (!failed).then(|| stat.f_bavail * stat.f_frsize)
+}
+
+/// Everything that a reader needs in order to judge or repeat the run.
+pub fn describe(env: &Env, plan: &Plan, profile: &str, throttle: Throttle, warnings: &[String]) -> Value {
+    let settings = system_settings(env);
+    json!({
+        "started_utc": utc_now(),
+        "command_line": command_line(),
+        "profile": profile,
+        "git_revision": output("git", &["describe", "--always", "--dirty", "--abbrev=12"]),
+        "harness_version": env!("CARGO_PKG_VERSION"),
+        "warnings": warnings,
+        "machine": machine(env.cores),
+        "filesystem": filesystem(env),
+        "page_cache": {
+            "throttle": throttle,
+            "burst_bytes": plan.burst_bytes,
+            "settings": dirty_settings(),
+        },
+        "versions": versions(env),
+        "licences": licences(env),
+        "raw": raw_settings(env),
+        "fingerprint": resume::of(&env.tools, &plan.profile, &settings),
+        "settings": settings,
+        "java": output("java", &["-version"]),
+        "rustc": output("rustc", &["--version"]),
+    })
+}
+
+/// Writes a description down. A run that goes on keeps its first one and adds the others; one of which there is no row
+/// yet begins anew.
+pub fn keep(out: &Path, now: &Value) -> std::io::Result<()> {
+    let before = results::has_rows(out).then(|| fs::read_to_string(out.join(ENV_FILE)).ok()).flatten();
+    let before: Option<Value> = before.and_then(|text| serde_json::from_str(&text).ok());
+    let mut all = before.unwrap_or_else(|| now.clone());
+    if let Some(map) = all.as_object_mut().filter(|map| map.get("started_utc") != now.get("started_utc")) {
+        let continued = map.entry("continued").or_insert_with(|| json!([]));
+        if let Some(list) = continued.as_array_mut() {
+            list.push(now.clone());
+        }
+    }
+    write(out, &all)
+}
+
+/// What a run that goes on takes over, so that its rows do the same work under the same ceilings as those that are there.
+#[derive(Debug, Default)]
+pub struct Earlier {
+    /// Rows that are there.
+    pub rows: usize,
+    /// Volume of a burst. Free memory, which it is derived from, may be another now.
+    pub burst_bytes: Option<u64>,
+    /// The best settings of `raw` that were found.
+    pub raw_settings: HashMap<(Tier, bool), toml::Table>,
+}
+
+impl Earlier {
+    /// Of a results directory; nothing if it is new.
+    pub fn of(out: &Path) -> Result<Earlier, ReportError> {
+        if !results::has_rows(out) {
+            return Ok(Earlier::default());
+        }
+        let env = results::read_env(&out.join(ENV_FILE))?;
+        let parts = std::iter::once(&env).chain(env["continued"].as_array().into_iter().flatten());
+        let found = parts.filter_map(|part| part["raw"].as_object()).flatten();
+        let keys = [Tier::Memory, Tier::PageCache, Tier::Synced].map(|tier| [(tier, false), (tier, true)]);
+        let key = |name: &str| keys.iter().flatten().copied().find(|key| raw_name(*key) == name);
+        let setting = |(name, table): (&String, &Value)| Some((key(name)?, toml::Table::deserialize(table).ok()?));
+        Ok(Earlier {
+            rows: csv::read::<SummaryRow>(&out.join(csv::SUMMARY_FILE))?.len(),
+            burst_bytes: env["page_cache"]["burst_bytes"].as_u64(),
+            raw_settings: found.filter_map(setting).collect(),
+        })
+    }
+}
+
+/// Adds the settings of `raw`, which are looked for when they are needed.
+pub fn note_raw(out: &Path, env: &Env) -> std::io::Result<()> {
+    amend(out, "raw", json!(raw_settings(env)))
+}
+
+/// Adds when the run, or this part of it, has ended.
+pub fn note_end(out: &Path) -> std::io::Result<()> {
+    amend(out, "ended_utc", json!(utc_now()))
+}
+
+fn amend(out: &Path, name: &str, value: Value) -> std::io::Result<()> {
+    let mut all: Value = serde_json::from_str(&fs::read_to_string(out.join(ENV_FILE))?)?;
+    // The newest part is this run's.
+    let continued = all.get("continued").and_then(Value::as_array).map_or(0, Vec::len);
+    let part = if continued > 0 { &mut all["continued"][continued - 1] } else { &mut all };
+    part[name] = value;
+    write(out, &all)
+}
+
+fn write(out: &Path, all: &Value) -> std::io::Result<()> {
+    // In one step, so that a run that is cut off can go on.
+    let temporary = out.join(ENV_FILE).with_extension("json.new");
+    fs::write(&temporary, serde_json::to_string_pretty(all)?)?;
+    fs::rename(&temporary, out.join(ENV_FILE))
+}
+
+/// As it was typed, with the program's name alone: where it lies is nobody's business.
+fn command_line() -> Vec<String> {
+    let mut words: Vec<String> = std::env::args().collect();
+    if let Some(program) = words.first_mut()
+        && let Some(name) = Path::new(program.as_str()).file_name()
+    {
+        *program = name.to_string_lossy().into_owned();
+    }
+    words
+}
+
+fn machine(cores: u32) -> Value {
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    json!({
+        "cpu": model.map(|(_, name)| name),
+        "cores": cores,
+        "hypervisor": cpuinfo.contains(" hypervisor"),
+        "memory_bytes": proc::meminfo_bytes("MemTotal"),
+        "kernel": fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),
+        "os": os_name(),
+        "tcp_congestion_control": fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control")
+            .unwrap_or_default().trim(),
+        "clock_source": fs::read_to_string("/sys/devices/system/clocksource/clocksource0/current_clocksource")
+            .unwrap_or_default().trim(),
+    })
+}
+
+fn os_name() -> Option<String> {
+    let text = fs::read_to_string("/etc/os-release").ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="))?;
+    Some(line.trim_matches('"').to_owned())
+}
+
+fn filesystem(env: &Env) -> Value {
+    let mount = Mount::of(&env.bench_dir);
+    json!({
+        "kind": mount.as_ref().map(|mount| &mount.kind),
+        "options": mount.as_ref().map(|mount| &mount.options),
+        "device": env.device.as_ref().map(|device| &device.name),
+        "device_cache": env.device.as_ref().map(proc::Device::cache_mode),
+        "free_bytes": free_bytes(&env.bench_dir),
+    })
+}
+
+fn dirty_settings() -> BTreeMap<String, String> {
+    let names = [
+        "dirty_background_bytes",
+        "dirty_background_ratio",
+        "dirty_bytes",
+        "dirty_ratio",
+        "dirty_expire_centisecs",
+        "dirty_writeback_centisecs",
+    ];
+    let read = |name: &str| fs::read_to_string(format!("/proc/sys/vm/{name}")).ok();
+    names.iter().filter_map(|&name| Some((name.to_owned(), read(name)?.trim().to_owned()))).collect()
+}
+
+/// All systems; another build of the broker only if there was one.
+fn systems(env: &Env) -> Vec<Box<dyn System>> {
+    let mut systems = registry::systems(&env.tools);
+    systems.retain(|system| system.name() != BASELINE || env.tools.baseline_bin.is_some());
+    systems
+}
+
+fn versions(env: &Env) -> BTreeMap<String, String> {
+    systems(env).iter().map(|system| (system.name().to_owned(), system.version(&env.tools))).collect()
+}
+
+fn licences(env: &Env) -> BTreeMap<String, Value> {
+    let licence =
+        |name: &str| settings::read(env.tools.systems_dir.as_deref(), name).ok()?.get("licence").map(|v| json!(v));
+    systems(env).iter().filter_map(|system| Some((system.name().to_owned(), licence(system.name())?))).collect()
+}
+
+fn system_settings(env: &Env) -> BTreeMap<String, Value> {
+    systems(env)
+        .iter()
+        .filter_map(|system| {
+            let mut table = settings::read(env.tools.systems_dir.as_deref(), system.name()).ok()?;
+            table.retain(|name, _| settings::is_profile(name));
+            Some((system.name().to_owned(), json!(table)))
+        })
+        .collect()
+}
+
+/// The combinations that won the trials of `raw`.
+fn raw_settings(env: &Env) -> BTreeMap<String, Value> {
+    env.raw_settings.iter().map(|(key, table)| (raw_name(*key), json!(table))).collect()
+}
+
+fn raw_name((tier, is_one): (Tier, bool)) -> String {
+    format!("{tier:?}, {}", if is_one { "one in flight" } else { "windowed" })
+}
+
+/// First line of what a program says (Java says it on stderr).
+fn output(program: &str, args: &[&str]) -> Option<String> {
+    let output = Command::new(program).args(args).output().ok()?;
+    let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
+    String::from_utf8_lossy(&text).lines().next().map(str::to_owned)
+}
+
+/// `2026-01-31T12:00:00Z`.
+pub fn utc_now() -> String {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    utc(since.unwrap_or_default().as_secs())
+}
+
+/// Civil date from seconds since 1970 (proleptic Gregorian, years of 400-year eras from March).
+fn utc(seconds: u64) -> String {
+    let (days, second_of_day) = (seconds / 86_400 + 719_468, seconds % 86_400);
+    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let march_month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * march_month + 2) / 5 + 1;
+    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
+    let year = era * 400 + year_of_era + u64::from(month <= 2);
+    let (hour, minute, second) = (second_of_day / 3600, second_of_day / 60 % 60, second_of_day % 60);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_are_right_around_leap_days() {
+        assert_eq!(utc(0), "1970-01-01T00:00:00Z");
+        assert_eq!(utc(951_782_400), "2000-02-29T00:00:00Z");
+        assert_eq!(utc(1_709_251_199), "2024-02-29T23:59:59Z");
+        assert_eq!(utc(4_107_542_400), "2100-03-01T00:00:00Z");
+    }
+
+    #[test]
+    fn a_run_that_goes_on_does_the_same_work_as_before() {
+        let out = tempfile::tempdir().expect("a directory");
+        let of = || Earlier::of(out.path()).expect("it can be read");
+        assert_eq!((of().rows, of().burst_bytes), (0, None));
+        let env = json!({
+            "page_cache": { "burst_bytes": 5 },
+            "raw": { "Synced, one in flight": { "direct": true } },
+            "continued": [{ "raw": { "PageCache, windowed": { "buffer_bytes": 7 } } }],
+        });
+        fs::write(out.path().join(ENV_FILE), env.to_string()).expect("written");
+        fs::write(out.path().join(csv::SUMMARY_FILE), "").expect("written");
+        let (earlier, keys) = (of(), [(Tier::Synced, true), (Tier::PageCache, false)]);
+        assert_eq!((earlier.burst_bytes, earlier.raw_settings.len()), (Some(5), 2));
+        assert!(keys.iter().all(|key| earlier.raw_settings.contains_key(key)));
+        assert_eq!(earlier.raw_settings[&keys[1]]["buffer_bytes"].as_integer(), Some(7));
+    }
+
+    #[test]
+    fn the_root_has_a_filesystem_with_space() {
+        let mount = Mount::of(Path::new("/proc"));
+        assert_eq!(mount.map(|mount| mount.kind), Some("proc".to_owned()));
+        assert!(free_bytes(Path::new("/")).is_some());
+    }
+}

@@ -1,0 +1,460 @@
+//! A whole `harness run`: blocks, repeats, noise, files.
+//!
+//! ```text
+//!  for each block (a point of a workload), for each repeat:
+//!      raw │ rows in rotated order (ABC, BCA, CAB) │ raw      ◀─┐ raw moved by more than 10 %, or
+//!      └── rows appended to the CSVs as they come   ───────────┘ steal above 2 %: run again, mark
+//!      ceilings known: percentages filled in
+//! ```
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use walrus_drivers::Deployment;
+
+use crate::plan::profile::RowName;
+use crate::plan::survival::Subject;
+use crate::plan::workload::Kind;
+use crate::plan::{Block, Plan};
+use crate::results::csv::{CsvError, LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::survival::SurvivalRow;
+use crate::results::{csv, survival};
+use crate::run;
+use crate::run::estimate::Pace;
+use crate::run::noise::{fill_ceilings, is_beyond_knee, mark, noise};
+use crate::run::warm_servers::Fleet;
+use crate::run::warm_up::WarmUp;
+use crate::run::worker_process::{RunError, check_stop};
+use crate::run::{Env, Outcome, Task, estimate, progress, provenance, tune};
+
+/// Why a session ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    /// Ctrl-C, or the harness itself is broken.
+    #[error(transparent)]
+    Run(#[from] RunError),
+    /// Results could not be written.
+    #[error(transparent)]
+    Csv(#[from] CsvError),
+}
+
+/// A results directory that is being filled.
+pub struct Session<'a> {
+    env: Env,
+    plan: &'a Plan,
+    out: PathBuf,
+    rows: Vec<SummaryRow>,
+    /// Run ids that have lines in `throughput.csv`.
+    sampled: HashSet<String>,
+    progress: ProgressBar,
+    done_s: f64,
+    pace: Pace,
+    /// Rows that this session has measured.
+    ran: usize,
+    fleet: Fleet,
+}
+
+impl<'a> Session<'a> {
+    /// Goes on in `out` if it holds results already.
+    pub fn open(env: Env, plan: &'a Plan, out: &Path) -> Result<Session<'a>, SessionError> {
+        let rows: Vec<SummaryRow> = csv::read(&out.join(csv::SUMMARY_FILE))?;
+        let samples: Vec<ThroughputRow> = csv::read(&out.join(csv::THROUGHPUT_FILE))?;
+        let sampled = samples.into_iter().map(|sample| sample.run_id).collect();
+        let progress = ProgressBar::new(ticks(estimate::of_plan(plan).seconds));
+        // Cannot fail: the template is a constant.
+        let style = ProgressStyle::with_template("{elapsed_precise} {wide_bar} {eta} left  {msg}")
+            .unwrap_or_else(|_| ProgressStyle::default_bar());
+        progress.set_style(style);
+        let profile = &plan.profile;
+        let warm_up = WarmUp { window_s: profile.warmup_window_s, s_max: profile.warmup_s_max };
+        let fleet = Fleet::new(&env.bench_dir, warm_up);
+        Ok(Session {
+            env,
+            plan,
+            out: out.to_owned(),
+            rows,
+            sampled,
+            progress,
+            done_s: 0.0,
+            pace: Pace::default(),
+            ran: 0,
+            fleet,
+        })
+    }
+
+    /// Runs every block; what is there already is not run again. Returns all rows.
+    pub fn run(mut self) -> Result<Vec<SummaryRow>, SessionError> {
+        if !self.rows.is_empty() {
+            let left_s = self.left_s();
+            self.progress.set_length(ticks(left_s));
+            self.say(&format!("about {:.0} min are left", (left_s / 60.0).ceil()));
+        }
+        if self.plan.blocks.is_empty() {
+            self.run_survival()?;
+        }
+        for (index, block) in self.plan.blocks.iter().enumerate() {
+            if block.has_ceilings && !self.env.raw_settings.contains_key(&block.case.ceiling_key()) {
+                self.progress.set_message("looking for the best settings of raw");
+                tune::best_raw(&mut self.env, self.plan, &block.case)?;
+                provenance::note_raw(&self.out, &self.env).map_err(RunError::from)?;
+            }
+            let ran_before = self.ran;
+            for repeat in 1..=block.repeats {
+                self.run_repeat(block, repeat)?;
+            }
+            if self.ran > ran_before {
+                match progress::after_block(self.plan, index, &self.out, self.pace) {
+                    Ok(text) => self.say(&text),
+                    Err(error) => self.say(&format!("the page cannot be drawn yet: {error}")),
+                }
+            }
+            // What survives stands beside the headline, so it comes right after it.
+            if index == 0 {
+                self.run_survival()?;
+            }
+        }
+        self.progress.finish_and_clear();
+        Ok(self.rows)
+    }
+
+    /// Seconds for what is not there yet.
+    fn left_s(&self) -> f64 {
+        // A file that cannot be read is told of when it is to be written.
+        let survived: Vec<SurvivalRow> = csv::read(&self.out.join(survival::FILE)).unwrap_or_default();
+        let is_of =
+            |row: &SurvivalRow, subject: &Subject| row.system == subject.system && row.setting == subject.trial.setting;
+        let is_there = |subject: &Subject| survived.iter().any(|row| is_of(row, subject));
+        let crashes: Vec<Subject> = self.plan.survival.iter().filter(|subject| !is_there(subject)).cloned().collect();
+        let mut left_s = crate::plan::survival::seconds(&crashes);
+        for block in &self.plan.blocks {
+            for repeat in 1..=block.repeats {
+                let tasks = self.tasks(block, repeat, 0);
+                let is_cut_off = self.is_cut_off(&tasks);
+                let missing = tasks.iter().filter(|task| is_cut_off || !self.has_result(&task.run_id));
+                left_s += missing.map(|task| estimate::of_row(self.plan, block, &task.row).seconds).sum::<f64>();
+            }
+        }
+        left_s
+    }
+
+    fn run_survival(&mut self) -> Result<(), SessionError> {
+        for subject in &self.plan.survival {
+            self.progress.set_message(format!("{} {}", survival::NAME, subject.system));
+            crate::run::survival::run(&self.env, subject, &self.out, |line| self.say(line))?;
+            self.done_s += crate::plan::survival::seconds(std::slice::from_ref(subject));
+            self.progress.set_position(ticks(self.done_s));
+        }
+        Ok(())
+    }
+
+    /// One repeat of a block, again if it was noisy.
+    fn run_repeat(&mut self, block: &Block, repeat: u32) -> Result<(), SessionError> {
+        for attempt in 0..=self.plan.profile.block_reruns_max {
+            let ids = self.run_rows(block, repeat, attempt)?;
+            fill_ceilings(&mut self.rows, &ids);
+            let noise = noise(&self.rows, &ids);
+            let is_last = attempt == self.plan.profile.block_reruns_max;
+            if let Some(noise) = &noise {
+                let word = if is_last { "noisy" } else { "superseded" };
+                self.say(&format!("{} repeat {repeat}: {noise} ({word})", block.workload));
+                mark(&mut self.rows, &ids, word);
+            }
+            csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?;
+            if noise.is_none() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs all rows of one repeat, and returns their run ids.
+    fn run_rows(&mut self, block: &Block, repeat: u32, attempt: u32) -> Result<HashSet<String>, SessionError> {
+        let tasks = self.tasks(block, repeat, attempt);
+        self.begin_again_if_cut_off(&tasks);
+        for task in &tasks {
+            self.run_row(block, task)?;
+        }
+        Ok(tasks.into_iter().map(|task| task.run_id).collect())
+    }
+
+    /// The rows of a repeat are compared with each other, and so are measured one after the other: if an earlier session
+    /// did not get to its end, or lacked one of its systems, all are measured again. What broke a promise stays as it is.
+    fn begin_again_if_cut_off(&mut self, tasks: &[Task]) {
+        if self.is_cut_off(tasks) {
+            self.rows.retain(|row| row.is_disproved() || tasks.iter().all(|task| task.run_id != row.run_id));
+        }
+    }
+
+    fn is_cut_off(&self, tasks: &[Task]) -> bool {
+        let has_row = |task: &Task| self.rows.iter().any(|row| row.run_id == task.run_id);
+        tasks.iter().any(has_row) && tasks.iter().any(|task| !has_row(task) && self.is_due(task))
+    }
+
+    /// All rows of one repeat in their turn, between two rows of `raw`.
+    fn tasks(&self, block: &Block, repeat: u32, attempt: u32) -> Vec<Task> {
+        let rows = in_turn(&block.rows, repeat, block.repeats);
+        let mut order: Vec<(RowName, &str)> = rows.into_iter().map(|row| (row, "")).collect();
+        if block.has_ceilings {
+            let raw = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
+            order.insert(0, (raw.clone(), "before"));
+            order.push((raw, "after"));
+        }
+        order.into_iter().map(|(row, place)| self.task(block, &row, repeat, attempt, place)).collect()
+    }
+
+    fn task(&self, block: &Block, row: &RowName, repeat: u32, attempt: u32, place: &str) -> Task {
+        let deployment = match row.deployment {
+            Deployment::Embedded => "e",
+            Deployment::Networked => "n",
+        };
+        let mut parts = vec![
+            block.workload.clone(),
+            block.case.key(),
+            format!("{}-{deployment}", row.system),
+            row.variant.clone(),
+            place.to_owned(),
+            format!("r{repeat}"),
+        ];
+        if block.earlier > 0 && matches!(row.system.as_str(), "null" | "raw") {
+            parts.push(format!("block{}", block.earlier + 1));
+        }
+        let mut marks = Vec::new();
+        if attempt > 0 {
+            parts.push(format!("try{}", attempt + 1));
+            marks.push(format!("rerun={attempt}"));
+        }
+        parts.retain(|part| !part.is_empty());
+        let run_id = parts.join(".");
+        Task {
+            run_id,
+            workload: block.workload.clone(),
+            case: block.case.clone(),
+            row: row.clone(),
+            repeat,
+            kill: repeat == block.repeats
+                && !matches!(row.system.as_str(), "null" | "raw")
+                && !self.goes_on_at_another_rate(block, row),
+            load: self.plan.load(&block.case, row),
+            marks,
+        }
+    }
+
+    /// The rates of an open loop follow each other on a broker that stays warm, and is killed after the last one.
+    fn goes_on_at_another_rate(&self, block: &Block, row: &RowName) -> bool {
+        let is_next = |other: &&Block| {
+            (&other.workload, other.case.nodes) == (&block.workload, block.case.nodes)
+                && other.rows.contains(row)
+                && other.case.rate_per_s > block.case.rate_per_s
+        };
+        is_ladder(block.case.kind) && self.plan.blocks.iter().any(|other| is_next(&other))
+    }
+
+    fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
+        let label = format!("{} {} {}", task.workload, task.row.system, task.row.variant);
+        self.progress.set_message(label.clone());
+        if self.has_result(&task.run_id) {
+            return Ok(());
+        }
+        let estimated_s = estimate::of_row(self.plan, block, &task.row).seconds;
+        if self.is_due(task) {
+            check_stop()?;
+            let started = Instant::now();
+            let outcome = run::run(&self.env, &mut self.fleet, task)?;
+            self.pace.note(estimated_s, started.elapsed().as_secs_f64());
+            self.say(&told(&label, &outcome.summary));
+            self.keep(outcome)?;
+            self.ran += 1;
+        }
+        self.done_s += estimated_s;
+        self.progress.set_position(ticks(self.done_s));
+        Ok(())
+    }
+
+    /// Is it to be run? A rate that is too high for a broker tells nothing more, unless the broker is to be killed after it.
+    fn is_due(&self, task: &Task) -> bool {
+        let is_proof = task.kill && is_ladder(task.case.kind);
+        !self.has_result(&task.run_id) && (is_proof || !is_beyond_knee(&self.rows, task))
+    }
+
+    /// Was it run? What broke a promise is not tried until it keeps it.
+    fn has_result(&self, run_id: &str) -> bool {
+        self.rows.iter().any(|row| row.run_id == run_id && (row.error.is_empty() || row.is_disproved()))
+    }
+
+    /// Writes a row down at once, so that an interruption loses nothing that was measured. It takes the place of an
+    /// earlier try that failed, or that was cut off before its row was written.
+    fn keep(&mut self, outcome: Outcome) -> Result<(), SessionError> {
+        let run_id = &outcome.summary.run_id;
+        self.rows.retain(|row| row.run_id != *run_id);
+        if !self.sampled.insert(run_id.clone()) {
+            csv::retain(&self.out.join(csv::THROUGHPUT_FILE), |row: &ThroughputRow| row.run_id != *run_id)?;
+            csv::retain(&self.out.join(csv::LATENCY_FILE), |row: &LatencyRow| row.run_id != *run_id)?;
+        }
+        csv::append(&self.out.join(csv::THROUGHPUT_FILE), &outcome.throughput)?;
+        csv::append(&self.out.join(csv::LATENCY_FILE), &outcome.latencies)?;
+        self.rows.push(outcome.summary);
+        Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
+    }
+
+    fn say(&self, line: &str) {
+        if self.progress.is_hidden() {
+            eprintln!("{line}");
+        } else {
+            self.progress.println(line);
+        }
+    }
+}
+
+/// Is this work done at one rate after the other?
+fn is_ladder(kind: Kind) -> bool {
+    matches!(kind, Kind::Open | Kind::Steady)
+}
+
+/// Steps of the progress bar.
+fn ticks(seconds: f64) -> u64 {
+    Duration::from_secs_f64(seconds).as_millis() as u64
+}
+
+/// One line about a finished run.
+fn told(label: &str, row: &SummaryRow) -> String {
+    if !row.error.is_empty() {
+        return format!("{label}: FAILED: {}", row.error);
+    }
+    let p99 = row.p99_us.map_or_else(String::new, |us| format!(", p99 {:.2} ms", us / 1000.0));
+    let proof = if row.verified { "proved" } else { "not provable" };
+    let rate = row.records_per_s;
+    format!("{label}: {rate:.0} records/s in {:.2} s{p99}, {proof} {}", row.duration_s, row.marks)
+}
+
+/// The order of a repeat: a machine that gets slower meanwhile must not always do so under the same rows. The first place goes
+/// round; with fewer repeats than rows that hardly changes who runs before whom, so every second order is reversed.
+fn in_turn<R: Clone>(rows: &[R], repeat: u32, repeats: u32) -> Vec<R> {
+    let (mut rows, turn) = (rows.to_vec(), repeat as usize - 1);
+    let places = rows.len().max(1);
+    if rows.len() <= repeats as usize {
+        rows.rotate_left(turn % places);
+        return rows;
+    }
+    rows.rotate_left(turn / 2 % places);
+    if turn % 2 == 1 {
+        rows.reverse();
+    }
+    rows
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::collections::HashMap;
+
+    use walrus_drivers::Tools;
+
+    use super::*;
+    use crate::host::Throttle;
+    use crate::plan::Wishes;
+    use crate::results::fixture::plain_row;
+
+    fn env(dir: &Path) -> Env {
+        Env {
+            bench_dir: dir.to_owned(),
+            tools: Tools::default(),
+            device: None,
+            raw_settings: HashMap::new(),
+            cores: 2,
+            settings_override: None,
+        }
+    }
+
+    fn plan(profile: &str) -> Plan {
+        let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
+        Plan::make(&Wishes { profile: profile.into(), ..Wishes::default() }, throttle).unwrap()
+    }
+
+    /// A run that acknowledged so many records, and waited so long.
+    fn outcome(run_id: &str, records_acked: u64, latency_us: f64) -> Outcome {
+        let run_id = run_id.to_owned();
+        let sample = ThroughputRow { run_id: run_id.clone(), t_ms: 500, records_acked, bytes_acked: 0, dirty_bytes: 0 };
+        let latency = LatencyRow {
+            run_id: run_id.clone(),
+            offered_per_s: None,
+            achieved_per_s: 1.0,
+            percentile: 50.0,
+            latency_us,
+        };
+        let summary = SummaryRow { run_id, ..plain_row("latency", "kafka", "tuned", 1.0) };
+        Outcome { summary, throughput: vec![sample], latencies: vec![latency] }
+    }
+
+    #[test]
+    fn each_row_runs_before_and_after_each_other_one() {
+        let orders = [1, 2, 3].map(|repeat| in_turn(&["a", "b", "c", "d"], repeat, 3).concat());
+        assert_eq!(orders, ["abcd", "dcba", "bcda"]);
+        assert_eq!([1, 2, 3].map(|repeat| in_turn(&["ours", "baseline"], repeat, 9)[0]), ["ours", "baseline", "ours"]);
+    }
+
+    #[test]
+    fn a_repeat_that_was_cut_off_is_measured_as_a_whole() {
+        let out = tempfile::tempdir().unwrap();
+        let plan = plan("reference");
+        let block = &plan.blocks[0];
+        let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
+        let whole_s = session.left_s();
+        let repeats = [1, 2].map(|repeat| session.tasks(block, repeat, 0));
+        for task in repeats[0].iter().chain(&repeats[1][..3]) {
+            session.keep(outcome(&task.run_id, 1, 1.0)).unwrap();
+        }
+        session.rows.last_mut().unwrap().marks = "killed disproved".into();
+        assert!(session.left_s() < whole_s);
+        for tasks in &repeats {
+            session.begin_again_if_cut_off(tasks);
+        }
+        let left = |tasks: &[Task]| tasks.iter().filter(|task| session.has_result(&task.run_id)).count();
+        assert_eq!((left(&repeats[0]), left(&repeats[1])), (repeats[0].len(), 1));
+    }
+
+    #[test]
+    fn a_row_that_is_run_again_leaves_nothing_of_its_first_try() {
+        let out = tempfile::tempdir().unwrap();
+        let plan = plan("smoke");
+        let open = || Session::open(env(out.path()), &plan, out.path()).unwrap();
+        let mut first = open();
+        let mut failed = outcome("a", 1, 1.0);
+        failed.summary.error = "it fell over".into();
+        let mut disproved = outcome("b", 2, 2.0);
+        (disproved.summary.error, disproved.summary.marks) = ("records are missing".into(), "killed disproved".into());
+        first.keep(failed).unwrap();
+        first.keep(disproved).unwrap();
+        assert_eq!(["a", "b", "c"].map(|run_id| open().has_result(run_id)), [false, true, false]);
+        open().keep(outcome("a", 3, 3.0)).unwrap();
+
+        let samples: Vec<ThroughputRow> = csv::read(&out.path().join(csv::THROUGHPUT_FILE)).unwrap();
+        assert_eq!(samples.iter().map(|row| row.records_acked).collect::<Vec<_>>(), [2, 3]);
+        let latencies: Vec<LatencyRow> = csv::read(&out.path().join(csv::LATENCY_FILE)).unwrap();
+        assert_eq!(latencies.iter().map(|row| row.latency_us.to_string()).collect::<Vec<_>>(), ["2", "3"]);
+        let rows: Vec<SummaryRow> = csv::read(&out.path().join(csv::SUMMARY_FILE)).unwrap();
+        assert_eq!(rows.iter().map(|row| row.error.as_str()).collect::<Vec<_>>(), ["records are missing", ""]);
+    }
+
+    #[test]
+    fn a_broker_stays_warm_from_rate_to_rate_and_is_killed_after_the_highest() {
+        let (out, plan) = (tempfile::tempdir().unwrap(), plan("quick"));
+        let session = Session::open(env(out.path()), &plan, out.path()).unwrap();
+        let latency = plan.blocks.iter().filter(|block| block.workload == "latency");
+        let kills = latency.map(|block| session.tasks(block, block.repeats, 0).iter().filter(|task| task.kill).count());
+        assert_eq!(kills.collect::<Vec<_>>(), [0, 2]);
+    }
+
+    #[test]
+    fn a_system_that_joins_later_is_not_paired_with_old_rows() {
+        let (out, plan) = (tempfile::tempdir().unwrap(), plan("reference"));
+        let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
+        let tasks = session.tasks(&plan.blocks[0], 1, 0);
+        for task in tasks.iter().filter(|task| task.row.system != "nats") {
+            session.keep(outcome(&task.run_id, 1, 1.0)).unwrap();
+        }
+        session.begin_again_if_cut_off(&tasks);
+        assert!(session.rows.is_empty());
+    }
+}
