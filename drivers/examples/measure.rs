@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Session, Setup, Tier, Tools, folder, registry};
+use walrus_drivers::{Durability, Session, Setup, Tools, folder, registry};
 
 fn main() {
     let mut args: Vec<String> = std::env::args().skip(1).collect();
@@ -51,7 +51,7 @@ fn main() {
     let mut setup = Setup {
         data_dir: dir.clone(),
         topics: (0..get("topics", "10").parse().unwrap()).map(|t: u32| format!("topic-{t}")).collect(),
-        tier: if get("tier", "") == "synced" { Tier::Synced } else { Tier::PageCache },
+        durability: if get("tier", "") == "synced" { Durability::Synced } else { Durability::PageCache },
         producers: get("producers", "10").parse().unwrap(),
         one_in_flight: window == "one",
         in_flight_bytes: window.parse().unwrap_or(0),

@@ -47,7 +47,7 @@ pub enum Deployment {
 /// What an acknowledgement of the system promises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Tier {
+pub enum Durability {
     /// Acknowledged from process memory.
     Memory,
     /// Acknowledged once the kernel has it.
@@ -64,7 +64,8 @@ pub struct Setup {
     /// Topics, one partition each.
     pub topics: Vec<String>,
     /// Tier that the run asks for.
-    pub tier: Tier,
+    #[serde(rename = "tier")]
+    pub durability: Durability,
     /// How many producers will run; ids are 0..producers.
     pub producers: u32,
     /// One record in flight a producer, instead of `in_flight_bytes`.
@@ -169,7 +170,7 @@ pub trait System: Send + Sync {
     /// Says early, with a remedy, why the system cannot run here.
     fn check(&self, tools: &Tools) -> Result<(), DriverError>;
     /// Has it a setting in which an acknowledgement promises this?
-    fn offers(&self, _tier: Tier) -> bool {
+    fn offers(&self, _tier: Durability) -> bool {
         true
     }
     /// Starts the server and waits until it is ready. `None` for embedded systems.
@@ -191,7 +192,7 @@ pub trait System: Send + Sync {
     /// Setups with equal keys can share one running server (see `needs_warmup`). A driver whose
     /// settings are partly the client's leaves those out of the key.
     fn server_key(&self, setup: &Setup) -> String {
-        format!("{} {:?} {}", self.name(), setup.tier, setup.settings)
+        format!("{} {:?} {}", self.name(), setup.durability, setup.settings)
     }
 }
 

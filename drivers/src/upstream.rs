@@ -15,7 +15,7 @@ use walrus_rust::{FsyncSchedule, ReadConsistency, Walrus};
 use crate::process::io_error;
 use crate::settings::Settings;
 use crate::topic_batch::{Runs, TopicBatch};
-use crate::{Ack, Consumer, Deployment, DriverError, Producer, Server, Session, Setup, System, Tier, Tools};
+use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
 /// The crate refuses larger batches.
 const BATCH_RECORDS_MAX: usize = 2000;
@@ -70,11 +70,11 @@ impl UpstreamSession {
             "mmap" => walrus_rust::disable_fd_backend(),
             _ => walrus_rust::enable_fd_backend(),
         }
-        let schedule = match (setup.tier, settings.number("fsync_interval_ms", 0)?) {
-            (Tier::Memory, _) => return Err(no_memory_tier()),
-            (Tier::Synced, _) => FsyncSchedule::SyncEach,
-            (Tier::PageCache, 0) => FsyncSchedule::NoFsync,
-            (Tier::PageCache, interval_ms) => FsyncSchedule::Milliseconds(interval_ms),
+        let schedule = match (setup.durability, settings.number("fsync_interval_ms", 0)?) {
+            (Durability::Memory, _) => return Err(no_memory_tier()),
+            (Durability::Synced, _) => FsyncSchedule::SyncEach,
+            (Durability::PageCache, 0) => FsyncSchedule::NoFsync,
+            (Durability::PageCache, interval_ms) => FsyncSchedule::Milliseconds(interval_ms),
         };
         let is_batch = words.contains("batch") && !setup.one_in_flight;
         let batch_records = settings.size("batch_records", BATCH_RECORDS_MAX)?.min(BATCH_RECORDS_MAX);

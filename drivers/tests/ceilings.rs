@@ -4,7 +4,7 @@
 mod common;
 
 use walrus_drivers::null::Null;
-use walrus_drivers::{System, Tier, dir_bytes};
+use walrus_drivers::{Durability, System, dir_bytes};
 
 #[test]
 fn null_acknowledges_everything() {
@@ -15,10 +15,10 @@ fn null_acknowledges_everything() {
 
 /// Produces with these settings and checks that the files have grown by what was sent.
 #[cfg(target_os = "linux")]
-fn raw_stores_what_was_sent(tier: Tier, settings: &toml::Table, one_in_flight: bool) {
+fn raw_stores_what_was_sent(durability: Durability, settings: &toml::Table, one_in_flight: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &[]);
-    (setup.tier, setup.one_in_flight) = (tier, one_in_flight);
+    (setup.durability, setup.one_in_flight) = (durability, one_in_flight);
     setup.settings = settings.clone();
     let session = walrus_drivers::raw::Raw.open(&setup).unwrap();
     common::produce_all(&*session, &setup);
@@ -32,14 +32,14 @@ fn raw_stores_what_was_sent(tier: Tier, settings: &toml::Table, one_in_flight: b
 #[test]
 fn raw_writes_every_byte() {
     // Strides that are prime to the sizes of all dimensions meet each value of each.
-    for (tier, stride) in [(Tier::PageCache, 7), (Tier::Synced, 17)] {
-        for settings in walrus_drivers::raw::combinations(tier).into_iter().step_by(stride) {
-            raw_stores_what_was_sent(tier, &settings, false);
+    for (durability, stride) in [(Durability::PageCache, 7), (Durability::Synced, 17)] {
+        for settings in walrus_drivers::raw::combinations(durability).into_iter().step_by(stride) {
+            raw_stores_what_was_sent(durability, &settings, false);
         }
     }
-    raw_stores_what_was_sent(Tier::PageCache, &toml::Table::new(), true);
+    raw_stores_what_was_sent(Durability::PageCache, &toml::Table::new(), true);
     let shared: toml::Table = "writers = 1\nio = 'io_uring'".parse().unwrap();
-    raw_stores_what_was_sent(Tier::PageCache, &shared, true);
+    raw_stores_what_was_sent(Durability::PageCache, &shared, true);
 }
 
 #[cfg(target_os = "linux")]
@@ -47,7 +47,7 @@ fn raw_writes_every_byte() {
 fn raw_refuses_a_synced_run_that_would_not_flush() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &[]);
-    setup.tier = Tier::Synced;
+    setup.durability = Durability::Synced;
     setup.settings.insert("flush".into(), "none".into());
     let Err(error) = walrus_drivers::raw::Raw.open(&setup) else { panic!("it was opened") };
     assert!(error.to_string().contains("dsync"), "{error}");

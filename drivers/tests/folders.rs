@@ -3,9 +3,9 @@
 
 mod common;
 
-use walrus_drivers::{Deployment, Tier, registry};
+use walrus_drivers::{Deployment, Durability, registry};
 
-fn keeps_what_it_acknowledged(name: &str, settings: &str, tier: Tier) {
+fn keeps_what_it_acknowledged(name: &str, settings: &str, durability: Durability) {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &["tuned"]);
     let system = registry::find(&setup.tools, name, Deployment::Networked).unwrap();
@@ -15,7 +15,7 @@ fn keeps_what_it_acknowledged(name: &str, settings: &str, tier: Tier) {
     }
     let file = walrus_drivers::folder::table(None, name).unwrap();
     setup.settings = file[settings].as_table().unwrap().clone();
-    setup.tier = tier;
+    setup.durability = durability;
     let mut server = common::networked_round_trip(&*system, &mut setup);
     let session = system.open(&setup).unwrap();
     assert!(session.remove_topics().unwrap());
@@ -28,14 +28,14 @@ fn keeps_what_it_acknowledged(name: &str, settings: &str, tier: Tier) {
 #[test]
 fn redis_and_valkey() {
     for name in ["redis", "valkey"] {
-        keeps_what_it_acknowledged(name, "tuned", Tier::PageCache);
-        keeps_what_it_acknowledged(name, "synced", Tier::Synced);
+        keeps_what_it_acknowledged(name, "tuned", Durability::PageCache);
+        keeps_what_it_acknowledged(name, "synced", Durability::Synced);
     }
 }
 
 #[test]
 fn nats() {
-    keeps_what_it_acknowledged("nats", "vanilla", Tier::PageCache);
-    keeps_what_it_acknowledged("nats", "tuned", Tier::PageCache);
-    keeps_what_it_acknowledged("nats", "synced", Tier::Synced);
+    keeps_what_it_acknowledged("nats", "vanilla", Durability::PageCache);
+    keeps_what_it_acknowledged("nats", "tuned", Durability::PageCache);
+    keeps_what_it_acknowledged("nats", "synced", Durability::Synced);
 }

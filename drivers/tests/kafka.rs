@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
-use walrus_drivers::{Ack, Consumer, DriverError, Server, Session, Setup, System, Tier, Tools};
+use walrus_drivers::{Ack, Consumer, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -17,7 +17,7 @@ fn setup(data_dir: &Path) -> Setup {
     Setup {
         data_dir: data_dir.to_owned(),
         topics: vec!["a".into(), "b".into()],
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         producers: 2,
         one_in_flight: false,
         in_flight_bytes: 1 << 20,
@@ -166,7 +166,7 @@ fn records_for_topics_that_are_just_created_stay_in_order() {
 fn large_records_and_one_in_flight_and_idempotence_and_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = setup(dir.path());
-    setup.tier = Tier::Synced;
+    setup.durability = Durability::Synced;
     setup.one_in_flight = true;
     setup.variant.push("idempotent".into());
     // Both producers share one librdkafka instance.

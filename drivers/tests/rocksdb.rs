@@ -5,7 +5,7 @@
 mod common;
 
 use walrus_drivers::rocksdb::{RocksDb, rocksdb_version};
-use walrus_drivers::{System, Tier, Tools};
+use walrus_drivers::{Durability, System, Tools};
 
 const VANILLA: &str = "optimize_level_style_compaction = 17179869184
 text_keys = true
@@ -25,7 +25,7 @@ fn every_variant_stores_and_reads_back() {
 fn the_synced_tier_works_too() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &["tuned", "batch"]);
-    setup.tier = Tier::Synced;
+    setup.durability = Durability::Synced;
     common::embedded_round_trip(&RocksDb, &setup);
 }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use walrus_drivers::walrus::{Baseline, Walrus};
-use walrus_drivers::{System, Tier};
+use walrus_drivers::{Durability, System};
 
 /// `walrus` beside this test's own directory, where cargo puts it.
 fn walrus_bin() -> Option<PathBuf> {
@@ -23,14 +23,14 @@ fn walrus_bin() -> Option<PathBuf> {
 #[test]
 fn acknowledged_records_survive_a_kill() {
     for variant in ["put", "append"] {
-        for tier in [Tier::PageCache, Tier::Synced] {
+        for durability in [Durability::PageCache, Durability::Synced] {
             let dir = tempfile::tempdir().unwrap();
             let mut setup = common::setup(dir.path(), &[variant]);
             setup.tools.walrus_bin = walrus_bin();
             if setup.tools.walrus_bin.is_none() {
                 return;
             }
-            setup.tier = tier;
+            setup.durability = durability;
             setup.settings = "append_bytes = 20_000\nserver = { max_segment_entries = 1000 }".parse().unwrap();
             common::networked_round_trip(&Walrus, &mut setup).stop().unwrap();
         }

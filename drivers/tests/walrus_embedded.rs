@@ -3,7 +3,7 @@
 
 mod common;
 
-use walrus_drivers::Tier;
+use walrus_drivers::Durability;
 use walrus_drivers::walrus_embedded::WalrusEmbedded;
 
 #[test]
@@ -18,10 +18,10 @@ fn it_stores_and_reads_back_over_several_segments() {
 
 #[test]
 fn it_works_one_in_flight_and_synced() {
-    for (tier, one_in_flight) in [(Tier::PageCache, true), (Tier::Synced, false)] {
+    for (durability, one_in_flight) in [(Durability::PageCache, true), (Durability::Synced, false)] {
         let dir = tempfile::tempdir().unwrap();
         let mut setup = common::setup(dir.path(), &[]);
-        (setup.tier, setup.one_in_flight) = (tier, one_in_flight);
+        (setup.durability, setup.one_in_flight) = (durability, one_in_flight);
         common::embedded_round_trip(&WalrusEmbedded, &setup);
     }
 }

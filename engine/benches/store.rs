@@ -7,16 +7,16 @@ use std::path::Path;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tempfile::TempDir;
 use walrus_client::protocol::records::put_record;
-use walrus_common::types::{SegmentUid, Tier};
-use walrus_store::{Segment, SegmentSpec, Store, StoreConfig, Take};
+use walrus_common::types::{Durability, SegmentUid};
+use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
 const RECORDS: u64 = 10_000;
 
-fn spec(number: u64, tier: Tier) -> SegmentSpec {
+fn spec(number: u64, durability: Durability) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { topic_id: 1, number },
+        uid: SegmentUid { partition_id: 1, number },
         epoch: number,
-        tier,
+        durability,
         segment_entries: 1_000_000,
         segment_bytes: 1 << 30,
     }
@@ -33,9 +33,9 @@ fn open(dir: &Path) -> Store {
 /// Appends everything in groups of 300 records and waits until it is durable in its tier.
 fn append(segment: &Segment, records: &[&[u8]]) {
     for group in records.chunks(300) {
-        segment.append_blocking(group, Take::UpToLimit).expect("there is room for every record");
+        segment.append_blocking(group, SplitPolicy::UpToLimit).expect("there is room for every record");
     }
-    segment.wait_watermark_blocking(records.len() as u64).expect("the disk takes the records");
+    segment.wait_local_end_blocking(records.len() as u64).expect("the disk takes the records");
 }
 
 /// As [`append`], the groups being lists as they come over the wire.
@@ -43,7 +43,7 @@ fn append_lists(segment: &Segment, lists: &[(Vec<u8>, u64)]) {
     for (list, count) in lists {
         segment.try_append_list(list, *count).expect("there is room for every record");
     }
-    segment.wait_watermark_blocking(RECORDS).expect("the disk takes the records");
+    segment.wait_local_end_blocking(RECORDS).expect("the disk takes the records");
 }
 
 fn lists_of(records: &[&[u8]], count: usize) -> Vec<(Vec<u8>, u64)> {
@@ -62,18 +62,18 @@ fn appends(criterion: &mut Criterion) {
     let store = open(dir.path());
     let mut number = 0;
     // Outside of the measured time.
-    let mut fresh = |tier| {
-        let last = SegmentUid { topic_id: 1, number };
+    let mut fresh = |durability| {
+        let last = SegmentUid { partition_id: 1, number };
         store.remove(last).expect("the last segment's file goes");
         number += 1;
-        store.create(spec(number, tier))
+        store.create(spec(number, durability))
     };
     let mut group = criterion.benchmark_group("append");
     group.throughput(Throughput::Elements(RECORDS)).sample_size(20);
-    for (name, tier) in [("page-cache", Tier::PageCache), ("synced", Tier::Synced)] {
+    for (name, durability) in [("page-cache", Durability::PageCache), ("synced", Durability::Synced)] {
         group.bench_function(name, |bencher| {
             bencher.iter_batched(
-                || fresh(tier),
+                || fresh(durability),
                 |segment| {
                     append(&segment, &records);
                     segment
@@ -86,7 +86,7 @@ fn appends(criterion: &mut Criterion) {
         let lists = lists_of(&records, count);
         group.bench_function(name, |bencher| {
             bencher.iter_batched(
-                || fresh(Tier::PageCache),
+                || fresh(Durability::PageCache),
                 |segment| {
                     append_lists(&segment, &lists);
                     segment
@@ -103,7 +103,7 @@ fn reads(criterion: &mut Criterion) {
     let records: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
     let dir = TempDir::new().expect("a temporary directory");
     let store = open(dir.path());
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append(&segment, &records);
     let mut group = criterion.benchmark_group("read");
     group.throughput(Throughput::Elements(RECORDS)).sample_size(20);
@@ -120,7 +120,7 @@ fn reads(criterion: &mut Criterion) {
     group.bench_function("recovery scan of an open segment", |bencher| {
         bencher.iter_batched(
             || drop(segment.clone()),
-            |()| store.recover(spec(1, Tier::PageCache)).expect("the segment is whole"),
+            |()| store.recover(spec(1, Durability::PageCache)).expect("the segment is whole"),
             BatchSize::PerIteration,
         );
     });

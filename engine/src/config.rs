@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Parser;
-use walrus_common::types::{PARTITIONS_MAX, Tier};
+use walrus_common::types::{Durability, PARTITIONS_MAX};
 use walrus_store::StoreConfig;
 
 /// The most that `--max-frame-bytes` may be.
@@ -96,8 +96,8 @@ pub struct Config {
     #[arg(long = "max-segment-bytes", env = "WALRUS_MAX_SEGMENT_BYTES", default_value_t = Config::default().segment_bytes)]
     pub segment_bytes: u64,
     /// Durability tier of a topic that does not say otherwise: `page-cache` or `synced`. Default page-cache.
-    #[arg(long = "default-tier", default_value_t = Config::default().tier)]
-    pub tier: Tier,
+    #[arg(long = "default-tier", default_value_t = Config::default().durability)]
+    pub durability: Durability,
     /// How often retention is looked at, in milliseconds. Default 10,000.
     #[arg(long, env = "WALRUS_MONITOR_CHECK_MS", default_value_t = Config::default().monitor_check_ms)]
     pub monitor_check_ms: u64,
@@ -176,7 +176,7 @@ impl Default for Config {
             group_max_session_timeout_ms: 1_800_000,
             segment_entries: 1_000_000,
             segment_bytes: 1 << 30,
-            tier: Tier::PageCache,
+            durability: Durability::PageCache,
             monitor_check_ms: 10_000,
             group_retention_ms: 7 * 24 * 3_600_000,
             disable_io_uring: false,

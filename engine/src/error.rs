@@ -27,11 +27,13 @@ pub enum ErrorKind {
         next: Offset,
     },
     /// The producer numbers its batches, and one is missing before this one. Nothing was done.
-    OutOfSequence,
+    #[serde(rename = "OutOfSequence")]
+    OutOfOrderSequence,
     /// The producer's batch is already stored, at an offset that is no longer known. Nothing was done.
     DuplicateSequence,
     /// A newer instance of the producer has written. Nothing was done.
-    OldProducer,
+    #[serde(rename = "OldProducer")]
+    InvalidProducerEpoch,
     /// No leader or no quorum is available. Nothing was done.
     NotReady,
     /// No answer arrived in time. The request may have been carried out.
@@ -57,32 +59,32 @@ impl fmt::Display for ErrorKind {
 
 /// A refused request. `Clone`, because one failed write answers many requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct BrokerError {
     /// What a program acts on.
     pub kind: ErrorKind,
     /// What a person reads.
     pub text: Arc<str>,
 }
 
-impl Refusal {
+impl BrokerError {
     /// A refusal with this text.
     pub fn new(kind: ErrorKind, text: impl Into<Arc<str>>) -> Self {
-        Refusal { kind, text: text.into() }
+        BrokerError { kind, text: text.into() }
     }
 
     /// No topic of this name.
     pub fn unknown_topic(name: &str) -> Self {
-        Refusal::new(ErrorKind::UnknownTopic, format!("there is no topic {name}"))
+        BrokerError::new(ErrorKind::UnknownTopic, format!("there is no topic {name}"))
     }
 
     /// The broker is going down; nothing was done.
     pub fn stopping() -> Self {
-        Refusal::new(ErrorKind::NotReady, "the broker is stopping")
+        BrokerError::new(ErrorKind::NotReady, "the broker is stopping")
     }
 
     /// This node has had no lease for some time, so its metadata may be stale. Nothing was done.
     pub fn isolated() -> Self {
-        Refusal::new(
+        BrokerError::new(
             ErrorKind::NotReady,
             "this node has lost contact with the majority of the cluster; use another node",
         )
@@ -90,37 +92,37 @@ impl Refusal {
 
     /// The request needs the topic's leader, and there is none.
     pub fn no_leader() -> Self {
-        Refusal::new(ErrorKind::NotReady, "the topic has no leader now; nothing was done")
+        BrokerError::new(ErrorKind::NotReady, "the topic has no leader now; nothing was done")
     }
 
     /// No node became the leader in time to store the records.
     pub fn no_leader_for_append() -> Self {
         let text = "the topic has no leader that can take records now; nothing was stored";
-        Refusal::new(ErrorKind::NotReady, text)
+        BrokerError::new(ErrorKind::NotReady, text)
     }
 
     /// The records were sent to a leader that did not answer.
     pub fn append_outcome_unknown() -> Self {
         let text = "the topic's leader was lost before it answered; the records may have been stored";
-        Refusal::new(ErrorKind::Timeout, text)
+        BrokerError::new(ErrorKind::Timeout, text)
     }
 
     /// There is no record at the offset. The text begins with the first offset that has one: clients parse it.
     pub fn out_of_range(first: Offset, next: Offset) -> Self {
         let text = format!("{first} is the first offset kept, {next} the next to be written");
-        Refusal::new(ErrorKind::OffsetOutOfRange { first, next }, text)
+        BrokerError::new(ErrorKind::OffsetOutOfRange { first, next }, text)
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for BrokerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.kind, self.text)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for BrokerError {}
 
-impl From<StoreError> for Refusal {
+impl From<StoreError> for BrokerError {
     fn from(error: StoreError) -> Self {
         let kind = match &error {
             StoreError::DiskFull => ErrorKind::DiskFull,
@@ -130,11 +132,11 @@ impl From<StoreError> for Refusal {
             StoreError::Corrupt { .. } => ErrorKind::Corrupt,
             _ => ErrorKind::Internal,
         };
-        Refusal::new(kind, error.to_string())
+        BrokerError::new(kind, error.to_string())
     }
 }
 
-impl From<MetadataError> for Refusal {
+impl From<MetadataError> for BrokerError {
     fn from(error: MetadataError) -> Self {
         let kind = match &error {
             MetadataError::Stopped | MetadataError::NoLeader | MetadataError::TooFewNodes { .. } => ErrorKind::NotReady,
@@ -142,6 +144,6 @@ impl From<MetadataError> for Refusal {
             MetadataError::Full => ErrorKind::DiskFull,
             _ => ErrorKind::Internal,
         };
-        Refusal::new(kind, error.to_string())
+        BrokerError::new(kind, error.to_string())
     }
 }

@@ -11,8 +11,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use walrus_common::types::{SegmentUid, Tier};
-use walrus_store::{Segment, SegmentSpec, Store, StoreConfig, StoreError, Take};
+use walrus_common::types::{Durability, SegmentUid};
+use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig, StoreError};
 
 /// Too large for the shared journal, so that the ring writes it.
 const RECORD: &[u8] = &[7; 100_000];
@@ -44,9 +44,9 @@ fn a_broken_ring_ends_what_it_holds_and_nothing_else() {
 
 fn spec(number: u64) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { topic_id: 1, number },
+        uid: SegmentUid { partition_id: 1, number },
         epoch: 1,
-        tier: Tier::Synced,
+        durability: Durability::Synced,
         segment_entries: 10,
         segment_bytes: 1 << 30,
     }
@@ -54,10 +54,10 @@ fn spec(number: u64) -> SegmentSpec {
 
 /// Appends a record, and waits until it is durable.
 fn append(segment: &Segment) -> Result<(), StoreError> {
-    let appended = segment.try_append(&[RECORD], Take::AllOrNone)?;
+    let appended = segment.try_append(&[RECORD], SplitPolicy::AllOrNone)?;
     let (done, ended) = channel();
     let segment = segment.clone();
-    thread::spawn(move || done.send(segment.wait_watermark_blocking(appended.first_index + 1)));
+    thread::spawn(move || done.send(segment.wait_local_end_blocking(appended.first_index + 1)));
     ended.recv_timeout(Duration::from_secs(20)).expect("a write ends, well or not")
 }
 

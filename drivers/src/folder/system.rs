@@ -6,7 +6,7 @@ use std::process::Command;
 use super::launch::{Places, launch, program};
 use super::{Folder, table, wrong};
 use crate::server_process::ServerProcess;
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tier, Tools};
+use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// Setting that goes to the server instead of the client.
 const SERVER: &str = "server";
@@ -37,7 +37,7 @@ impl FolderSystem {
 
     /// What the system has no setting for.
     fn refuse(&self, setup: &Setup) -> Result<(), DriverError> {
-        let refusal = if !self.offers(setup.tier) {
+        let refusal = if !self.offers(setup.durability) {
             Some(("has no settings with which it flushes before it acknowledges", "if it can, add a table [synced]"))
         } else if setup.nodes > 1 {
             Some(("is started as a single server", "leave it out of runs with several nodes"))
@@ -90,8 +90,8 @@ impl System for FolderSystem {
         program_name.map_or(Ok(()), |word| program(&self.name, folder, word).map(drop))
     }
 
-    fn offers(&self, tier: Tier) -> bool {
-        tier != Tier::Synced || self.has_synced
+    fn offers(&self, durability: Durability) -> bool {
+        durability != Durability::Synced || self.has_synced
     }
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {

@@ -28,7 +28,7 @@ pub use libs::{KAFKA_VERSION, default_libs_dir, ensure_libs};
 pub use on_walrus::WalrusKafka;
 pub(crate) use session::KafkaSession;
 
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tier, Tools};
+use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// The system `kafka`: its broker, and librdkafka as the client.
 #[derive(Debug, Clone, Copy, Default)]
@@ -72,7 +72,7 @@ impl System for Kafka {
 
 /// Starts the broker that the setup describes; `None` when one is there already.
 fn start_broker(setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
-    if setup.tier == Tier::Memory {
+    if setup.durability == Durability::Memory {
         return Err(DriverError::Unavailable {
             cause: "Kafka acknowledges from the page cache at the earliest".into(),
             remedy: "ask for the tier page-cache or synced".into(),
@@ -90,7 +90,7 @@ fn server_key(setup: &Setup) -> String {
         Ok(format!("kafka {} {} {}", setup.nodes, settings.jvm_flags()?.join(" "), settings.server_properties(&[])))
     });
     // Settings that are wrong fail at the start, with a better text than a key could have.
-    described.unwrap_or_else(|_| format!("{:?} {}", setup.tier, setup.settings))
+    described.unwrap_or_else(|_| format!("{:?} {}", setup.durability, setup.settings))
 }
 
 /// Longest wait for one administrative answer of a broker that is up.

@@ -198,7 +198,7 @@ pub(super) mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::{Setup, Tier, Tools};
+    use crate::{Durability, Setup, Tools};
 
     #[test]
     fn leaders_are_spread_over_all_brokers() {
@@ -217,7 +217,7 @@ pub(super) mod tests {
         Setup {
             data_dir: data_dir.to_owned(),
             topics: vec!["events".into()],
-            tier: Tier::PageCache,
+            durability: Durability::PageCache,
             producers: 1,
             one_in_flight: false,
             in_flight_bytes: 4 << 20,

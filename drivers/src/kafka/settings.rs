@@ -21,7 +21,7 @@ use std::time::Duration;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
-use crate::{DriverError, Setup, Tier};
+use crate::{DriverError, Durability, Setup};
 
 /// Largest record that broker and clients let through: 1 MiB records need more than Kafka's
 /// default of 1,048,588 bytes a batch.
@@ -56,7 +56,7 @@ const OWN_KEYS: [&str; 7] =
 pub(super) struct Settings {
     values: BTreeMap<String, String>,
     jvm: Vec<String>,
-    tier: Tier,
+    durability: Durability,
     nodes: u32,
     idempotent: bool,
     /// One record in flight, and not as a newcomer would have it: lingering would only hurt.
@@ -85,7 +85,7 @@ impl Settings {
         Ok(Settings {
             values,
             jvm,
-            tier: setup.tier,
+            durability: setup.durability,
             nodes: setup.nodes,
             idempotent: has_word("idempotent"),
             no_linger: setup.one_in_flight && !has_word("vanilla"),
@@ -148,7 +148,7 @@ impl Settings {
             lines.insert("min.insync.replicas".into(), "2".into());
         }
         lines.extend(self.with_prefix("broker.").map(|(k, v)| (k.into(), v.into())));
-        if self.tier == Tier::Synced {
+        if self.durability == Durability::Synced {
             lines.insert("log.flush.interval.messages".into(), "1".into());
         }
         lines.extend(fixed.iter().map(|(k, v)| ((*k).to_string(), v.clone())));
@@ -225,17 +225,17 @@ mod tests {
     use super::*;
     use crate::kafka::session::tests::setup;
 
-    fn settings(text: &str, tier: Tier) -> Result<Settings, DriverError> {
+    fn settings(text: &str, durability: Durability) -> Result<Settings, DriverError> {
         let mut setup = setup(std::path::Path::new("/nowhere"));
         setup.settings = text.parse().unwrap();
-        setup.tier = tier;
+        setup.durability = durability;
         Settings::new(&setup)
     }
 
     #[test]
     fn dotted_and_quoted_keys_are_the_same() {
         let text = "broker.num.io.threads = 4\n\"broker.num.network.threads\" = 2";
-        let properties = settings(text, Tier::PageCache).unwrap().server_properties(&[]);
+        let properties = settings(text, Durability::PageCache).unwrap().server_properties(&[]);
         assert!(properties.contains("num.io.threads=4\n"), "{properties}");
         assert!(properties.contains("num.network.threads=2\n"), "{properties}");
         assert!(!properties.contains("log.flush.interval.messages"));
@@ -244,13 +244,13 @@ mod tests {
     #[test]
     fn the_synced_tier_flushes_every_batch_whatever_the_profile_says() {
         let text = "broker.log.flush.interval.messages = 1000";
-        let properties = settings(text, Tier::Synced).unwrap().server_properties(&[]);
+        let properties = settings(text, Durability::Synced).unwrap().server_properties(&[]);
         assert!(properties.contains("log.flush.interval.messages=1\n"), "{properties}");
     }
 
     #[test]
     fn the_heap_and_its_regions_are_the_profiles() {
-        let flags = |text| settings(text, Tier::PageCache).unwrap().jvm_flags().unwrap();
+        let flags = |text| settings(text, Durability::PageCache).unwrap().jvm_flags().unwrap();
         let ours = flags("heap_mb = 2048\ng1_region_mb = 16");
         assert!(ours.contains(&"-Xmx2048m".into()) && ours.contains(&"-XX:G1HeapRegionSize=16m".into()), "{ours:?}");
         assert!(!flags("").iter().any(|flag| flag.contains("RegionSize")), "as Kafka ships it");
@@ -258,14 +258,14 @@ mod tests {
 
     #[test]
     fn a_mistyped_key_is_refused() {
-        let error = settings("heap = 3", Tier::PageCache).unwrap_err().to_string();
+        let error = settings("heap = 3", Durability::PageCache).unwrap_err().to_string();
         assert!(error.contains("`heap`"), "{error}");
-        assert!(settings("heap_mb = \"much\"", Tier::PageCache).unwrap().jvm_flags().is_err());
+        assert!(settings("heap_mb = \"much\"", Durability::PageCache).unwrap().jvm_flags().is_err());
     }
 
     #[test]
     fn consumers_check_crcs_even_if_a_profile_forgets() {
-        let config = settings("consumer.check.crcs = false", Tier::PageCache).unwrap();
+        let config = settings("consumer.check.crcs = false", Durability::PageCache).unwrap();
         assert_eq!(config.consumer("127.0.0.1:1").get("check.crcs"), Some("true"));
     }
 }

@@ -28,7 +28,7 @@ use self::writeback::Writeback;
 use self::writer::{Flush, Mode, Writer};
 use crate::process::io_error;
 use crate::settings::Settings;
-use crate::{Ack, Consumer, Deployment, DriverError, Producer, Server, Session, Setup, System, Tier, Tools};
+use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
 /// Most buffers that a writer thread puts into one write.
 const GROUP_BUFFERS_MAX: usize = 64;
@@ -40,12 +40,12 @@ const RING_BYTES: u64 = 16 << 20;
 #[derive(Debug, Default)]
 pub struct Raw;
 
-/// The settings that are worth trying for `tier`, likely winners first. Each is a complete table
+/// The settings that are worth trying for `durability`, likely winners first. Each is a complete table
 /// for [`Setup::settings`].
-pub fn combinations(tier: Tier) -> Vec<toml::Table> {
-    let files: &[FileUse] = match tier {
-        Tier::Memory | Tier::PageCache => &[("none", false, false), ("none", true, false)],
-        Tier::Synced => {
+pub fn combinations(durability: Durability) -> Vec<toml::Table> {
+    let files: &[FileUse] = match durability {
+        Durability::Memory | Durability::PageCache => &[("none", false, false), ("none", true, false)],
+        Durability::Synced => {
             &[("dsync", true, true), ("dsync", true, false), ("dsync", false, false), ("fdatasync", false, false)]
         }
     };
@@ -115,13 +115,13 @@ impl Options {
     fn read(setup: &Setup) -> Result<Options, DriverError> {
         let settings =
             Settings::new(setup, &["writers", "buffer_bytes", "io", "flush", "direct", "ring", "queue_depth"])?;
-        let default_flush = if setup.tier == Tier::Synced { "dsync" } else { "none" };
+        let default_flush = if setup.durability == Durability::Synced { "dsync" } else { "none" };
         let flush = match settings.word("flush", default_flush, &["none", "dsync", "fdatasync"])? {
             "dsync" => Flush::Dsync,
             "fdatasync" => Flush::Fdatasync,
             _ => Flush::None,
         };
-        if setup.tier == Tier::Synced && flush == Flush::None {
+        if setup.durability == Durability::Synced && flush == Flush::None {
             return Err(DriverError::Unavailable {
                 cause: "raw would not flush in the synced tier".into(),
                 remedy: "set flush to dsync or fdatasync".into(),

@@ -22,7 +22,7 @@ use crate::protocol::Protocol;
 use crate::server_process::ServerProcess;
 use crate::settings::Settings;
 use crate::walrus::ClientSession;
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tier, Tools};
+use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// Subcommand of the harness that runs [`run`].
 pub const SUBCOMMAND: &str = "raw-server";
@@ -153,7 +153,7 @@ impl System for RawNetworked {
                 .arg(port.to_string())
                 .arg("--read-bytes")
                 .arg(read_bytes.to_string());
-            Ok(if setup.tier == Tier::Synced { launch.arg("--synced") } else { launch })
+            Ok(if setup.durability == Durability::Synced { launch.arg("--synced") } else { launch })
         };
         Ok(Some(Box::new(ServerProcess::start(start, Protocol::Walrus)?)))
     }

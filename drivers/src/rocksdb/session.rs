@@ -12,7 +12,7 @@ use super::keys::{KeyForm, KeySpace};
 use crate::process::io_error;
 use crate::settings::Settings;
 use crate::topic_batch::Runs;
-use crate::{Ack, Consumer, DriverError, Producer, Session, Setup, Tier};
+use crate::{Ack, Consumer, DriverError, Durability, Producer, Session, Setup};
 
 pub(super) struct RocksSession {
     db: Arc<DB>,
@@ -34,14 +34,14 @@ impl RocksSession {
         let has = |word: &str| setup.variant.iter().any(|variant| variant == word);
         let batch_bytes = settings.size("batch_bytes", 256 << 10)?;
         let interval_ms = settings.number("wal_sync_interval_ms", 0)?;
-        let syncer = (interval_ms > 0 && setup.tier == Tier::PageCache)
+        let syncer = (interval_ms > 0 && setup.durability == Durability::PageCache)
             .then(|| WalSyncer::start(Arc::clone(&db), Duration::from_millis(interval_ms)));
         Ok(RocksSession {
             db,
             topics: setup.topics.clone(),
             producers: setup.producers,
             key_form: if settings.flag("text_keys", false)? { KeyForm::Text } else { KeyForm::Binary },
-            sync: setup.tier == Tier::Synced,
+            sync: setup.durability == Durability::Synced,
             batch_bytes: if has("batch") && !setup.one_in_flight { batch_bytes } else { 0 },
             fetch_bytes: settings.size("fetch_bytes", 1 << 20)?,
             syncer,
@@ -71,7 +71,7 @@ fn options(setup: &Setup, settings: Settings<'_>) -> Result<Options, DriverError
     if budget > 0 {
         options.optimize_level_style_compaction(budget);
     }
-    options.set_manual_wal_flush(setup.tier == Tier::Memory);
+    options.set_manual_wal_flush(setup.durability == Durability::Memory);
     options.get_options_from_string(options_text(&setup.settings)).map_err(failed)
 }
 

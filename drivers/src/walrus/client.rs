@@ -11,7 +11,7 @@ use super::CLIENT_SETTINGS;
 use super::producer::{Form, PipelineProducer};
 use super::routed::{Route, RoutedProducer};
 use crate::settings::Settings;
-use crate::{Consumer, DriverError, Producer, Session, Setup, Tier};
+use crate::{Consumer, DriverError, Durability, Producer, Session, Setup};
 
 /// How long the broker holds a `FETCH` at the tail back. Who reads a thousand topics back waits so long at the
 /// end of each.
@@ -42,9 +42,9 @@ impl ClientSession {
         let settings = Settings::new(setup, &known)?;
         let endpoint =
             setup.endpoint.as_ref().ok_or_else(|| DriverError::System("the setup names no running server".into()))?;
-        let tier = match setup.tier {
-            Tier::Synced => types::Tier::Synced,
-            Tier::PageCache | Tier::Memory => types::Tier::PageCache,
+        let durability = match setup.durability {
+            Durability::Synced => types::Durability::Synced,
+            Durability::PageCache | Durability::Memory => types::Durability::PageCache,
         };
         let has_word = |wanted: &str| setup.variant.iter().any(|word| word == wanted);
         let append_bytes = settings.size("append_bytes", 256 << 10)?;
@@ -63,7 +63,7 @@ impl ClientSession {
             nodes: endpoint.split(',').map(ClientConfig::new).collect(),
             topics: setup.topics.clone(),
             topic_settings: TopicSettings {
-                tier: Some(tier),
+                durability: Some(durability),
                 acks: has_word("all").then_some(AckPolicy::All),
                 ..TopicSettings::default()
             },

@@ -6,7 +6,7 @@ use super::cluster::Cluster;
 use crate::process::Launch;
 use crate::protocol::Protocol;
 use crate::server_process::ServerProcess;
-use crate::{DriverError, Server, Setup, Tier, Tools};
+use crate::{DriverError, Durability, Server, Setup, Tools};
 
 /// The binary, if it is there.
 pub(super) fn binary(tools: &Tools) -> Result<&Path, DriverError> {
@@ -18,7 +18,7 @@ pub(super) fn binary(tools: &Tools) -> Result<&Path, DriverError> {
 }
 
 pub(super) fn start(setup: &Setup) -> Result<Box<dyn Server>, DriverError> {
-    if setup.tier == Tier::Memory {
+    if setup.durability == Durability::Memory {
         return Err(DriverError::Unavailable {
             cause: "Walrus never acknowledges from process memory".into(),
             remedy: "run it in the page-cache or the synced tier".into(),

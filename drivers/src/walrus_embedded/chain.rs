@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, Store};
 
 use super::failed;
@@ -11,7 +11,7 @@ use crate::DriverError;
 /// What all segments of a session have in common.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
-    pub(super) tier: Tier,
+    pub(super) durability: Durability,
     pub(super) segment_entries: u64,
     pub(super) segment_bytes: u64,
 }
@@ -19,7 +19,7 @@ pub(super) struct Limits {
 /// One topic; only its last segment takes records.
 pub(super) struct Chain {
     store: Store,
-    topic_id: u64,
+    partition_id: u64,
     limits: Limits,
     segments: Mutex<Vec<Segment>>,
 }
@@ -27,10 +27,10 @@ pub(super) struct Chain {
 /// Recovers what an earlier session left, and opens one new segment a topic.
 pub(super) fn open(store: &Store, limits: Limits, topics: usize) -> Result<Vec<Chain>, DriverError> {
     let mut chains: Vec<Chain> = (0..topics as u64)
-        .map(|topic| Chain { store: store.clone(), topic_id: topic + 1, limits, segments: Mutex::default() })
+        .map(|topic| Chain { store: store.clone(), partition_id: topic + 1, limits, segments: Mutex::default() })
         .collect();
     for uid in store.list().map_err(failed)? {
-        let Some(chain) = chains.get_mut(uid.topic_id as usize - 1) else {
+        let Some(chain) = chains.get_mut(uid.partition_id as usize - 1) else {
             continue;
         };
         let (segment, recovered) = store.recover(chain.spec(uid)).map_err(failed)?;
@@ -50,7 +50,7 @@ impl Chain {
         SegmentSpec {
             uid,
             epoch: uid.number,
-            tier: self.limits.tier,
+            durability: self.limits.durability,
             segment_entries: self.limits.segment_entries,
             segment_bytes: self.limits.segment_bytes,
         }
@@ -62,7 +62,7 @@ impl Chain {
 
     fn open_next(&self, segments: &mut Vec<Segment>) {
         let number = segments.last().map_or(0, |last| last.spec().uid.number) + 1;
-        segments.push(self.store.create(self.spec(SegmentUid { topic_id: self.topic_id, number })));
+        segments.push(self.store.create(self.spec(SegmentUid { partition_id: self.partition_id, number })));
     }
 
     /// The open segment and its position.
@@ -80,7 +80,7 @@ impl Chain {
             let segment = segments[full].clone();
             segment.close();
             let count = segment.next_index();
-            segment.wait_watermark_blocking(count).map_err(failed)?;
+            segment.wait_local_end_blocking(count).map_err(failed)?;
             segment.seal(count).map_err(failed)?;
             self.open_next(&mut segments);
         }
@@ -99,6 +99,6 @@ impl Chain {
     /// Position and index of the next record that becomes durable.
     pub(super) fn end(&self) -> (usize, u64) {
         let (position, segment) = self.last();
-        (position, segment.watermark())
+        (position, segment.local_end())
     }
 }

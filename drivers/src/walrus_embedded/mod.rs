@@ -16,9 +16,9 @@ use walrus_common::types;
 use walrus_store::{Segment, Store, StoreConfig, StoreError};
 
 use self::chain::{Chain, Limits};
-use self::unpark::wait_watermark;
+use self::unpark::wait_local_end;
 use crate::settings::Settings;
-use crate::{Ack, Consumer, Deployment, DriverError, Producer, Server, Session, Setup, System, Tier, Tools};
+use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
 /// The segment store.
 #[derive(Debug, Default)]
@@ -74,10 +74,10 @@ impl StoreSession {
         })
         .map_err(failed)?;
         let limits = Limits {
-            tier: match setup.tier {
-                Tier::Memory => return Err(no_memory_tier()),
-                Tier::PageCache => types::Tier::PageCache,
-                Tier::Synced => types::Tier::Synced,
+            durability: match setup.durability {
+                Durability::Memory => return Err(no_memory_tier()),
+                Durability::PageCache => types::Durability::PageCache,
+                Durability::Synced => types::Durability::Synced,
             },
             segment_entries: settings.number("segment_entries", 1_000_000)?,
             segment_bytes: settings.number("segment_bytes", 1 << 30)?,
@@ -157,7 +157,7 @@ impl StoreProducer<'_> {
     fn collect(&mut self, acks: &mut Vec<Ack>) {
         let mut count = 0;
         while let Some(run) = self.waiting.front() {
-            let durable = self.segment(run).watermark().saturating_sub(run.first_index).min(run.count);
+            let durable = self.segment(run).local_end().saturating_sub(run.first_index).min(run.count);
             count += durable;
             if durable < run.count {
                 self.waiting[0].first_index += durable;
@@ -177,7 +177,7 @@ impl Producer for StoreProducer<'_> {
     fn send(&mut self, topic: usize, _ticket: u64, record: &[u8]) -> Result<(), DriverError> {
         let (position, segment) = &mut self.writing[topic];
         let appended = loop {
-            match segment.append_blocking(&[record], walrus_store::Take::UpToLimit) {
+            match segment.append_blocking(&[record], walrus_store::SplitPolicy::UpToLimit) {
                 Ok(appended) if appended.count == 1 => break appended,
                 Ok(_) | Err(StoreError::Closed) => {
                     (*position, *segment) = self.chains[topic].roll_over(*position)?;
@@ -186,7 +186,7 @@ impl Producer for StoreProducer<'_> {
             }
         };
         if self.send_and_wait {
-            segment.wait_watermark_blocking(appended.first_index + 1).map_err(failed)?;
+            segment.wait_local_end_blocking(appended.first_index + 1).map_err(failed)?;
         }
         self.remember(topic, appended.first_index);
         Ok(())
@@ -199,7 +199,7 @@ impl Producer for StoreProducer<'_> {
             return Ok(());
         }
         if let Some(run) = self.waiting.front() {
-            wait_watermark(&self.segment(run), run.first_index + 1, wait).map_err(failed)?;
+            wait_local_end(&self.segment(run), run.first_index + 1, wait).map_err(failed)?;
             self.collect(acks);
         }
         Ok(())
@@ -253,7 +253,7 @@ impl Consumer for StoreConsumer<'_> {
                 return Ok(count);
             }
             let segment = self.chain.segment(self.position);
-            wait_watermark(&segment, self.index + 1, left.min(LOOK_AGAIN)).map_err(failed)?;
+            wait_local_end(&segment, self.index + 1, left.min(LOOK_AGAIN)).map_err(failed)?;
         }
     }
 }

@@ -24,12 +24,12 @@ thread_local! {
 }
 
 /// Returns once the watermark has reached `index`, or after `timeout`.
-pub(super) fn wait_watermark(segment: &Segment, index: u64, timeout: Duration) -> Result<(), StoreError> {
+pub(super) fn wait_local_end(segment: &Segment, index: u64, timeout: Duration) -> Result<(), StoreError> {
     let deadline = Instant::now() + timeout;
     WAKER.with(|waker| {
         let mut context = Context::from_waker(waker);
         loop {
-            if let Poll::Ready(outcome) = segment.poll_watermark(index, &mut context) {
+            if let Poll::Ready(outcome) = segment.poll_local_end(index, &mut context) {
                 return outcome;
             }
             let left = deadline.saturating_duration_since(Instant::now());

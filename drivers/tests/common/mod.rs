@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Ack, Producer, Server, Session, Setup, System, Tier, Tools};
+use walrus_drivers::{Ack, Durability, Producer, Server, Session, Setup, System, Tools};
 
 pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
@@ -17,7 +17,7 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
     Setup {
         data_dir: data_dir.to_owned(),
         topics: (0..TOPICS).map(|index| format!("topic-{index}")).collect(),
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         producers: PRODUCERS,
         one_in_flight: false,
         in_flight_bytes: 1 << 20,

@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 use walrus_client::{Client, ClientConfig};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::split_partition;
-use walrus_metadata::state::{NodeInfo, Phase, State, TopicInfo};
+use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
 
 use crate::broker::{Broker, status};
 use crate::groups::kafka;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// An answer is reused for this long.
 const MAX_AGE: Duration = Duration::from_millis(250);
@@ -108,12 +108,13 @@ impl ClusterView {
         })
     }
 
-    fn topic(&self, state: &State, states: &ReplicaStates, name: &str, info: &TopicInfo) -> Value {
+    fn topic(&self, state: &State, states: &ReplicaStates, name: &str, info: &PartitionInfo) -> Value {
         let last = info.last();
         // A node without a copy of the open segment knows its start only, which looks like a topic that stands still and jumps.
-        let is_known =
-            |topic: &Arc<Topic>| states.high_watermark(topic.id).is_some() || topic.chain().last().segment.is_some();
-        let topic = self.broker.log.topics.get(name).filter(is_known);
+        let is_known = |topic: &Arc<Partition>| {
+            states.high_watermark(topic.id).is_some() || topic.chain().last().segment.is_some()
+        };
+        let topic = self.broker.log.partitions.get(name).filter(is_known);
         let next_offset = topic.map(|topic| status::high_watermark(states, &topic));
         json!({
             "topic": name,
@@ -134,7 +135,7 @@ impl ClusterView {
             "fully_replicated": !states.is_under_replicated(state, info),
             "replicas_wanted": info.config.replicas,
             "write_quorum": last.write_quorum,
-            "tier": info.config.tier,
+            "tier": info.config.durability,
             "losses": info.losses,
         })
     }

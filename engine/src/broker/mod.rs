@@ -29,18 +29,18 @@ use walrus_common::platform::fd_limit;
 use walrus_common::types::{Offset, split_partition};
 
 use self::forward::generations::Senders;
-use self::forward::messages::Ask;
+use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
 use self::partition_limit::PartitionLimit;
 use self::unreachable::SilentNodes;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::groups;
 use crate::groups::cursors::CursorError;
 use crate::groups::kafka::Coordinators;
 use crate::groups::{Groups, cursors};
 use crate::log::Log;
 use crate::log::partition::reader::Read;
-use crate::log::partition::{Route, Topic};
+use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
 
@@ -95,7 +95,7 @@ pub enum Origin {
 
 /// Who asks, and how large the reply may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Asker {
+pub struct RequestContext {
     /// Who.
     pub origin: Origin,
     /// Most bytes of records for which there is memory where the reply is wanted.
@@ -104,9 +104,9 @@ pub struct Asker {
     pub patience: Option<Instant>,
 }
 
-/// The reply to an [`Ask`].
+/// The reply to an [`BrokerRequest`].
 #[derive(Debug)]
-pub enum Answer {
+pub enum BrokerResponse {
     /// It was done.
     Done,
     /// The next record of a group.
@@ -135,7 +135,7 @@ pub enum Answer {
 
 /// What to do with a request that cannot be carried out here.
 enum Elsewhere {
-    Answered(Answer),
+    Answered(BrokerResponse),
     TryAgain,
 }
 
@@ -168,42 +168,52 @@ impl Broker {
     }
 
     /// Carries out a request, here or on the node that leads the topic.
-    pub async fn ask(self: &Arc<Self>, ask: Ask<'_>, asker: Asker) -> Result<Answer, Refusal> {
-        let is_client = asker.origin == Origin::Client;
-        if is_client && let Ask::Groups { topic } = ask {
-            return Box::pin(self.groups_of(topic, asker)).await;
+    pub async fn ask(
+        self: &Arc<Self>,
+        ask: BrokerRequest<'_>,
+        context: RequestContext,
+    ) -> Result<BrokerResponse, BrokerError> {
+        let is_client = context.origin == Origin::Client;
+        if is_client && let BrokerRequest::Groups { topic } = ask {
+            return Box::pin(self.groups_of(topic, context)).await;
         }
-        let is_whole = is_client && matches!(ask, Ask::Next { .. } | Ask::Seek { .. } | Ask::DeleteGroup { .. });
+        let is_whole = is_client
+            && matches!(
+                ask,
+                BrokerRequest::Next { .. } | BrokerRequest::Seek { .. } | BrokerRequest::DeleteGroup { .. }
+            );
         if is_whole && let Some(partitions) = self.all_partitions(ask.topic()).await? {
-            return self.ask_all(ask, partitions, asker).await;
+            return self.ask_all(ask, partitions, context).await;
         }
-        if let Ask::Seek { topic, group, to } = ask
+        if let BrokerRequest::Seek { topic, group, to } = ask
             && is_client
-            && Box::pin(self.seek_consumers(topic, group, to, asker)).await?
+            && Box::pin(self.seek_consumers(topic, group, to, context)).await?
         {
-            return Ok(Answer::Done);
+            return Ok(BrokerResponse::Done);
         }
         match ask {
-            Ask::Next { topic, .. }
-            | Ask::Seek { topic, .. }
-            | Ask::DeleteGroup { topic, .. }
-            | Ask::Positions { topic, .. }
-            | Ask::SetPosition { topic, .. } => self.ask_leader(&ask, topic, asker).await,
-            Ask::Fetch { topic, wait_ms, .. } => {
-                let topic = self.log.topic(topic).await?;
+            BrokerRequest::Next { topic, .. }
+            | BrokerRequest::Seek { topic, .. }
+            | BrokerRequest::DeleteGroup { topic, .. }
+            | BrokerRequest::Positions { topic, .. }
+            | BrokerRequest::SetPosition { topic, .. } => self.ask_leader(&ask, topic, context).await,
+            BrokerRequest::Fetch { topic, wait_ms, .. } => {
+                let topic = self.log.partition(topic).await?;
                 if wait_ms.is_none() {
-                    return self.fetch(&ask, &topic, asker).await;
+                    return self.fetch(&ask, &topic, context).await;
                 }
                 tokio::select! {
                     biased;
-                    answer = self.fetch(&ask, &topic, asker) => answer,
+                    answer = self.fetch(&ask, &topic, context) => answer,
                     () = self.log.shutdown.stopping() => {
                         // Another node that asks for its client finds the next leader.
-                        if is_client { Err(Refusal::stopping()) } else { Ok(Answer::NotLeader) }
+                        if is_client { Err(BrokerError::stopping()) } else { Ok(BrokerResponse::NotLeader) }
                     }
                 }
             }
-            Ask::State { topic } | Ask::Groups { topic } => self.describe(&ask, topic, asker.origin).await,
+            BrokerRequest::State { topic } | BrokerRequest::Groups { topic } => {
+                self.describe(&ask, topic, context.origin).await
+            }
         }
     }
 
@@ -213,36 +223,41 @@ impl Broker {
     }
 
     /// Has the node that leads the topic carry out a request; waits, within limits, while no node does.
-    async fn ask_leader(self: &Arc<Self>, ask: &Ask<'_>, name: &str, asker: Asker) -> Result<Answer, Refusal> {
-        let deadline = asker.patience.unwrap_or_else(|| self.patience());
+    async fn ask_leader(
+        self: &Arc<Self>,
+        ask: &BrokerRequest<'_>,
+        name: &str,
+        context: RequestContext,
+    ) -> Result<BrokerResponse, BrokerError> {
+        let deadline = context.patience.unwrap_or_else(|| self.patience());
         // The other node may wait for its lease, and then for a cursor to be stored: the record of a reply that comes too
         // late is lost for its group.
         let wait = match ask {
-            Ask::Next { .. } => 2 * Duration::from_millis(self.log.config.write_wait_ms),
+            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.log.config.write_wait_ms),
             _ => Duration::ZERO,
         };
         loop {
-            let topic = self.log.topic(name).await?;
+            let topic = self.log.partition(name).await?;
             let (route, number) = topic.route_and_last();
-            match (route, asker.origin) {
-                (Route::Here, _) => match self.carry_out_here(ask, &topic, asker.reply_bytes_max).await {
+            match (route, context.origin) {
+                (Route::Here, _) => match self.carry_out_here(ask, &topic, context.reply_bytes_max).await {
                     Ok(answer) => return Ok(answer),
-                    Err(CursorError::TooLarge { bytes }) => return Ok(Answer::TooLarge { bytes }),
-                    Err(CursorError::Refused(refusal)) => return Err(refusal),
+                    Err(CursorError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
+                    Err(CursorError::Refused(rejection)) => return Err(rejection),
                     Err(CursorError::NotHere) => {}
                 },
-                (Route::Deleted, _) => return Err(Refusal::unknown_topic(name)),
+                (Route::Deleted, _) => return Err(BrokerError::unknown_topic(name)),
                 (Route::Wait, _) => {}
                 (Route::Node(node_id), Origin::Client) => {
-                    match self.pass_on(ask, &topic, node_id, asker.reply_bytes_max, wait).await? {
+                    match self.pass_on(ask, &topic, node_id, context.reply_bytes_max, wait).await? {
                         Elsewhere::Answered(answer) => return Ok(answer),
                         Elsewhere::TryAgain => {}
                     }
                 }
-                (Route::Node(_), Origin::Node) => return Ok(Answer::NotLeader),
+                (Route::Node(_), Origin::Node) => return Ok(BrokerResponse::NotLeader),
             }
             if Instant::now() >= deadline {
-                return Err(Refusal::no_leader());
+                return Err(BrokerError::no_leader());
             }
             // A lease that runs again changes nothing in the metadata, so the wait is short.
             let _ = tokio::time::timeout(TRY_AGAIN, topic.changed_since((route, number))).await;
@@ -252,48 +267,48 @@ impl Broker {
     /// Carries out a request on a cursor or a group that this node owns.
     async fn carry_out_here(
         self: &Arc<Self>,
-        ask: &Ask<'_>,
-        topic: &Arc<Topic>,
+        ask: &BrokerRequest<'_>,
+        topic: &Arc<Partition>,
         reply_bytes_max: usize,
-    ) -> Result<Answer, CursorError> {
+    ) -> Result<BrokerResponse, CursorError> {
         match *ask {
-            Ask::Seek { group, to, .. } => cursors::seek(&self.groups, topic, group, to).await?,
-            Ask::DeleteGroup { group, .. } => cursors::delete_group(&self.groups, topic, group).await?,
-            Ask::Next { group, .. } => {
+            BrokerRequest::Seek { group, to, .. } => cursors::seek(&self.groups, topic, group, to).await?,
+            BrokerRequest::DeleteGroup { group, .. } => cursors::delete_group(&self.groups, topic, group).await?,
+            BrokerRequest::Next { group, .. } => {
                 let record = cursors::next(&self.groups, topic, group, reply_bytes_max).await?;
                 let partition = split_partition(&topic.name).1;
-                let answer = |(offset, payload)| Answer::Record { partition, offset, payload };
-                return Ok(record.map_or(Answer::NoRecord, answer));
+                let answer = |(offset, payload)| BrokerResponse::Record { partition, offset, payload };
+                return Ok(record.map_or(BrokerResponse::NoRecord, answer));
             }
-            Ask::Positions { group, .. } => return self.positions_here(topic, group).await,
-            Ask::SetPosition { group, partition_id, offset, .. } => {
+            BrokerRequest::Positions { group, .. } => return self.positions_here(topic, group).await,
+            BrokerRequest::SetPosition { group, partition_id, offset, .. } => {
                 self.set_position_here(topic, group, partition_id, offset).await?;
             }
-            Ask::Fetch { .. } | Ask::State { .. } | Ask::Groups { .. } => {}
+            BrokerRequest::Fetch { .. } | BrokerRequest::State { .. } | BrokerRequest::Groups { .. } => {}
         }
-        Ok(Answer::Done)
+        Ok(BrokerResponse::Done)
     }
 
     /// Has the node that leads the topic carry out a request.
     async fn pass_on(
         &self,
-        ask: &Ask<'_>,
-        topic: &Topic,
+        ask: &BrokerRequest<'_>,
+        topic: &Partition,
         node_id: u64,
         reply_bytes_max: usize,
         wait: Duration,
-    ) -> Result<Elsewhere, Refusal> {
+    ) -> Result<Elsewhere, BrokerError> {
         let outcome = tokio::select! {
             outcome = self.forwards.ask(node_id, ask, reply_bytes_max, wait) => outcome,
             () = forward::deposed(topic, node_id) => Err(ForwardError::Unknown),
         };
         match outcome {
-            Ok(Ok(Answer::NotLeader)) | Err(ForwardError::NotSent) => Ok(Elsewhere::TryAgain),
+            Ok(Ok(BrokerResponse::NotLeader)) | Err(ForwardError::NotSent) => Ok(Elsewhere::TryAgain),
             Ok(answer) => answer.map(Elsewhere::Answered),
             // It may have moved a cursor; what changes nothing can be asked again.
             Err(ForwardError::Unknown) => match ask {
-                Ask::Next { .. } | Ask::Seek { .. } | Ask::DeleteGroup { .. } => {
-                    Err(Refusal::new(ErrorKind::Timeout, "the node that leads the topic did not answer"))
+                BrokerRequest::Next { .. } | BrokerRequest::Seek { .. } | BrokerRequest::DeleteGroup { .. } => {
+                    Err(BrokerError::new(ErrorKind::Timeout, "the node that leads the topic did not answer"))
                 }
                 _ => Ok(Elsewhere::TryAgain),
             },
@@ -301,8 +316,13 @@ impl Broker {
     }
 
     /// Describes a topic. Its leader knows most; without one, what this node knows must do.
-    async fn describe(&self, ask: &Ask<'_>, name: &str, origin: Origin) -> Result<Answer, Refusal> {
-        let topic = self.log.topic(name).await?;
+    async fn describe(
+        &self,
+        ask: &BrokerRequest<'_>,
+        name: &str,
+        origin: Origin,
+    ) -> Result<BrokerResponse, BrokerError> {
+        let topic = self.log.partition(name).await?;
         let route = topic.chain().route();
         if let (Route::Node(node_id), Origin::Client) = (route, origin)
             && let Ok(Elsewhere::Answered(answer)) = self.pass_on(ask, &topic, node_id, 0, Duration::ZERO).await
@@ -310,9 +330,9 @@ impl Broker {
             return Ok(answer);
         }
         let described = match ask {
-            Ask::Groups { .. } => groups::describe(&self.log, &topic),
+            BrokerRequest::Groups { .. } => groups::describe(&self.log, &topic),
             _ => status::topic_state(self, &topic),
         };
-        described.map(|json| Answer::Json(json.into()))
+        described.map(|json| BrokerResponse::Json(json.into()))
     }
 }

@@ -6,7 +6,7 @@
 use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::types::PARTITIONS_MAX;
 
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 
 /// Counts the partitions that this node is creating.
@@ -20,7 +20,7 @@ impl PartitionLimit {
     }
 
     /// Reserves capacity for `count` new partitions. The caller holds the permit until they are in the metadata.
-    pub(super) async fn reserve(&self, log: &Log, count: u32) -> Result<SemaphorePermit<'_>, Refusal> {
+    pub(super) async fn reserve(&self, log: &Log, count: u32) -> Result<SemaphorePermit<'_>, BrokerError> {
         assert!(count <= PARTITIONS_MAX, "the caller checks the size of a topic");
         let permit = self.in_flight.acquire_many(count).await.expect("the semaphore is never closed");
         self.check(log, 0).await?;
@@ -28,7 +28,7 @@ impl PartitionLimit {
     }
 
     /// Checks that `count` partitions fit in addition to the existing and reserved ones.
-    pub(super) async fn check(&self, log: &Log, count: u32) -> Result<(), Refusal> {
+    pub(super) async fn check(&self, log: &Log, count: u32) -> Result<(), BrokerError> {
         let limit = log.config.max_partitions;
         let fits = || {
             let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
@@ -40,7 +40,7 @@ impl PartitionLimit {
             if !fits() {
                 let text =
                     format!("the cluster is limited to {limit} partitions; delete topics, or raise --max-partitions");
-                return Err(Refusal::new(ErrorKind::BadRequest, text));
+                return Err(BrokerError::new(ErrorKind::BadRequest, text));
             }
         }
         Ok(())

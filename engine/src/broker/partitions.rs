@@ -11,9 +11,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_common::types::SeekTo;
 
-use super::forward::messages::Ask;
-use super::{Answer, Asker, Broker, TRY_AGAIN};
-use crate::error::{ErrorKind, Refusal};
+use super::forward::messages::BrokerRequest;
+use super::{Broker, BrokerResponse, RequestContext, TRY_AGAIN};
+use crate::error::{BrokerError, ErrorKind};
 use crate::groups::cursors;
 
 /// Longest pause before all partitions of a topic are asked again.
@@ -26,20 +26,20 @@ impl Broker {
     }
 
     /// How many partitions a request with this name concerns, if they are several.
-    pub(super) async fn all_partitions(&self, name: &str) -> Result<Option<u32>, Refusal> {
-        let count = self.log.topic(name).await?.partitions();
+    pub(super) async fn all_partitions(&self, name: &str) -> Result<Option<u32>, BrokerError> {
+        let count = self.log.partition(name).await?.partitions();
         Ok(Some(count).filter(|count| *count > 1 && !name.contains('/')))
     }
 
     /// The next record of a group, if it was read ahead: no wait, no I/O.
     pub fn try_next(&self, topic: &str, group: &str, bytes_max: usize) -> Option<Bytes> {
-        let first = self.log.topics.get(topic)?;
+        let first = self.log.partitions.get(topic)?;
         if first.partitions() == 1 || topic.contains('/') {
             return cursors::try_next(&self.groups, &first, group, bytes_max);
         }
         // The next partition has its turn once nothing is left that was read ahead.
         in_turn(self.read_turn.load(Ordering::Relaxed), first.partitions()).find_map(|number| {
-            let partition = self.log.topics.get(&format!("{topic}/{number}"))?;
+            let partition = self.log.partitions.get(&format!("{topic}/{number}"))?;
             cursors::try_next(&self.groups, &partition, group, bytes_max)
         })
     }
@@ -47,35 +47,36 @@ impl Broker {
     /// Carries out a request on each partition of a topic.
     pub(super) async fn ask_all(
         self: &Arc<Self>,
-        ask: Ask<'_>,
+        ask: BrokerRequest<'_>,
         partitions: u32,
-        asker: Asker,
-    ) -> Result<Answer, Refusal> {
+        context: RequestContext,
+    ) -> Result<BrokerResponse, BrokerError> {
         // All of them together wait no longer than one would.
-        let asker = Asker { patience: Some(self.patience()), ..asker };
+        let context = RequestContext { patience: Some(self.patience()), ..context };
         match ask {
-            Ask::Next { topic, group } => self.next_of_any(topic, group, partitions, asker).await,
-            Ask::Seek { topic, to: SeekTo::Offset(_), .. } => {
+            BrokerRequest::Next { topic, group } => self.next_of_any(topic, group, partitions, context).await,
+            BrokerRequest::Seek { topic, to: SeekTo::Offset(_), .. } => {
                 let text =
                     format!("each partition has offsets of its own: name one, {topic}/0 to {topic}/{}", partitions - 1);
-                Err(Refusal::new(ErrorKind::BadRequest, text))
+                Err(BrokerError::new(ErrorKind::BadRequest, text))
             }
             _ => {
                 let (mut is_done, mut missing) = (false, None);
                 for number in 0..partitions {
                     let name = format!("{}/{number}", ask.topic());
-                    match Box::pin(self.ask(ask.of(&name), asker)).await {
+                    match Box::pin(self.ask(ask.of(&name), context)).await {
                         Ok(_) => is_done = true,
                         // A group may have read only some of them.
-                        Err(refusal)
-                            if matches!(ask, Ask::DeleteGroup { .. }) && refusal.kind == ErrorKind::BadRequest =>
+                        Err(rejection)
+                            if matches!(ask, BrokerRequest::DeleteGroup { .. })
+                                && rejection.kind == ErrorKind::BadRequest =>
                         {
-                            missing = Some(refusal);
+                            missing = Some(rejection);
                         }
-                        Err(refusal) => return Err(refusal),
+                        Err(rejection) => return Err(rejection),
                     }
                 }
-                missing.filter(|_| !is_done).map_or(Ok(Answer::Done), Err)
+                missing.filter(|_| !is_done).map_or(Ok(BrokerResponse::Done), Err)
             }
         }
     }
@@ -87,15 +88,15 @@ impl Broker {
         topic: &str,
         group: &str,
         partitions: u32,
-        asker: Asker,
-    ) -> Result<Answer, Refusal> {
-        let deadline = asker.patience.unwrap_or_else(|| self.patience());
+        context: RequestContext,
+    ) -> Result<BrokerResponse, BrokerError> {
+        let deadline = context.patience.unwrap_or_else(|| self.patience());
         let turn = self.read_turn.fetch_add(1, Ordering::Relaxed);
         let mut pause = TRY_AGAIN;
         loop {
-            let asker = Asker { patience: Some(Instant::now()), ..asker };
-            match self.next_of_any_now(topic, group, in_turn(turn, partitions), asker).await {
-                Err(refusal) if refusal.kind == ErrorKind::NotReady && Instant::now() < deadline => {
+            let context = RequestContext { patience: Some(Instant::now()), ..context };
+            match self.next_of_any_now(topic, group, in_turn(turn, partitions), context).await {
+                Err(rejection) if rejection.kind == ErrorKind::NotReady && Instant::now() < deadline => {
                     tokio::time::sleep(pause.min(deadline - Instant::now())).await;
                     // There may be many partitions, and the one that lacks a leader may lack it for hours.
                     pause = (2 * pause).min(PAUSE_MAX);
@@ -110,25 +111,25 @@ impl Broker {
         topic: &str,
         group: &str,
         partitions: impl Iterator<Item = u32>,
-        asker: Asker,
-    ) -> Result<Answer, Refusal> {
+        context: RequestContext,
+    ) -> Result<BrokerResponse, BrokerError> {
         let mut refused = None;
         for number in partitions {
             let name = format!("{topic}/{number}");
-            match Box::pin(self.ask(Ask::Next { topic: &name, group }, asker)).await {
-                Ok(Answer::NoRecord) => {}
-                Ok(Answer::TooLarge { bytes }) => {
+            match Box::pin(self.ask(BrokerRequest::Next { topic: &name, group }, context)).await {
+                Ok(BrokerResponse::NoRecord) => {}
+                Ok(BrokerResponse::TooLarge { bytes }) => {
                     // The client's connection finds memory and asks again: for this record, and not for another partition's.
                     self.read_turn.fetch_sub(1, Ordering::Relaxed);
-                    return Ok(Answer::TooLarge { bytes });
+                    return Ok(BrokerResponse::TooLarge { bytes });
                 }
                 // The cursor may have moved past a record: that must not go unsaid.
-                Err(refusal) if refusal.kind == ErrorKind::Timeout => return Err(refusal),
-                Err(refusal) => refused = Some(refusal),
+                Err(rejection) if rejection.kind == ErrorKind::Timeout => return Err(rejection),
+                Err(rejection) => refused = Some(rejection),
                 answer => return answer,
             }
         }
-        refused.map_or(Ok(Answer::NoRecord), Err)
+        refused.map_or(Ok(BrokerResponse::NoRecord), Err)
     }
 }
 

@@ -13,25 +13,25 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use walrus_common::types::Offset;
 use walrus_metadata::state::SegmentAt;
-use walrus_store::Take;
+use walrus_store::SplitPolicy;
 
 use super::forward::ForwardError;
-use super::forward::messages::{Rest, Written, put_group};
+use super::forward::messages::{Remainder, Written, put_group};
 use super::{Broker, POOL_PATIENCE, TRY_AGAIN, forward, topics};
-use crate::error::Refusal;
+use crate::error::BrokerError;
 use crate::log::append::{Accepted, Blocked, try_append};
-use crate::log::partition::{Route, Topic};
+use crate::log::partition::{Partition, Route};
 
 /// The writes, topic by topic.
-pub struct Scattered<'a> {
+pub struct AppendRouter<'a> {
     groups: Vec<Group<'a>>,
     deadline: Instant,
 }
 
 /// The records of one topic.
 struct Group<'a> {
-    topic: Result<Arc<Topic>, String>,
-    take: Take,
+    topic: Result<Arc<Partition>, String>,
+    take: SplitPolicy,
     /// Not settled yet.
     rest: &'a [&'a [u8]],
     /// Who led the topic, and which segment, when that was last tried. Whatever differs from it is worth
@@ -43,7 +43,7 @@ struct Group<'a> {
 /// Records that were appended here, or settled elsewhere.
 pub enum Part {
     /// This node has appended them; they may not be committed yet.
-    Here(Arc<Topic>, Accepted),
+    Here(Arc<Partition>, Accepted),
     /// Another node has answered for them, or they were refused.
     Elsewhere {
         /// Offset of the first of them.
@@ -53,7 +53,7 @@ pub enum Part {
         /// How many are stored, from the front.
         stored: u32,
         /// Why the others are not.
-        refusal: Option<Refusal>,
+        rejection: Option<BrokerError>,
     },
 }
 
@@ -64,21 +64,21 @@ enum Step {
     Send(u64),
 }
 
-impl<'a> Scattered<'a> {
+impl<'a> AppendRouter<'a> {
     /// Nothing yet. What has found no leader within `limit` is refused.
     pub fn new(limit: Duration) -> Self {
-        Scattered { groups: Vec::new(), deadline: Instant::now() + limit }
+        AppendRouter { groups: Vec::new(), deadline: Instant::now() + limit }
     }
 
     /// Adds the records of one topic, or of a name that nobody registered.
-    pub fn add(&mut self, topic: Result<Arc<Topic>, String>, records: &'a [&'a [u8]]) {
-        self.groups.push(Group { topic, take: Take::UpToLimit, rest: records, tried: None, parts: Vec::new() });
+    pub fn add(&mut self, topic: Result<Arc<Partition>, String>, records: &'a [&'a [u8]]) {
+        self.groups.push(Group { topic, take: SplitPolicy::UpToLimit, rest: records, tried: None, parts: Vec::new() });
     }
 
     /// Adds records that are stored together or not at all.
-    pub fn add_whole(&mut self, topic: &Arc<Topic>, records: &'a [&'a [u8]]) {
+    pub fn add_whole(&mut self, topic: &Arc<Partition>, records: &'a [&'a [u8]]) {
         let topic = Ok(Arc::clone(topic));
-        self.groups.push(Group { topic, take: Take::AllOrNone, rest: records, tried: None, parts: Vec::new() });
+        self.groups.push(Group { topic, take: SplitPolicy::AllOrNone, rest: records, tried: None, parts: Vec::new() });
     }
 
     /// Stores everything, here and elsewhere; what is stored here may not be committed yet.
@@ -101,7 +101,7 @@ impl<'a> Scattered<'a> {
                 continue;
             }
             if Instant::now() >= self.deadline || broker.log.lease.is_isolated() {
-                self.groups.iter_mut().for_each(|group| group.refuse(Refusal::no_leader_for_append()));
+                self.groups.iter_mut().for_each(|group| group.refuse(BrokerError::no_leader_for_append()));
                 return;
             }
             self.wait_for_change().await;
@@ -145,7 +145,7 @@ impl<'a> Scattered<'a> {
         }
         // A task that panicked may have sent its groups.
         for index in unanswered {
-            self.groups[index].refuse(Refusal::append_outcome_unknown());
+            self.groups[index].refuse(BrokerError::append_outcome_unknown());
         }
         moved
     }
@@ -159,7 +159,7 @@ impl<'a> Scattered<'a> {
             }
             Ok(_) | Err(ForwardError::Unknown) => {
                 for index in indices {
-                    self.groups[*index].refuse(Refusal::append_outcome_unknown());
+                    self.groups[*index].refuse(BrokerError::append_outcome_unknown());
                 }
             }
         }
@@ -211,7 +211,7 @@ impl Group<'_> {
                 }
                 Err(Blocked::Elsewhere(node_id)) => return Step::Send(node_id),
                 Err(Blocked::Deleted) => self.topic = Err(topic.name.to_string()),
-                Err(Blocked::Refused(refusal)) => self.refuse(refusal),
+                Err(Blocked::Refused(rejection)) => self.refuse(rejection),
             }
         }
         Step::Done
@@ -221,23 +221,23 @@ impl Group<'_> {
         let Err(name) = &self.topic else { return };
         match topics::find_or_create(broker, name).await {
             Ok(()) => {
-                if let Some(topic) = broker.log.topics.get(name) {
+                if let Some(topic) = broker.log.partitions.get(name) {
                     self.topic = Ok(topic);
                 }
             }
-            Err(refusal) => self.refuse(refusal),
+            Err(rejection) => self.refuse(rejection),
         }
     }
 
     /// Everything that is not settled is refused.
-    fn refuse(&mut self, refusal: Refusal) {
+    fn refuse(&mut self, rejection: BrokerError) {
         let count = std::mem::take(&mut self.rest).len() as u32;
         if count > 0 {
             self.parts.push(Part::Elsewhere {
                 first_offset: Offset::default(),
                 count,
                 stored: 0,
-                refusal: Some(refusal),
+                rejection: Some(rejection),
             });
         }
     }
@@ -247,14 +247,14 @@ impl Group<'_> {
         let Written { first_offset, stored, rest } = written;
         let stored = stored.min(self.rest.len() as u32);
         if stored > 0 {
-            self.parts.push(Part::Elsewhere { first_offset, count: stored, stored, refusal: None });
+            self.parts.push(Part::Elsewhere { first_offset, count: stored, stored, rejection: None });
             self.rest = &self.rest[stored as usize..];
         }
         match rest {
-            Rest::Nothing => false,
-            Rest::NotLeader => !self.rest.is_empty(),
-            Rest::Refused(refusal) => {
-                self.refuse(refusal);
+            Remainder::Nothing => false,
+            Remainder::NotLeader => !self.rest.is_empty(),
+            Remainder::Refused(rejection) => {
+                self.refuse(rejection);
                 false
             }
         }
@@ -265,15 +265,15 @@ impl Group<'_> {
 mod tests {
     use super::*;
     use crate::log::partition::AppendState;
-    use crate::log::partition::tests::topic_named;
+    use crate::log::partition::tests::partition_named;
 
     /// At a rollover the chain is often there before the old leader's answer is.
     #[tokio::test(start_paused = true)]
     async fn a_change_while_the_answer_was_on_its_way_is_not_waited_for_again() {
-        let topic = topic_named("t");
+        let topic = partition_named("t");
         topic.change(|chain| chain.writing = AppendState::Elsewhere(2));
         let records: &[&[u8]] = &[b"record"];
-        let mut writes = Scattered::new(Duration::from_secs(5));
+        let mut writes = AppendRouter::new(Duration::from_secs(5));
         writes.add(Ok(Arc::clone(&topic)), records);
         writes.groups[0].tried = Some(topic.route_and_last());
 

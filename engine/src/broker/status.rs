@@ -6,19 +6,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde_json::{Map, Value, json};
 use walrus_common::platform::exec;
 use walrus_common::types::Offset;
-use walrus_metadata::state::{Phase, Replica, SegmentInfo, State, TopicInfo};
+use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
 use super::Broker;
-use crate::error::Refusal;
+use crate::error::BrokerError;
 use crate::log::in_sync::ReplicaStates;
-use crate::log::partition::{AppendState, Chain, Route, Topic, producer_budget};
+use crate::log::partition::{AppendState, Chain, Partition, Route, producer_budget};
 
 /// `STATE`: first the fields that the original has, then ours.
-pub fn topic_state(broker: &Broker, topic: &Topic) -> Result<Vec<u8>, Refusal> {
+pub fn topic_state(broker: &Broker, topic: &Partition) -> Result<Vec<u8>, BrokerError> {
     let name = &*topic.name;
     let value = broker.log.metadata.view(|state| state.topics.get(name).map(|info| describe(state, topic, info)));
     let value = value.map(|mut value| {
-        let of_topic = broker.log.copies.unreadable().into_iter().filter(|uid| uid.topic_id == topic.id);
+        let of_topic = broker.log.copies.unreadable().into_iter().filter(|uid| uid.partition_id == topic.id);
         value["unreadable_copies"] = of_topic.map(|uid| uid.number).collect();
         if !name.contains('/') && topic.partitions() > 1 {
             value["partition_leaders"] =
@@ -28,10 +28,10 @@ pub fn topic_state(broker: &Broker, topic: &Topic) -> Result<Vec<u8>, Refusal> {
         value["from_leader"] = broker.log.knows_tail(topic).into();
         value
     });
-    value.map(|value| value.to_string().into_bytes()).ok_or_else(|| Refusal::unknown_topic(name))
+    value.map(|value| value.to_string().into_bytes()).ok_or_else(|| BrokerError::unknown_topic(name))
 }
 
-fn describe(state: &State, topic: &Topic, info: &TopicInfo) -> Value {
+fn describe(state: &State, topic: &Partition, info: &PartitionInfo) -> Value {
     let last = info.last();
     let mut sealed = Map::new();
     let mut leaders = Map::new();
@@ -72,7 +72,7 @@ fn describe(state: &State, topic: &Topic, info: &TopicInfo) -> Value {
 
 fn phase(phase: &Phase, writing: &AppendState) -> Value {
     match (phase, writing) {
-        (_, AppendState::Refusing(refusal)) => json!({ "refusing": refusal.to_string() }),
+        (_, AppendState::Refusing(rejection)) => json!({ "refusing": rejection.to_string() }),
         (Phase::Sealing { .. }, _) => "sealing".into(),
         (_, AppendState::RollingOver) => "rolling-over".into(),
         (Phase::Open, _) => "open".into(),
@@ -90,14 +90,14 @@ fn leader(broker: &Broker, chain: &Chain) -> Value {
 }
 
 /// Returns a partition's high watermark: the leader's, or what this node knows if the leader did not report.
-pub fn high_watermark(states: &ReplicaStates, topic: &Topic) -> Offset {
+pub fn high_watermark(states: &ReplicaStates, topic: &Partition) -> Offset {
     topic.acknowledged_bounds().1.max(states.high_watermark(topic.id).unwrap_or_default())
 }
 
 /// `TOPICS`: names, heads, tails, leaders and in-sync replicas, in order of name.
 pub async fn topics(broker: &Broker) -> Vec<u8> {
     let states = broker.replica_states().await;
-    let mut topics = broker.log.topics.all();
+    let mut topics = broker.log.partitions.all();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
     // An operator needs the names to read from a survivor, so a node without a lease still lists them.
     let is_stale = !broker.log.lease.is_valid();
@@ -106,7 +106,7 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
         .map(|topic| {
             let next_offset = high_watermark(&states, topic);
             let replication = broker.log.metadata.view(|state| {
-                let (_, info) = state.topic_by_id(topic.id)?;
+                let (_, info) = state.partition_by_id(topic.id)?;
                 Some((states.in_sync(state, info), states.is_under_replicated(state, info)))
             });
             let (in_sync, is_under_replicated) = replication.unwrap_or_default();
@@ -116,7 +116,7 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
                 "first_offset": chain.first_offset,
                 "next_offset": next_offset,
                 "leader_node": if is_stale { Value::Null } else { leader(broker, &chain) },
-                "segments": chain.links.len(),
+                "segments": chain.segments.len(),
                 "in_sync": in_sync,
                 "fully_replicated": !is_under_replicated,
                 "stale": is_stale,
@@ -167,7 +167,7 @@ impl Totals {
 }
 
 /// Counts the segments of a partition for [`Totals::under_replicated`].
-fn under_replicated_segments(state: &State, info: &TopicInfo) -> usize {
+fn under_replicated_segments(state: &State, info: &PartitionInfo) -> usize {
     let wanted = state.wanted_copies(&info.config);
     let stays = |replica: &&Replica| state.exists(replica) && !state.leaving.contains(&replica.node_id);
     let has_too_few = |segment: &&SegmentInfo| {
@@ -264,7 +264,7 @@ fn ours(broker: &Broker, totals: &Totals) -> Value {
         "connections_refused": count(&counters.connections_refused),
         "connection_buffer_bytes": broker.buffers.used_bytes() + broker.replies.used_bytes(),
         "read_ahead_bytes": broker.groups.read_ahead.used_bytes(),
-        "producer_state_bytes": producer_budget::used_bytes(&broker.log.topics),
+        "producer_state_bytes": producer_budget::used_bytes(&broker.log.partitions),
         "producers_evicted": broker.log.producer_budget.evicted(),
         "group_state_bytes": broker.consumers.state_bytes(),
         "group_member_bytes": broker.consumers.member_bytes(),

@@ -10,35 +10,38 @@ use walrus_metadata::lease;
 use walrus_metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
 
 use super::Broker;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
 use crate::log::lifecycle::producer_replay;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{Call, CallReply};
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// `REGISTER`: creates a topic, or checks that the existing one has the settings that are named. Its `Ok`
 /// says that the topic exists by then, so what this node merely remembers does not do.
-pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), Refusal> {
+pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
     // Whoever asks for it first: each group belongs to one of so many partitions.
     let settings = if name == kafka::TOPIC { kafka::topic_settings() } else { settings };
-    if broker.log.topics.get(name).is_some() {
+    if broker.log.partitions.get(name).is_some() {
         broker.log.catch_up().await?;
-        if broker.log.topics.get(name).is_some() {
+        if broker.log.partitions.get(name).is_some() {
             return check_settings(broker, name, settings);
         }
     }
     if settings.partitions.is_some_and(|partitions| partitions > PARTITIONS_MAX) {
         let text = format!("a topic has at most {PARTITIONS_MAX} partitions");
-        return Err(Refusal::new(ErrorKind::BadRequest, text));
+        return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
     if name.contains('/') {
-        return Err(Refusal::new(
+        return Err(BrokerError::new(
             ErrorKind::BadRequest,
             format!("there is no partition {name}, and none can be added"),
         ));
     }
     if matches!(name, "." | "..") {
-        return Err(Refusal::new(ErrorKind::BadRequest, "a topic cannot be called `.` or `..`; choose another name"));
+        return Err(BrokerError::new(
+            ErrorKind::BadRequest,
+            "a topic cannot be called `.` or `..`; choose another name",
+        ));
     }
     let config = config_of(broker, settings);
     // Consumer groups must work in a cluster that is at its limit.
@@ -54,7 +57,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
 }
 
 /// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
-pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), Refusal> {
+pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> Result<(), BrokerError> {
     if name == kafka::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
 }
 
@@ -66,7 +69,7 @@ pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
         rotation: settings.rotation.unwrap_or(if partitions > 1 { Rotation::Balance } else { Rotation::Always }),
         compact: settings.compact.unwrap_or_default(),
         replicas: settings.replicas.unwrap_or(REPLICAS_DEFAULT),
-        tier: settings.tier.unwrap_or(broker.log.config.tier),
+        durability: settings.durability.unwrap_or(broker.log.config.durability),
         acks: settings.acks.unwrap_or_default(),
         segment_entries: settings.segment_entries.unwrap_or(broker.log.config.segment_entries),
         segment_bytes: settings.segment_bytes.unwrap_or(broker.log.config.segment_bytes),
@@ -75,7 +78,7 @@ pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
     }
 }
 
-fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), Refusal> {
+fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
     let same = broker.log.metadata.view(|state| {
         let config = &state.topics.get(name)?.config;
         let same = |asked: Option<u64>, is: u64| asked.is_none_or(|asked| asked == is);
@@ -84,7 +87,7 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
             same(settings.partitions.map(u64::from), config.partitions.into())
                 && settings.rotation.is_none_or(|rotation| rotation == config.rotation)
                 && same(settings.replicas.map(u64::from), config.replicas.into())
-                && settings.tier.is_none_or(|tier| tier == config.tier)
+                && settings.durability.is_none_or(|durability| durability == config.durability)
                 && settings.acks.is_none_or(|acks| acks == config.acks)
                 && same(settings.segment_entries, config.segment_entries)
                 && same(settings.segment_bytes, config.segment_bytes)
@@ -94,23 +97,23 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
     });
     match same {
         Some(true) => Ok(()),
-        Some(false) => Err(Refusal::new(
+        Some(false) => Err(BrokerError::new(
             ErrorKind::TopicExists,
             format!("the topic {name} exists with other settings; STATE {name} shows them"),
         )),
-        None => Err(Refusal::new(ErrorKind::NotReady, "the topic is being deleted; try again")),
+        None => Err(BrokerError::new(ErrorKind::NotReady, "the topic is being deleted; try again")),
     }
 }
 
 /// Adds partitions to a topic until it has so many.
-pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Result<(), Refusal> {
+pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
-    let topic = broker.log.topics.get(name).ok_or_else(|| Refusal::unknown_topic(name))?;
+    let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
     let existing = topic.partitions();
     if partitions <= existing || partitions > PARTITIONS_MAX {
         let text = format!("{name} has {existing} partitions; there can be more, up to {PARTITIONS_MAX}");
-        return Err(Refusal::new(ErrorKind::BadRequest, text));
+        return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
     let _reserved = broker.partition_limit.reserve(&broker.log, partitions - existing).await?;
     let (name, placements, at_ms) = (name.to_owned(), Vec::new(), now_ms());
@@ -118,60 +121,63 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
 }
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
-fn reject_internal(name: &str) -> Result<(), Refusal> {
+fn reject_internal(name: &str) -> Result<(), BrokerError> {
     if !kafka::is_internal(name) {
         return Ok(());
     }
     let text = format!("{name} is an internal topic that holds committed offsets; clients can only read it");
-    Err(Refusal::new(ErrorKind::BadRequest, text))
+    Err(BrokerError::new(ErrorKind::BadRequest, text))
 }
 
 /// Changes settings of a topic, for all its partitions.
-pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) -> Result<(), Refusal> {
+pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
     let found = broker.log.metadata.view(|state| state.topics.get(name).map(|topic| (topic.id, topic.configured)));
-    let (id, configured) = found.ok_or_else(|| Refusal::unknown_topic(name))?;
+    let (id, configured) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
     change(broker, Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes }).await
 }
 
 /// Deletes the records of a partition before `upto`, or all that there are; says which offset is the first one then. Only
 /// the leader knows how far that may be.
-pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, Refusal> {
+pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, BrokerError> {
     reject_internal(name)?;
-    let topic = broker.log.topic(name).await?;
-    let (first, tail) = broker.offsets(&topic).ok_or_else(Refusal::no_leader)?;
+    let topic = broker.log.partition(name).await?;
+    let (first, tail) = broker.offsets(&topic).ok_or_else(BrokerError::no_leader)?;
     let upto = upto.unwrap_or_else(|| topic.chain().end_of_records(tail));
     if upto > tail {
-        return Err(Refusal::out_of_range(first, tail));
+        return Err(BrokerError::out_of_range(first, tail));
     }
     producer_replay::learn_before_deletion(&broker.log, &topic).await?;
     tracing::info!(partition = name, before_offset = upto.0, "deleting records at a client's request");
-    change(broker, Command::DeleteRecords { topic_id: topic.id, upto }).await?;
+    change(broker, Command::DeleteRecords { partition_id: topic.id, upto }).await?;
     Ok(first.max(upto))
 }
 
 /// Returns once this node has followed the change.
-async fn change(broker: &Broker, command: Command) -> Result<(), Refusal> {
+async fn change(broker: &Broker, command: Command) -> Result<(), BrokerError> {
     let outcome = broker.log.metadata.propose(command).await?;
     broker.log.in_step().await;
     if outcome == Outcome::Stale {
-        return Err(Refusal::new(ErrorKind::NotReady, "the topic was changed by another request meanwhile; try again"));
+        return Err(BrokerError::new(
+            ErrorKind::NotReady,
+            "the topic was changed by another request meanwhile; try again",
+        ));
     }
     Ok(())
 }
 
 /// `DELETE`: removes a topic and its files. After its `Ok` no node takes a write into that topic.
-pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), Refusal> {
+pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError> {
     reject_internal(name)?;
     // It may have been deleted, and another one of the same name created.
     broker.log.catch_up().await?;
-    let topic = broker.log.topics.get(name).ok_or_else(|| Refusal::unknown_topic(name))?;
+    let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
     tracing::info!(topic = name, "deleting a topic at a client's request");
     let command = Command::DeleteTopic { name: name.to_owned(), id: topic.id };
     let Outcome::Deleted { leaders } = broker.log.metadata.propose(command).await? else {
-        return Err(Refusal::unknown_topic(name));
+        return Err(BrokerError::unknown_topic(name));
     };
     broker.log.in_step().await;
     let mut following = JoinSet::new();
@@ -192,8 +198,8 @@ async fn wait_until_followed(broker: &Arc<Broker>, node_id: u64) {
     let over = tokio::time::sleep(lease::WAITED);
     let index = *broker.log.metadata.applied().borrow();
     let followed = async {
-        let answer = call(&broker.log, node_id, Call::Follow { index }, &Bytes::new()).await;
-        if !matches!(answer, Ok((CallReply::Pong, _))) {
+        let answer = call(&broker.log, node_id, ReplicaRequest::Follow { index }, &Bytes::new()).await;
+        if !matches!(answer, Ok((ReplicaResponse::Pong, _))) {
             std::future::pending::<()>().await;
         }
     };
@@ -205,34 +211,34 @@ async fn wait_until_followed(broker: &Arc<Broker>, node_id: u64) {
 
 /// Resolves the target of a client's write that the local registry did not yield. The topic may have just been created
 /// on another node; otherwise `--auto-create` creates it with the defaults. Internal topics are rejected.
-pub async fn find_or_create(broker: &Broker, name: &str) -> Result<(), Refusal> {
+pub async fn find_or_create(broker: &Broker, name: &str) -> Result<(), BrokerError> {
     reject_internal(name)?;
-    match broker.log.topic(name).await {
+    match broker.log.partition(name).await {
         Ok(_) => Ok(()),
-        Err(refusal) if refusal.kind == ErrorKind::UnknownTopic && broker.log.config.auto_create => {
+        Err(rejection) if rejection.kind == ErrorKind::UnknownTopic && broker.log.config.auto_create => {
             register(broker, name, TopicSettings::default()).await
         }
-        Err(refusal) => Err(refusal),
+        Err(rejection) => Err(rejection),
     }
 }
 
 impl Broker {
     /// Removes a node from the cluster once other nodes hold what it held. If the node with this id leaves and comes
     /// back while the request is on its way, it stays. `lost`: so is its disk, and nobody waits for it.
-    pub async fn decommission(&self, node_id: u64, lost: bool) -> Result<(), Refusal> {
+    pub async fn decommission(&self, node_id: u64, lost: bool) -> Result<(), BrokerError> {
         let generation = || self.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
         let meant = generation();
         self.log.metadata.catch_up().await?;
         let stays = |state: &State| state.members() > usize::from(!state.leaving.contains(&node_id));
         let Some(generation) = generation().filter(|_| self.log.metadata.view(stays)) else {
             let text = format!("there is no node {node_id}, or it is the last one");
-            return Err(Refusal::new(ErrorKind::BadRequest, text));
+            return Err(BrokerError::new(ErrorKind::BadRequest, text));
         };
         tracing::info!(node = node_id, disk_lost = lost, "decommissioning a node at a client's request");
         let command = Command::LeaveNode { node_id, generation, lost };
         if meant != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
             let text = "the node has just come back as another one, or all others are about to leave";
-            return Err(Refusal::new(ErrorKind::NotReady, text));
+            return Err(BrokerError::new(ErrorKind::NotReady, text));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::log::Log;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::Call;
+use crate::log::rpc::messages::ReplicaRequest;
 
 /// What was found out holds for so long, however many clients ask.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ async fn ask_all(log: &Arc<Log>) -> BTreeSet<u64> {
     for node_id in others.into_iter().filter(|node_id| *node_id != log.config.node_id) {
         let log = Arc::clone(log);
         asked.spawn(async move {
-            let answer = timeout(PATIENCE, call(&log, node_id, Call::Ping, &Bytes::new())).await;
+            let answer = timeout(PATIENCE, call(&log, node_id, ReplicaRequest::Ping, &Bytes::new())).await;
             // One that refuses (its disk is full, or it has no lease just now) answers all the same.
             (!matches!(answer, Ok(Ok(_)))).then_some(node_id)
         });

@@ -18,12 +18,12 @@ pub mod kafka;
 
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::lock::lock;
-use walrus_metadata::state::{CursorInfo, TopicInfo};
+use walrus_metadata::state::{CursorInfo, PartitionInfo};
 
 use self::cursors::checkpoint::Committer;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
 use crate::memory::MemoryBudget;
 
@@ -46,14 +46,14 @@ impl Groups {
     }
 
     /// Returns the cursor of a group, and creates it if `--max-cursors` allows that. The shared cursor is exempt.
-    fn cursor(&self, cursors: &Cursors, topic: &Topic, group: &str) -> Result<Arc<Cursor>, Refusal> {
+    fn cursor(&self, cursors: &Cursors, topic: &Partition, group: &str) -> Result<Arc<Cursor>, BrokerError> {
         if let Some(cursor) = cursors.find(group) {
             return Ok(cursor);
         }
         let limit = self.log.config.max_cursors;
         if group != SHARED_GROUP && self.count_cursors() >= limit {
             let text = format!("the cluster is limited to {limit} cursors; use DELETE-GROUP, or raise --max-cursors");
-            return Err(Refusal::new(ErrorKind::Overloaded, text));
+            return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
         cursors.get(&self.log.metadata, topic.id, group)
     }
@@ -69,9 +69,9 @@ impl Groups {
 }
 
 /// `GROUPS`: each group with its committed offset, what it has not read yet, and since when it is idle.
-pub fn describe(log: &Log, topic: &Topic) -> Result<Vec<u8>, Refusal> {
+pub fn describe(log: &Log, topic: &Partition) -> Result<Vec<u8>, BrokerError> {
     let (cursors, now_ms, (first, tail)) = (topic.cursors(), now_ms(), topic.acknowledged_bounds());
-    let describe = |info: &TopicInfo, (group, at): (&String, &CursorInfo)| -> Value {
+    let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| -> Value {
         let used_ms = cursors.used_ms(group).max(at.used_ms);
         json!({
             "group": group,
@@ -81,8 +81,8 @@ pub fn describe(log: &Log, topic: &Topic) -> Result<Vec<u8>, Refusal> {
         })
     };
     let groups = log.metadata.view(|state| {
-        let (_, info) = state.topic_by_id(topic.id)?;
+        let (_, info) = state.partition_by_id(topic.id)?;
         Some(info.cursors.iter().map(|cursor| describe(info, cursor)).collect::<Value>())
     });
-    groups.map(|groups| groups.to_string().into_bytes()).ok_or_else(|| Refusal::unknown_topic(&topic.name))
+    groups.map(|groups| groups.to_string().into_bytes()).ok_or_else(|| BrokerError::unknown_topic(&topic.name))
 }

@@ -8,13 +8,13 @@ use walrus_common::records::Records;
 use walrus_common::records::kafka::RecordBatch;
 use walrus_common::types::Offset;
 use walrus_metadata::state::SegmentAt;
-use walrus_store::{Appended, Segment, StoreError, Take};
+use walrus_store::{Appended, Segment, SplitPolicy, StoreError};
 
 use super::Log;
 use super::lifecycle::rollover;
 use super::partition::producer_state::Place;
-use super::partition::{AppendState, Topic};
-use crate::error::{ErrorKind, Refusal};
+use super::partition::{AppendState, Partition};
+use crate::error::{BrokerError, ErrorKind};
 
 /// Records that have their indices; acknowledge them once they are committed.
 pub struct Accepted {
@@ -24,17 +24,17 @@ pub struct Accepted {
     pub base_offset: Offset,
     /// Index of the first of them in the segment.
     pub first_index: u64,
-    /// How many were taken, from the front; with [`Take::UpToLimit`] the rest wants the next segment.
+    /// How many were taken, from the front; with [`SplitPolicy::UpToLimit`] the rest wants the next segment.
     pub count: u64,
 }
 
 /// What became of records that were appended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settled {
+pub struct AppendOutcome {
     /// How many are committed, from the front.
     pub stored: u64,
     /// Why the others are not, or may not be.
-    pub refusal: Option<Refusal>,
+    pub rejection: Option<BrokerError>,
 }
 
 impl Accepted {
@@ -44,27 +44,27 @@ impl Accepted {
     }
 
     /// Ready once the records are committed, or will never be. Starts the rollover if the segment has failed.
-    pub fn poll_settled(&self, cx: &mut Context<'_>, log: &Arc<Log>, topic: &Arc<Topic>) -> Poll<Settled> {
+    pub fn poll_settled(&self, cx: &mut Context<'_>, log: &Arc<Log>, topic: &Arc<Partition>) -> Poll<AppendOutcome> {
         match self.segment.poll_committed(self.first_index + self.count, cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(())) => Poll::Ready(Settled { stored: self.count, refusal: None }),
+            Poll::Ready(Ok(())) => Poll::Ready(AppendOutcome { stored: self.count, rejection: None }),
             Poll::Ready(Err(error)) => Poll::Ready(self.failed(&error, log, topic)),
         }
     }
 
     /// Async form of [`Accepted::poll_settled`].
-    pub async fn settled(&self, log: &Arc<Log>, topic: &Arc<Topic>) -> Settled {
+    pub async fn settled(&self, log: &Arc<Log>, topic: &Arc<Partition>) -> AppendOutcome {
         std::future::poll_fn(|cx| self.poll_settled(cx, log, topic)).await
     }
 
     /// Records that were committed before the failure stay committed. The others never will be, or it is unknown.
     #[cold]
-    fn failed(&self, error: &StoreError, log: &Arc<Log>, topic: &Arc<Topic>) -> Settled {
+    fn failed(&self, error: &StoreError, log: &Arc<Log>, topic: &Arc<Partition>) -> AppendOutcome {
         let stored = self.segment.acknowledged_end().saturating_sub(self.first_index).min(self.count);
         if error.ends_segment() {
             rollover::start(log, topic, &self.segment, Some(error));
         }
-        Settled { stored, refusal: Some(error.clone().into()) }
+        AppendOutcome { stored, rejection: Some(error.clone().into()) }
     }
 }
 
@@ -73,7 +73,7 @@ impl Accepted {
 pub enum Blocked {
     /// The write buffers are full: wait for [`walrus_store::Store::pool_available`], then try again.
     Pool,
-    /// The next segment is being opened: wait for [`Topic::wait_writable`], then try again.
+    /// The next segment is being opened: wait for [`Partition::wait_writable`], then try again.
     RollingOver,
     /// This node may not write now; it will, or another one.
     NoLease,
@@ -86,24 +86,29 @@ pub enum Blocked {
     /// This topic object is deleted; one of the same name may exist anew.
     Deleted,
     /// Refused.
-    Refused(Refusal),
+    Refused(BrokerError),
 }
 
 /// Appends records to a topic. Starts the rollover of a segment that this fills, at once.
-pub fn try_append(log: &Arc<Log>, topic: &Arc<Topic>, records: &[&[u8]], take: Take) -> Result<Accepted, Blocked> {
+pub fn try_append(
+    log: &Arc<Log>,
+    topic: &Arc<Partition>,
+    records: &[&[u8]],
+    take: SplitPolicy,
+) -> Result<Accepted, Blocked> {
     let (segment, base_offset) = open_segment(topic)?;
     append_to(log, topic, segment, base_offset, |segment| segment.try_append(records, take))
 }
 
 /// As [`try_append`], of a list, all or none.
-pub fn try_append_list(log: &Arc<Log>, topic: &Arc<Topic>, list: Records<'_>) -> Result<Accepted, Blocked> {
+pub fn try_append_list(log: &Arc<Log>, topic: &Arc<Partition>, list: Records<'_>) -> Result<Accepted, Blocked> {
     let (segment, base_offset) = open_segment(topic)?;
     // A list on the wire has the form of a batch's records.
     append_to(log, topic, segment, base_offset, |segment| segment.try_append_list(list.as_bytes(), list.len()))
 }
 
 /// What became of a producer's batch.
-pub enum Taken {
+pub enum AppendResult {
     /// It has its indices; if it has come before, those of that time.
     Accepted(Accepted),
     /// It has come before, and is committed: this is the offset of its first record.
@@ -115,15 +120,15 @@ pub enum Taken {
 /// that this one must not pass for its first.
 pub fn try_append_batch(
     log: &Arc<Log>,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     batch: RecordBatch<'_>,
     is_behind: bool,
-) -> Result<Taken, Blocked> {
+) -> Result<AppendResult, Blocked> {
     let Some(stamp) = batch.stamp else {
         let (segment, base_offset) = open_segment(topic)?;
         let appended =
             append_to(log, topic, segment, base_offset, |segment| segment.try_append_batch(batch, base_offset));
-        return appended.map(Taken::Accepted);
+        return appended.map(AppendResult::Accepted);
     };
     // Held until its place is noted: the same batch may come through another connection.
     let mut producers = topic.producers();
@@ -137,34 +142,36 @@ pub fn try_append_batch(
     }
     let too_early = || {
         let text = "a batch that was sent before this one was refused, and has to come first";
-        Err(Blocked::Refused(Refusal::new(ErrorKind::NotReady, text)))
+        Err(Blocked::Refused(BrokerError::new(ErrorKind::NotReady, text)))
     };
     let place = match producers.place(&stamp) {
         Ok(Place::New) if is_behind && !producers.knows(&stamp) => return too_early(),
-        Err(refusal) if is_behind && refusal.kind == ErrorKind::OutOfSequence => return too_early(),
+        Err(rejection) if is_behind && rejection.kind == ErrorKind::OutOfOrderSequence => return too_early(),
         Ok(place) => place,
         // Another leader may have taken what seems to be missing. Producers give up after this answer, so it must be true.
         Err(_) if !log.knows_tail(topic) => return Err(Blocked::NoLease),
-        Err(refusal) => return Err(Blocked::Refused(refusal)),
+        Err(rejection) => return Err(Blocked::Refused(rejection)),
     };
     match place {
-        Place::Known(offset) if offset < base_offset => Ok(Taken::Stored(offset)),
+        Place::Known(offset) if offset < base_offset => Ok(AppendResult::Stored(offset)),
         Place::Known(offset) => {
             let (first_index, count) = (offset - base_offset, batch.count());
-            Ok(Taken::Accepted(Accepted { segment, base_offset, first_index, count }))
+            Ok(AppendResult::Accepted(Accepted { segment, base_offset, first_index, count }))
         }
         // The batch is committed if everything before the later batch is.
         Place::Before(offset) if offset <= base_offset + segment.committed() => {
-            Err(Blocked::Refused(Refusal::new(ErrorKind::DuplicateSequence, "the batch is already stored")))
+            Err(Blocked::Refused(BrokerError::new(ErrorKind::DuplicateSequence, "the batch is already stored")))
         }
-        Place::Before(_) => Err(Blocked::Refused(Refusal::new(ErrorKind::Timeout, "the batch is not committed yet"))),
+        Place::Before(_) => {
+            Err(Blocked::Refused(BrokerError::new(ErrorKind::Timeout, "the batch is not committed yet")))
+        }
         Place::New => {
             let append = |segment: &Segment| segment.try_append_batch(batch, base_offset);
             let accepted = append_to(log, topic, segment, base_offset, append)?;
             let is_added = producers.note(stamp, accepted.first_offset(), accepted.count, Instant::now());
             drop(producers);
-            log.producer_budget.charge(usize::from(is_added), &log.topics);
-            Ok(Taken::Accepted(accepted))
+            log.producer_budget.charge(usize::from(is_added), &log.partitions);
+            Ok(AppendResult::Accepted(accepted))
         }
     }
 }
@@ -172,10 +179,10 @@ pub fn try_append_batch(
 /// As [`try_append`], to that segment in that epoch and to no other.
 pub fn try_append_in(
     log: &Arc<Log>,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     at: SegmentAt,
     records: &[&[u8]],
-    take: Take,
+    take: SplitPolicy,
 ) -> Result<Accepted, Blocked> {
     let (segment, base_offset) = open_segment(topic)?;
     let spec = segment.spec();
@@ -186,21 +193,21 @@ pub fn try_append_in(
 }
 
 /// The segment that takes appends here, and the offset of its first record.
-fn open_segment(topic: &Topic) -> Result<(Segment, Offset), Blocked> {
+fn open_segment(topic: &Partition) -> Result<(Segment, Offset), Blocked> {
     let chain = topic.chain();
     let last = chain.last();
     match (&chain.writing, &last.segment) {
         (AppendState::Open, Some(segment)) => Ok((segment.clone(), last.base_offset)),
         (AppendState::Open, None) | (AppendState::RollingOver, _) => Err(Blocked::RollingOver),
         (AppendState::Elsewhere(node_id), _) => Err(Blocked::Elsewhere(*node_id)),
-        (AppendState::Refusing(refusal), _) => Err(Blocked::Refused(refusal.clone())),
+        (AppendState::Refusing(rejection), _) => Err(Blocked::Refused(rejection.clone())),
         (AppendState::Deleted, _) => Err(Blocked::Deleted),
     }
 }
 
 fn append_to(
     log: &Arc<Log>,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     segment: Segment,
     base_offset: Offset,
     append: impl FnOnce(&Segment) -> Result<Appended, StoreError>,
@@ -222,7 +229,7 @@ fn append_to(
         }
         // No segment would take it.
         Err(error @ StoreError::TooLarge { .. }) => {
-            Err(Blocked::Refused(Refusal::new(ErrorKind::BadRequest, error.to_string())))
+            Err(Blocked::Refused(BrokerError::new(ErrorKind::BadRequest, error.to_string())))
         }
         Err(error) if error.is_shortage() => {
             rollover::start(log, topic, &segment, Some(&error));

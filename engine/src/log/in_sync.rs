@@ -14,27 +14,27 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use walrus_common::types::{Offset, SegmentUid};
-use walrus_metadata::state::{Replica, SegmentInfo, State, TopicInfo};
+use walrus_metadata::state::{PartitionInfo, Replica, SegmentInfo, State};
 
 use super::Log;
-use super::partition::Topic;
+use super::partition::Partition;
 use super::rpc::call;
-use super::rpc::messages::{Call, CallReply, LedPartition, NodeReport};
+use super::rpc::messages::{LedPartition, NodeReport, ReplicaRequest, ReplicaResponse};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns this node's report.
 pub fn report(log: &Log) -> NodeReport {
-    let describe = |topic: &Arc<Topic>| {
+    let describe = |topic: &Arc<Partition>| {
         let uid = topic.segment_uid();
         let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
         LedPartition { uid, high_watermark: topic.acknowledged_bounds().1, lagging }
     };
     NodeReport {
-        run_id: log.metadata.run_id(),
+        incarnation_id: log.metadata.incarnation_id(),
         lagging: log.metadata.view(|state| log.backlog.lagging_partitions(state, &log.copies.me)),
-        led: log.topics.all().iter().filter(|topic| topic.is_led_here()).map(describe).collect(),
+        led: log.partitions.all().iter().filter(|topic| topic.is_led_here()).map(describe).collect(),
     }
 }
 
@@ -58,8 +58,10 @@ impl ReplicaStates {
         for node_id in nodes.into_iter().filter(|node_id| *node_id != me && !skipped.contains(node_id)) {
             let log = Arc::clone(log);
             requests.spawn(async move {
-                match tokio::time::timeout(REPORT_TIMEOUT, call(&log, node_id, Call::Report, &Bytes::new())).await {
-                    Ok(Ok((CallReply::Report(report), _))) => Some((node_id, report)),
+                match tokio::time::timeout(REPORT_TIMEOUT, call(&log, node_id, ReplicaRequest::Report, &Bytes::new()))
+                    .await
+                {
+                    Ok(Ok((ReplicaResponse::Report(report), _))) => Some((node_id, report)),
                     _ => None,
                 }
             });
@@ -73,9 +75,9 @@ impl ReplicaStates {
         let mut led: Vec<LedPartition> = nodes.values_mut().flat_map(|report| report.led.drain(..)).collect();
         // A deposed leader may still report. The report on the newest segment comes last and replaces it.
         led.sort_by_key(|partition| partition.uid);
-        let led = led.into_iter().map(|partition| (partition.uid.topic_id, partition)).collect();
+        let led = led.into_iter().map(|partition| (partition.uid.partition_id, partition)).collect();
         let mut states = ReplicaStates { nodes, led, weakest: HashMap::new() };
-        let weakest = |topic: &TopicInfo| {
+        let weakest = |topic: &PartitionInfo| {
             let healthy = |info: &SegmentInfo| {
                 let complete = info.replicas.iter().filter(|replica| !info.short.contains(&replica.node_id));
                 complete.filter(|replica| states.is_healthy(state, topic, replica)).count()
@@ -88,24 +90,24 @@ impl ReplicaStates {
     }
 
     /// Returns whether the replica's disk exists and its current process reports no missing data in the partition.
-    fn is_healthy(&self, state: &State, topic: &TopicInfo, replica: &Replica) -> bool {
-        let run_id = state.nodes.get(&replica.node_id).map(|node| node.run_id);
-        let report = self.nodes.get(&replica.node_id).filter(|report| Some(report.run_id) == run_id);
+    fn is_healthy(&self, state: &State, topic: &PartitionInfo, replica: &Replica) -> bool {
+        let incarnation_id = state.nodes.get(&replica.node_id).map(|node| node.incarnation_id);
+        let report = self.nodes.get(&replica.node_id).filter(|report| Some(report.incarnation_id) == incarnation_id);
         state.exists(replica) && report.is_some_and(|report| !report.lagging.contains(&topic.id))
     }
 
     /// Returns the followers that lag in an open segment, or `None` if its leader has not reported on it.
     pub fn lagging_followers(&self, uid: SegmentUid) -> Option<&[u64]> {
-        self.led.get(&uid.topic_id).filter(|led| led.uid == uid).map(|led| led.lagging.as_slice())
+        self.led.get(&uid.partition_id).filter(|led| led.uid == uid).map(|led| led.lagging.as_slice())
     }
 
-    fn lags_in_open_segment(&self, topic: &TopicInfo, node_id: u64) -> bool {
-        let uid = SegmentUid { topic_id: topic.id, number: topic.last().number };
+    fn lags_in_open_segment(&self, topic: &PartitionInfo, node_id: u64) -> bool {
+        let uid = SegmentUid { partition_id: topic.id, number: topic.last().number };
         self.lagging_followers(uid).is_some_and(|lagging| lagging.contains(&node_id))
     }
 
     /// Returns the node ids of a partition's in-sync replicas.
-    pub fn in_sync(&self, state: &State, topic: &TopicInfo) -> Vec<u64> {
+    pub fn in_sync(&self, state: &State, topic: &PartitionInfo) -> Vec<u64> {
         let healthy = topic.last().replicas.iter().filter(|replica| self.is_healthy(state, topic, replica));
         let current =
             healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(topic, *node_id));
@@ -113,15 +115,16 @@ impl ReplicaStates {
     }
 
     /// Returns whether a partition has fewer in-sync replicas than it should have.
-    pub fn is_under_replicated(&self, state: &State, topic: &TopicInfo) -> bool {
+    pub fn is_under_replicated(&self, state: &State, topic: &PartitionInfo) -> bool {
         self.in_sync(state, topic).len() < state.wanted_copies(&topic.config)
     }
 
     /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
     pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: u64) -> Vec<&'a str> {
-        let reported = |topic: &TopicInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&topic.id));
+        let reported =
+            |topic: &PartitionInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&topic.id));
         // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
-        let is_replica = |topic: &TopicInfo| {
+        let is_replica = |topic: &PartitionInfo| {
             topic.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica))
         };
         let lags = |topic| reported(topic) || (self.lags_in_open_segment(topic, node_id) && is_replica(topic));
@@ -129,8 +132,8 @@ impl ReplicaStates {
     }
 
     /// Returns a partition's high watermark as its leader reported it.
-    pub fn high_watermark(&self, topic_id: u64) -> Option<Offset> {
-        self.led.get(&topic_id).map(|led| led.high_watermark)
+    pub fn high_watermark(&self, partition_id: u64) -> Option<Offset> {
+        self.led.get(&partition_id).map(|led| led.high_watermark)
     }
 }
 
@@ -141,7 +144,7 @@ mod tests {
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
     fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<u64, NodeReport>)) -> Vec<u64> {
-        let healthy = |node_id: &u64| (*node_id, NodeReport { run_id: RUN_ID, ..NodeReport::default() });
+        let healthy = |node_id: &u64| (*node_id, NodeReport { incarnation_id: RUN_ID, ..NodeReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();
         change(&mut reports);
         ReplicaStates::new(state, reports).in_sync(state, &state.topics["t"])
@@ -150,12 +153,16 @@ mod tests {
     #[test]
     fn a_replica_is_in_sync_only_if_neither_it_nor_its_leader_reports_a_lag() {
         let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
-        let topic_id = state.topics["t"].id;
+        let partition_id = state.topics["t"].id;
         assert_eq!(in_sync(&state, |_| {}), [1, 2, 3]);
         assert_eq!(in_sync(&state, |reports| drop(reports.remove(&2))), [1, 3]);
-        assert_eq!(in_sync(&state, |reports| reports.get_mut(&2).expect("exists").run_id += 1), [1, 3]);
-        assert_eq!(in_sync(&state, |reports| reports.get_mut(&1).expect("exists").lagging.extend([topic_id])), [2, 3]);
-        let led = LedPartition { uid: SegmentUid { topic_id, number: 2 }, high_watermark: Offset(1), lagging: vec![3] };
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&2).expect("exists").incarnation_id += 1), [1, 3]);
+        assert_eq!(
+            in_sync(&state, |reports| reports.get_mut(&1).expect("exists").lagging.extend([partition_id])),
+            [2, 3]
+        );
+        let led =
+            LedPartition { uid: SegmentUid { partition_id, number: 2 }, high_watermark: Offset(1), lagging: vec![3] };
         assert_eq!(in_sync(&state, |reports| reports.get_mut(&1).expect("exists").led.push(led)), [1, 2]);
     }
 

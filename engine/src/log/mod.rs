@@ -31,17 +31,17 @@ use walrus_peer::pool::IdleConnections;
 use walrus_store::Store;
 
 use self::lifecycle::readiness::Backlog;
-use self::partition::Topic;
+use self::partition::Partition;
 use self::partition::producer_budget::ProducerBudget;
 use self::partition::reader::ReadBudget;
-use self::partition::registry::Topics;
+use self::partition::registry::PartitionRegistry;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Silence;
-use self::replication::local_replicas::Copies;
+use self::replication::local_replicas::LocalReplicas;
 use self::replication::queue::ReplicaQueue;
 use self::replication::recoveries::Recoveries;
 use crate::config::Config;
-use crate::error::Refusal;
+use crate::error::BrokerError;
 use crate::shutdown::Shutdown;
 
 /// Reads of sealed segments at other nodes that are under way at a time.
@@ -60,11 +60,11 @@ pub struct Log {
     /// Connections to other nodes.
     pub peers: Peers,
     /// The topics that this node knows of.
-    pub topics: Arc<Topics>,
+    pub partitions: Arc<PartitionRegistry>,
     /// Bounds the memory of their producer tables.
     pub producer_budget: ProducerBudget,
     /// This node's copies of segments that are not sealed.
-    pub copies: Arc<Copies>,
+    pub copies: Arc<LocalReplicas>,
     /// Segments that this node leads and other nodes keep copies of.
     pub led: Arc<LedSegments>,
     /// Segments that this node recovers.
@@ -95,17 +95,17 @@ impl Log {
     pub fn new(config: Config, store: Store, metadata: Metadata) -> Self {
         let applied_here = watch::Sender::new(0);
         metadata.followed_by(applied_here.subscribe());
-        let topics = Arc::<Topics>::default();
+        let partitions = Arc::<PartitionRegistry>::default();
         let me = Replica { node_id: config.node_id, disk_id: format!("{:032x}", store.disk_id()) };
         Log {
             producer_budget: ProducerBudget::new(config.producer_state_bytes),
             config,
-            copies: Arc::new(Copies::new(store.clone(), Arc::clone(&topics), me)),
+            copies: Arc::new(LocalReplicas::new(store.clone(), Arc::clone(&partitions), me)),
             store,
             lease: metadata.lease(),
             peers: metadata.peers(),
             metadata,
-            topics,
+            partitions,
             led: Arc::default(),
             recoveries: Recoveries::default(),
             queues: Mutex::default(),
@@ -138,7 +138,7 @@ impl Log {
     }
 
     /// Returns once this node's topics hold everything that was committed before the call.
-    pub async fn catch_up(&self) -> Result<(), Refusal> {
+    pub async fn catch_up(&self) -> Result<(), BrokerError> {
         self.metadata.catch_up().await?;
         self.in_step().await;
         Ok(())
@@ -147,14 +147,14 @@ impl Log {
     /// Is there nothing past the tail that this node has just looked at? Only the leader may say so, and
     /// only if its lease runs *after* the look. A lease that runs again after a pause is younger than the
     /// metadata that it came with, so these show whether the segment is still this run's own.
-    pub fn knows_tail(&self, topic: &Topic) -> bool {
-        let (at, run) = (topic.last_at(), self.metadata.run_id());
+    pub fn knows_tail(&self, partition: &Partition) -> bool {
+        let (at, run) = (partition.last_at(), self.metadata.incarnation_id());
         let is_ours = |state: &State| {
-            state.topic_by_id(at.uid.topic_id).is_some_and(|(_, info)| {
+            state.partition_by_id(at.uid.partition_id).is_some_and(|(_, info)| {
                 let last = info.last();
                 // While it is recovered, another node may open the next one at any moment.
                 last.phase == Phase::Open
-                    && (last.number, last.epoch, last.leader_run) == (at.uid.number, at.epoch, run)
+                    && (last.number, last.epoch, last.leader_incarnation) == (at.uid.number, at.epoch, run)
             })
         };
         self.lease.is_valid() && (injected_bugs::is_on(Bug::TailByLeaseAlone) || self.metadata.view(is_ours))
@@ -162,19 +162,21 @@ impl Log {
 
     /// Returns true if the partition has no leader because its last segment is being recovered. Unlike a rollover, that
     /// can take arbitrarily long.
-    pub fn is_recovering(&self, topic: &Topic) -> bool {
+    pub fn is_recovering(&self, partition: &Partition) -> bool {
         self.metadata.view(|state| {
-            state.topic_by_id(topic.id).is_some_and(|(_, info)| matches!(info.last().phase, Phase::Sealing { .. }))
+            state
+                .partition_by_id(partition.id)
+                .is_some_and(|(_, info)| matches!(info.last().phase, Phase::Sealing { .. }))
         })
     }
 
     /// The topic of this name, or the refusal that says that there is none. Before it says so, this
     /// node catches up with what was committed elsewhere.
-    pub async fn topic(&self, name: &str) -> Result<Arc<Topic>, Refusal> {
-        if let Some(topic) = self.topics.get(name) {
-            return Ok(topic);
+    pub async fn partition(&self, name: &str) -> Result<Arc<Partition>, BrokerError> {
+        if let Some(partition) = self.partitions.get(name) {
+            return Ok(partition);
         }
         self.catch_up().await?;
-        self.topics.get(name).ok_or_else(|| Refusal::unknown_topic(name))
+        self.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
-use walrus_common::records::{Form, kafka};
+use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::seal_times::Candidate;
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -16,11 +16,11 @@ use walrus_metadata::state::{Phase, Replica, State};
 use walrus_store::StoreError;
 
 use super::Log;
-use super::partition::Topic;
+use super::partition::Partition;
 use super::partition::reader::{Limits, Read, ReadError, read};
 use super::rpc::call;
-use crate::error::{ErrorKind, Refusal};
-use crate::log::rpc::messages::{Call, CallReply};
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::memory::decompression::DecoderPermit;
 
 /// Bytes that a search looks at at a time.
@@ -29,10 +29,10 @@ const SEARCH_BYTES: usize = 1 << 20;
 const HOLDER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// As [`read`], from whichever node has the records.
-pub async fn read_anywhere(log: &Arc<Log>, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
+pub async fn read_anywhere(log: &Arc<Log>, topic: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
     match read(&log.read_budget, topic, limits).await {
-        Err(ReadError::Elsewhere { number, sealed: true, refusal }) => {
-            read_elsewhere(log, topic, number, limits, refusal).await
+        Err(ReadError::Elsewhere { number, sealed: true, rejection }) => {
+            read_elsewhere(log, topic, number, limits, rejection).await
         }
         result => result,
     }
@@ -40,8 +40,8 @@ pub async fn read_anywhere(log: &Arc<Log>, topic: &Arc<Topic>, limits: Limits) -
 
 /// Where to go on if the record at `offset` could not be read because it is damaged here, and no other copy reaches so far.
 /// `None`: another attempt may help.
-pub async fn behind_damage(log: &Arc<Log>, topic: &Topic, error: &ReadError, offset: Offset) -> Option<Offset> {
-    if !matches!(error, ReadError::Refused(refusal) if refusal.kind == ErrorKind::Corrupt) {
+pub async fn behind_damage(log: &Arc<Log>, topic: &Partition, error: &ReadError, offset: Offset) -> Option<Offset> {
+    if !matches!(error, ReadError::Refused(rejection) if rejection.kind == ErrorKind::Corrupt) {
         return None;
     }
     let (number, segment, base_offset, offset) = {
@@ -50,15 +50,17 @@ pub async fn behind_damage(log: &Arc<Log>, topic: &Topic, error: &ReadError, off
         (link.number, link.segment.clone()?, link.base_offset, offset)
     };
     let find =
-        |state: &State| state.topic_by_id(topic.id)?.1.segments.iter().find(|info| info.number == number).cloned();
+        |state: &State| state.partition_by_id(topic.id)?.1.segments.iter().find(|info| info.number == number).cloned();
     let info = log.metadata.view(find)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let index = offset - base_offset;
     for replica in info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id) {
         let spec = segment_spec(topic.id, &topic.config(), &info).into();
-        let ask = Call::Held { spec, disk_id: replica.disk_id.clone(), count };
+        let ask = ReplicaRequest::Held { spec, disk_id: replica.disk_id.clone(), count };
         // Whoever does not answer may have it.
-        let Ok((CallReply::Held(held), _)) = call(log, replica.node_id, ask, &Bytes::new()).await else { return None };
+        let Ok((ReplicaResponse::Held(held), _)) = call(log, replica.node_id, ask, &Bytes::new()).await else {
+            return None;
+        };
         if held > index {
             return None;
         }
@@ -70,13 +72,17 @@ pub async fn behind_damage(log: &Arc<Log>, topic: &Topic, error: &ReadError, off
 }
 
 /// The first record whose time is `time_ms` or later, in milliseconds since 1970: its time and its offset.
-pub async fn first_since(log: &Arc<Log>, topic: &Arc<Topic>, time_ms: i64) -> Result<Option<(i64, Offset)>, Refusal> {
+pub async fn first_since(
+    log: &Arc<Log>,
+    topic: &Arc<Partition>,
+    time_ms: i64,
+) -> Result<Option<(i64, Offset)>, BrokerError> {
     let mut search = Search::begin(log, topic, time_ms);
     loop {
         let read = match read_anywhere(log, topic, search.limits(topic).await).await {
             // It has come to an end that is just moving on.
-            Err(ReadError::Elsewhere { sealed: false, refusal, .. }) if refusal.kind != ErrorKind::Corrupt => {
-                return Err(Refusal::no_leader());
+            Err(ReadError::Elsewhere { sealed: false, rejection, .. }) if rejection.kind != ErrorKind::Corrupt => {
+                return Err(BrokerError::no_leader());
             }
             read => read?,
         };
@@ -106,10 +112,10 @@ pub struct Search {
 
 impl Search {
     /// Looks for `time_ms`, in milliseconds since 1970.
-    pub fn begin(log: &Log, topic: &Topic, time_ms: i64) -> Self {
+    pub fn begin(log: &Log, topic: &Partition, time_ms: i64) -> Self {
         let since_ms = u64::try_from(time_ms).unwrap_or(0);
         let left = log.metadata.view(|state| {
-            let (_, info) = state.topic_by_id(topic.id)?;
+            let (_, info) = state.partition_by_id(topic.id)?;
             Some(Candidate::all(info, now_ms(), since_ms))
         });
         let mut left = left.unwrap_or_default();
@@ -122,7 +128,7 @@ impl Search {
     }
 
     /// What to read next.
-    pub async fn limits(&mut self, topic: &Topic) -> Limits {
+    pub async fn limits(&mut self, topic: &Partition) -> Limits {
         while self.offset >= self.end
             && let Some(next) = self.left.pop_front()
         {
@@ -140,7 +146,7 @@ impl Search {
             self.offset = self.offset.max(first.min(topic.tail()));
         }
         let offset = self.offset.max(topic.bounds().0);
-        let (max_records, max_bytes, form) = (u64::MAX, SEARCH_BYTES, Form::Kafka);
+        let (max_records, max_bytes, form) = (u64::MAX, SEARCH_BYTES, RecordFormat::Kafka);
         Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form }
     }
 
@@ -193,35 +199,40 @@ fn first_in_batch(
 /// Reads a sealed segment that this node has no sound copy of. If it should have one, it is mended.
 pub async fn read_elsewhere(
     log: &Arc<Log>,
-    topic: &Topic,
+    topic: &Partition,
     number: u64,
     limits: Limits,
-    refusal: Refusal,
+    rejection: BrokerError,
 ) -> Result<Read, ReadError> {
     let read = read_sealed(log, topic, number, limits).await?;
     // What is merely missing, the regular repair fetches.
     if read.is_some()
-        && matches!(refusal.kind, ErrorKind::Corrupt | ErrorKind::Internal)
-        && let Some(link) = topic.chain().links.iter().find(|link| link.number == number)
+        && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
+        && let Some(link) = topic.chain().segments.iter().find(|link| link.number == number)
         && link.segment.is_some()
     {
         let index = limits.offset.since(link.base_offset);
-        log.copies.note_damage(SegmentUid { topic_id: topic.id, number }, index);
+        log.copies.note_damage(SegmentUid { partition_id: topic.id, number }, index);
     }
-    read.ok_or(ReadError::Refused(refusal))
+    read.ok_or(ReadError::Refused(rejection))
 }
 
 /// Reads records of a sealed segment from any other node that has them; `None` if none answers.
-async fn read_sealed(log: &Arc<Log>, topic: &Topic, number: u64, limits: Limits) -> Result<Option<Read>, ReadError> {
+async fn read_sealed(
+    log: &Arc<Log>,
+    topic: &Partition,
+    number: u64,
+    limits: Limits,
+) -> Result<Option<Read>, ReadError> {
     // An error cannot be: nobody closes it.
     let _turn = log.fetches.acquire().await;
     let replicas: Vec<Replica> = log.metadata.view(|state| {
-        let segments = state.topic_by_id(topic.id).map(|(_, info)| info.segments.as_slice()).unwrap_or_default();
+        let segments = state.partition_by_id(topic.id).map(|(_, info)| info.segments.as_slice()).unwrap_or_default();
         let segment = segments.iter().find(|segment| segment.number == number);
         segment.map(|segment| segment.replicas.clone()).unwrap_or_default()
     });
     let index = *log.metadata.applied().borrow();
-    let fetch = Call::Records { topic_id: topic.id, limits, index };
+    let fetch = ReplicaRequest::Records { partition_id: topic.id, limits, index };
     let mut to_ask: Vec<u64> = replicas.iter().map(|replica| replica.node_id).collect();
     to_ask.retain(|node_id| *node_id != log.config.node_id);
     to_ask.sort_by_key(|node_id| log.silence.is_recent(*node_id));
@@ -231,10 +242,10 @@ async fn read_sealed(log: &Arc<Log>, topic: &Topic, number: u64, limits: Limits)
             let nothing = Bytes::new();
             let asked = call(log, node_id, fetch.clone(), &nothing);
             match tokio::time::timeout(patience, asked).await {
-                Ok(Ok((CallReply::Records { next_offset, count }, records))) if count > 0 => {
+                Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
                     return Ok(Some(Read { next_offset, count, chunks: vec![records] }));
                 }
-                Ok(Ok((CallReply::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
+                Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
                 Ok(_) => {}
                 // It may be paused, or just slow.
                 Err(_) => {

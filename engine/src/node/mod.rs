@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 use walrus_common::platform::net::{DetachedListener, TcpListener};
-use walrus_common::platform::{Machine, exec, fd_limit, net};
+use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_store::{Store, StoreError};
@@ -91,11 +91,11 @@ const CLEAN_AGAIN: Duration = Duration::from_secs(1);
 impl Node {
     /// Recovers the data directory and begins to serve.
     pub async fn start(config: Config) -> Result<Node, NodeError> {
-        Self::start_on(config, Machine::default()).await
+        Self::start_on(config, Platform::default()).await
     }
 
     /// As [`Node::start`], on a machine with other parts.
-    pub async fn start_on(config: Config, machine: Machine) -> Result<Node, NodeError> {
+    pub async fn start_on(config: Config, machine: Platform) -> Result<Node, NodeError> {
         config.validate()?;
         let address = host_port(&config.client_host, config.client_port);
         // Before the recovery, which may take long: a taken port is found at once. Clients that
@@ -205,7 +205,7 @@ impl Node {
         let left = async {
             loop {
                 let led: Vec<_> =
-                    self.broker.log.topics.all().into_iter().filter(|topic| topic.is_led_here()).collect();
+                    self.broker.log.partitions.all().into_iter().filter(|topic| topic.is_led_here()).collect();
                 if led.is_empty() {
                     return;
                 }
@@ -304,7 +304,7 @@ async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeErr
 
 async fn open(
     config: Config,
-    machine: Machine,
+    machine: Platform,
     client_address: SocketAddr,
     peer_listener: Option<DetachedListener>,
 ) -> Result<(Broker, PeerListener), NodeError> {
@@ -341,7 +341,7 @@ async fn settle(broker: Arc<Broker>, local: SocketAddr) -> Result<(), NodeError>
     };
     match &settled {
         Ok(()) => {
-            let (backend, topics) = (broker.log.store.backend(), broker.log.topics.all().len());
+            let (backend, topics) = (broker.log.store.backend(), broker.log.partitions.all().len());
             tracing::info!(address = %local, backend, topics, "ready");
         }
         Err(error) => tracing::error!(%error, "the node does not get ready"),
@@ -356,7 +356,7 @@ async fn get_ready(broker: &Arc<Broker>) -> Result<(), NodeError> {
     broker.log.in_step().await;
     let alone = broker.log.metadata.view(|state| state.nodes.len() <= 1);
     if alone {
-        for topic in broker.log.topics.all() {
+        for topic in broker.log.partitions.all() {
             topic.wait_writable().await;
         }
     }

@@ -26,7 +26,7 @@ impl Probe {
     /// and its lease runs.
     pub fn writable(&self) -> Vec<(u64, u64)> {
         let Some(broker) = self.0.upgrade() else { return Vec::new() };
-        let topics = broker.log.topics.all();
+        let topics = broker.log.partitions.all();
         let open = topics.iter().filter(|topic| broker.log.knows_tail(topic)).filter_map(|topic| {
             let chain = topic.chain();
             matches!(chain.writing, AppendState::Open).then(|| (topic.id, chain.last().number))

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 use walrus_client::Client;
-use walrus_common::platform::Machine;
-use walrus_common::types::Tier;
+use walrus_common::platform::Platform;
+use walrus_common::types::Durability;
 
 use super::Node;
 use crate::broker::Broker;
@@ -27,10 +27,10 @@ pub(crate) struct Running {
 impl Running {
     /// Starts a node on free ports.
     pub(crate) fn start(node_id: u64, dir: &Path, join: &[&Running]) -> Self {
-        Running::start_on(Machine::default(), node_id, dir, join)
+        Running::start_on(Platform::default(), node_id, dir, join)
     }
 
-    fn start_on(machine: Machine, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
+    fn start_on(machine: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let config = Config {
             node_id,
@@ -39,7 +39,7 @@ impl Running {
             raft_port: 0,
             join: join.iter().map(|running| running.node.peer_address().to_owned()).collect(),
             segment_entries: RECORDS,
-            tier: Tier::Synced,
+            durability: Durability::Synced,
             ..Config::default()
         };
         let node = runtime.block_on(Node::start_on(config, machine)).expect("the node starts");
@@ -48,11 +48,11 @@ impl Running {
 
     /// Starts nodes 1, 2, ... that all vote, each in one of the directories.
     pub(crate) fn start_cluster(dirs: &[&Path]) -> Vec<Self> {
-        Running::start_cluster_on(&vec![Machine::default(); dirs.len()], dirs)
+        Running::start_cluster_on(&vec![Platform::default(); dirs.len()], dirs)
     }
 
     /// The same, each on one of the machines.
-    pub(crate) fn start_cluster_on(machines: &[Machine], dirs: &[&Path]) -> Vec<Self> {
+    pub(crate) fn start_cluster_on(machines: &[Platform], dirs: &[&Path]) -> Vec<Self> {
         let mut nodes: Vec<Running> = Vec::new();
         for (node_id, (machine, dir)) in (1..).zip(machines.iter().zip(dirs)) {
             let first: Vec<&Running> = nodes.first().into_iter().collect();

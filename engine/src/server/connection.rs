@@ -20,11 +20,11 @@ use super::input::{Filled, Input};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::broker::{Broker, POOL_PATIENCE, TRY_AGAIN};
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::Blocked;
 use crate::log::lifecycle::producer_replay::learn;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// Pause before something is tried again for which there was no memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
@@ -41,7 +41,7 @@ pub(super) enum Close {
     /// A deadline passed that the client should have met; it is not told.
     Deadline,
     /// The stream cannot be trusted any more; the client is told why.
-    Refused(Refusal),
+    Refused(BrokerError),
     /// This node is isolated, and the client must move to another one. See [`crate::server::gate`].
     Isolated,
 }
@@ -74,7 +74,7 @@ pub(super) enum Event {
 }
 
 /// The replies that a connection owes for requests it has taken, in their order.
-pub(super) trait Owed: Default {
+pub(super) trait PendingResponses: Default {
     /// Nothing is owed.
     fn is_empty(&self) -> bool;
     /// So much is owed that no more should be read from the connection.
@@ -99,7 +99,7 @@ pub(super) struct Channel<O> {
     pub(super) broker: Arc<Broker>,
     input: Input,
     pub(super) output: Output,
-    pub(super) owed: O,
+    pub(super) pending_responses: O,
     /// Bytes that the unfinished frame at the front of the input lacks.
     pub(super) missing: usize,
     /// When the unfinished frame began, or had its last [`STRIDE_BYTES`].
@@ -114,14 +114,14 @@ pub(super) struct Channel<O> {
     alarm: Pin<Box<Sleep>>,
 }
 
-impl<O: Owed> Channel<O> {
+impl<O: PendingResponses> Channel<O> {
     pub(super) fn new(stream: TcpStream, broker: Arc<Broker>, opening: Opening) -> Self {
         let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
         Channel {
             stream,
             input: Input::of(opening.bytes),
             output: Output::default(),
-            owed: O::default(),
+            pending_responses: O::default(),
             missing: 0,
             frame_since: Some(opening.since),
             frame_bytes: 0,
@@ -213,13 +213,13 @@ impl<O: Owed> Channel<O> {
 
     /// Is there room for the replies to more requests?
     fn may_read(&self) -> bool {
-        !self.owed.is_full() && !self.output.is_full()
+        !self.pending_responses.is_full() && !self.output.is_full()
     }
 
     /// Answers what is settled, sends what the client takes, and looks at the clock.
     fn poll_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         // Pending or ready: in both cases everything possible is done and the task is registered.
-        let _ = self.owed.poll_answer(cx, &self.broker.log, &mut self.output.small);
+        let _ = self.pending_responses.poll_answer(cx, &self.broker.log, &mut self.output.small);
         if let Poll::Ready(sent) = self.output.poll_send(&self.stream, cx, &self.broker.replies) {
             sent?;
         }
@@ -259,7 +259,7 @@ impl<O: Owed> Channel<O> {
             }
         });
         let unfinished = self.frame_since.filter(|_| !self.serving).map(|since| since + frame);
-        let quiet = (!self.serving && self.owed.is_empty()).then_some(self.last_request + idle);
+        let quiet = (!self.serving && self.pending_responses.is_empty()).then_some(self.last_request + idle);
         [unsent, unfinished, quiet].into_iter().flatten().min()
     }
 
@@ -267,7 +267,7 @@ impl<O: Owed> Channel<O> {
     fn missed(&self) -> Close {
         if self.frame_since.is_some() && self.output.blocked_since().is_none() {
             let text = format!("the frame was not complete within {} ms", self.broker.log.config.frame_timeout_ms);
-            return Close::Refused(Refusal::new(ErrorKind::BadRequest, text));
+            return Close::Refused(BrokerError::new(ErrorKind::BadRequest, text));
         }
         Close::Deadline
     }
@@ -306,12 +306,12 @@ impl<O: Owed> Channel<O> {
 
     /// Waits until nothing is owed any more.
     pub(super) async fn settle(&mut self) -> Result<(), Close> {
-        if self.owed.is_empty() {
+        if self.pending_responses.is_empty() {
             return Ok(());
         }
         poll_fn(|cx| {
             self.poll_replies(cx)?;
-            if self.owed.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
+            if self.pending_responses.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
         })
         .await
     }
@@ -320,7 +320,11 @@ impl<O: Owed> Channel<O> {
     pub(super) async fn settle_and_send(&mut self) -> Result<(), Close> {
         poll_fn(|cx| {
             self.poll_replies(cx)?;
-            if self.owed.is_empty() && self.output.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
+            if self.pending_responses.is_empty() && self.output.is_empty() {
+                Poll::Ready(Ok(()))
+            } else {
+                Poll::Pending
+            }
         })
         .await
     }
@@ -342,7 +346,7 @@ impl<O: Owed> Channel<O> {
         &mut self,
         memory: &mut ReplyMemory,
         bytes: usize,
-    ) -> Result<Result<(), Refusal>, Close> {
+    ) -> Result<Result<(), BrokerError>, Close> {
         // A request that waits for memory must not hold any that others wait for.
         *memory = ReplyMemory::default();
         let deadline = Instant::now() + Duration::from_millis(self.broker.log.config.write_wait_ms);
@@ -357,11 +361,15 @@ impl<O: Owed> Channel<O> {
 
     /// Waits until an append may be tried again.
     #[cold]
-    pub(super) async fn unblock(&mut self, topic: &Arc<Topic>, blocked: Blocked) -> Result<Result<(), Refusal>, Close> {
+    pub(super) async fn unblock(
+        &mut self,
+        topic: &Arc<Partition>,
+        blocked: Blocked,
+    ) -> Result<Result<(), BrokerError>, Close> {
         let limit = Duration::from_millis(self.broker.log.config.write_wait_ms);
         match blocked {
             Blocked::NoLease | Blocked::RollingOver | Blocked::OtherSegment if self.broker.log.lease.is_isolated() => {
-                Ok(Err(Refusal::isolated()))
+                Ok(Err(BrokerError::isolated()))
             }
             Blocked::Pool => {
                 let store = self.broker.log.store.clone();
@@ -372,7 +380,7 @@ impl<O: Owed> Channel<O> {
             }
             Blocked::RollingOver | Blocked::OtherSegment => {
                 let waited = self.settling(Box::pin(tokio::time::timeout(limit, topic.wait_writable()))).await?;
-                Ok(waited.map_err(|_| Refusal::no_leader_for_append()))
+                Ok(waited.map_err(|_| BrokerError::no_leader_for_append()))
             }
             Blocked::NoLease => {
                 let broker = Arc::clone(&self.broker);
@@ -388,7 +396,7 @@ impl<O: Owed> Channel<O> {
                     }
                 };
                 let waited = self.settling(Box::pin(tokio::time::timeout(limit, may_go_on))).await?;
-                Ok(waited.map_err(|_| Refusal::no_leader_for_append()))
+                Ok(waited.map_err(|_| BrokerError::no_leader_for_append()))
             }
             Blocked::UnknownProducers => {
                 let (broker, topic) = (Arc::clone(&self.broker), Arc::clone(topic));
@@ -396,8 +404,8 @@ impl<O: Owed> Channel<O> {
             }
             // The caller passes it on; nothing is to be waited for.
             Blocked::Elsewhere(_) => Ok(Ok(())),
-            Blocked::Deleted => Ok(Err(Refusal::unknown_topic(&topic.name))),
-            Blocked::Refused(refusal) => Ok(Err(refusal)),
+            Blocked::Deleted => Ok(Err(BrokerError::unknown_topic(&topic.name))),
+            Blocked::Refused(rejection) => Ok(Err(rejection)),
         }
     }
 
@@ -405,7 +413,7 @@ impl<O: Owed> Channel<O> {
     fn park(&mut self) {
         self.input.park();
         self.output.park();
-        self.owed.park();
+        self.pending_responses.park();
     }
 
     /// Ends it in order: what is owed is sent.

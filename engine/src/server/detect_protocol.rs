@@ -24,7 +24,7 @@ const TELLING_BYTES: usize = PREFIX_BYTES + 1;
 
 /// What a client speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Language {
+pub(super) enum Protocol {
     /// Our own protocol.
     Text,
     /// Kafka's.
@@ -33,26 +33,26 @@ pub(super) enum Language {
 
 /// Only one language can begin so; `None`: more bytes have to come. Lengths that no language allows are left to ours,
 /// which says so.
-fn of(first: &[u8], kafka_bytes_max: usize) -> Option<Language> {
+fn of(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
     let length = first.first_chunk::<PREFIX_BYTES>()?;
     if kafka::frame_bytes(*length, kafka_bytes_max).is_none() {
-        return Some(Language::Text);
+        return Some(Protocol::Text);
     }
     match first.get(PREFIX_BYTES)? {
-        0 => Some(Language::Kafka),
-        _ => Some(Language::Text),
+        0 => Some(Protocol::Kafka),
+        _ => Some(Protocol::Text),
     }
 }
 
 /// Waits for the first bytes of a connection. `None`: it has ended before, or taken too long.
-pub(super) async fn hear(stream: &TcpStream, broker: &Arc<Broker>) -> Option<(Language, Opening)> {
+pub(super) async fn hear(stream: &TcpStream, broker: &Arc<Broker>) -> Option<(Protocol, Opening)> {
     let config = &broker.log.config;
     let (mut bytes, mut since) = (Vec::new(), Instant::now());
     let stopping = broker.log.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
-        if let Some(language) = of(&bytes, kafka::frame_bytes_max(config)) {
-            return Some((language, Opening { bytes, since }));
+        if let Some(protocol) = of(&bytes, kafka::frame_bytes_max(config)) {
+            return Some((protocol, Opening { bytes, since }));
         }
         let patience_ms = if bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
         let readable = poll_fn(|cx| stream.poll_read_ready(cx));
@@ -90,13 +90,13 @@ mod tests {
         let of = |first: &[u8]| of(first, 32 << 20);
         assert_eq!(of(b""), None);
         assert_eq!(of(b"\x04\0\0"), None);
-        assert_eq!(of(b"\x00\0\0\x23\0"), Some(Language::Kafka), "35 bytes of a request");
-        assert_eq!(of(b"\x04\0\0\0P"), Some(Language::Text));
-        assert_eq!(of(b"\x04\0\0\0"), Some(Language::Text), "64 MiB are too much for a request of Kafka's");
+        assert_eq!(of(b"\x00\0\0\x23\0"), Some(Protocol::Kafka), "35 bytes of a request");
+        assert_eq!(of(b"\x04\0\0\0P"), Some(Protocol::Text));
+        assert_eq!(of(b"\x04\0\0\0"), Some(Protocol::Text), "64 MiB are too much for a request of Kafka's");
         assert_eq!(of(b"\x01\0\0\0"), None, "16 MiB are not");
-        assert_eq!(of(b"\x01\0\0\0P"), Some(Language::Text));
+        assert_eq!(of(b"\x01\0\0\0P"), Some(Protocol::Text));
         for bad in [[0; 4], [0xff; 4], *b"GET "] {
-            assert_eq!(of(&bad), Some(Language::Text), "no frame of either begins so: ours says why");
+            assert_eq!(of(&bad), Some(Protocol::Text), "no frame of either begins so: ours says why");
         }
     }
 }

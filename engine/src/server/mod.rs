@@ -30,7 +30,7 @@ use walrus_client::protocol::{ErrorCode, reply};
 use walrus_common::platform::net::{TcpListener, TcpStream};
 
 use self::connection::{Channel, hang_up};
-use self::detect_protocol::Language;
+use self::detect_protocol::Protocol;
 use crate::broker::Broker;
 
 /// How long connections may take to send what they owe when the broker stops.
@@ -75,12 +75,12 @@ async fn serve(stream: TcpStream, broker: Arc<Broker>) {
     broker.counters.connections.fetch_add(1, Ordering::Relaxed);
     // Without it replies come late, and that is all.
     let _ = stream.set_nodelay(true);
-    if let Some((language, opening)) = detect_protocol::hear(&stream, &broker).await {
+    if let Some((protocol, opening)) = detect_protocol::hear(&stream, &broker).await {
         let broker = Arc::clone(&broker);
         // How it ended is the client's business; errors of note were logged where they arose.
-        let _ = match language {
-            Language::Text => text::Connection::new(Channel::new(stream, broker, opening)).run().await,
-            Language::Kafka => Box::pin(kafka::Connection::new(Channel::new(stream, broker, opening)).run()).await,
+        let _ = match protocol {
+            Protocol::Text => text::Connection::new(Channel::new(stream, broker, opening)).run().await,
+            Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(stream, broker, opening)).run()).await,
         };
     }
     broker.counters.connections.fetch_sub(1, Ordering::Relaxed);
@@ -98,7 +98,7 @@ fn turn_away(turned_away: &mut VecDeque<AbortHandle>, mut stream: TcpStream, bro
     let broker = Arc::clone(broker);
     let told = tokio::spawn(async move {
         let heard = tokio::time::timeout(SILENCE_TIME, detect_protocol::hear(&stream, &broker)).await;
-        if matches!(heard, Err(_) | Ok(Some((Language::Text, _)))) {
+        if matches!(heard, Err(_) | Ok(Some((Protocol::Text, _)))) {
             let mut frame = Vec::new();
             reply::put_err(&mut frame, ErrorCode::Overloaded, "too many connections");
             // Best effort: the new socket's buffer is empty, so this fits unless the client is gone.

@@ -1,7 +1,7 @@
 //! Memory for one reply, until it is sent.
 
 use crate::broker::Broker;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::memory::Reservation;
 
 /// A reply that is no larger needs no memory of its own.
@@ -20,12 +20,12 @@ impl ReplyMemory {
     }
 
     /// Makes room for so many bytes.
-    pub(super) fn grow(&mut self, broker: &Broker, bytes: usize) -> Result<(), Refusal> {
+    pub(super) fn grow(&mut self, broker: &Broker, bytes: usize) -> Result<(), BrokerError> {
         if bytes > self.reply_bytes_max() {
             self.reserved = None;
             self.reserved = broker.replies.try_reserve(bytes);
             if self.reserved.is_none() {
-                return Err(Refusal::new(ErrorKind::Overloaded, "too many replies are waiting to be taken"));
+                return Err(BrokerError::new(ErrorKind::Overloaded, "too many replies are waiting to be taken"));
             }
         }
         Ok(())

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
-use walrus_common::records::Form;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
 
-use super::connection::{Channel, Close, Owed};
+use super::connection::{Channel, Close, PendingResponses};
 use super::reply_memory::ReplyMemory;
-use crate::broker::forward::messages::Ask;
-use crate::broker::{Answer, Asker, Broker, Origin};
+use crate::broker::forward::messages::BrokerRequest;
+use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
 use crate::memory::Reservation;
 
 /// How long a blocked reply keeps each MiB while memory is scarce. It is several times what reading again costs.
@@ -36,7 +36,7 @@ pub(super) struct Source {
     /// Number of records that it returned.
     pub(super) count: u64,
     pub(super) max_bytes: usize,
-    pub(super) form: Form,
+    pub(super) form: RecordFormat,
 }
 
 /// Consecutive bytes of a reply.
@@ -92,12 +92,13 @@ impl Part {
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
         let reply_bytes_max = self.bytes.max(2 * broker.log.config.max_frame_bytes);
-        let asker = Asker { origin: Origin::Client, reply_bytes_max, patience: None };
+        let context = RequestContext { origin: Origin::Client, reply_bytes_max, patience: None };
         let (mut chunks, mut bytes_left) = (Vec::new(), self.bytes);
         // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
         while bytes_left > 0 && count > 0 {
-            let ask = Ask::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
-            let Ok(Answer::Records(read)) = broker.ask(ask, asker).await else { return None };
+            let ask =
+                BrokerRequest::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
+            let Ok(BrokerResponse::Records(read)) = broker.ask(ask, context).await else { return None };
             if read.count == 0 {
                 return None;
             }
@@ -120,7 +121,7 @@ fn checksum(chunks: &[Bytes]) -> u64 {
     digest.finalize()
 }
 
-impl<O: Owed> Channel<O> {
+impl<O: PendingResponses> Channel<O> {
     /// Sends `parts` after the output so far, and returns once all is sent. `memory` covers their records.
     pub(super) async fn send_parts(&mut self, parts: Vec<Part>, mut memory: ReplyMemory) -> Result<(), Close> {
         let mut parts = VecDeque::from(parts);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use walrus_common::platform::Machine;
+use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
 use walrus_store::disk::faulty::FaultDisk;
 
@@ -15,7 +15,7 @@ fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
     for node_id in 1..=3 {
         let join = nodes.iter().map(|(_, broker)| broker.peer_address()).collect();
         let disk = Arc::new(FaultDisk::default());
-        let machine = Machine { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Machine::default() };
+        let machine = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
         let change = |config: &mut walrus_engine::config::Config| (config.node_id, config.join) = (node_id, join);
         nodes.push((disk, TestBroker::start_as(change, machine)));
     }
@@ -30,15 +30,17 @@ fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
 fn what_a_node_with_a_hanging_disk_leads_is_writable_elsewhere_and_the_node_comes_back() {
     let nodes = cluster();
     let mut clients: Vec<_> = nodes.iter().map(|(_, broker)| broker.client()).collect();
-    for tier in ["page-cache", "synced"] {
+    for durability in ["page-cache", "synced"] {
         // Also that of the Raft leader.
         for node_id in 1..=3 {
             let asked = node_id % 3;
             let leader = |topic: &str, client: &mut crate::support::Raw| {
                 client.json(&format!("STATE {topic}"))["leader_node"].as_u64()
             };
-            let topic = (0..100).map(|n| format!("{tier}-{node_id}-{n}")).find(|topic| {
-                eventually("it is registered", || clients[asked].call(format!("REGISTER {topic} tier={tier}")) == "OK");
+            let topic = (0..100).map(|n| format!("{durability}-{node_id}-{n}")).find(|topic| {
+                eventually("it is registered", || {
+                    clients[asked].call(format!("REGISTER {topic} tier={durability}")) == "OK"
+                });
                 leader(topic, &mut clients[asked]) == Some(node_id as u64)
             });
             let topic = topic.expect("leaders take turns");
@@ -49,7 +51,7 @@ fn what_a_node_with_a_hanging_disk_leads_is_writable_elsewhere_and_the_node_come
             eventually("others take over", || {
                 clients[asked].call(&put) == "OK" && leader(&topic, &mut clients[asked]) != Some(node_id as u64)
             });
-            println!("{tier}, node {node_id}: writable elsewhere after {} ms", began.elapsed().as_millis());
+            println!("{durability}, node {node_id}: writable elsewhere after {} ms", began.elapsed().as_millis());
             drop(hanging);
             eventually("the node is ready again", || {
                 nodes[node_id - 1].1.client().json("METRICS")["walrus"]["ready"] == true

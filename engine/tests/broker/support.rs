@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use walrus_common::platform::Machine;
+use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
 use walrus_engine::config::Config;
 use walrus_engine::node::{Node, NodeError};
@@ -43,16 +43,16 @@ impl TestBroker {
     }
 
     pub fn start_with(change: impl FnOnce(&mut Config)) -> Self {
-        Self::start_as(change, Machine::default())
+        Self::start_as(change, Platform::default())
     }
 
     /// On another disk than the real one.
     pub fn start_on(disk: Arc<dyn Disk>) -> Self {
-        Self::start_as(|_| {}, Machine { disk, ..Machine::default() })
+        Self::start_as(|_| {}, Platform { disk, ..Platform::default() })
     }
 
     /// With other settings, on another machine.
-    pub fn start_as(change: impl FnOnce(&mut Config), machine: Machine) -> Self {
+    pub fn start_as(change: impl FnOnce(&mut Config), machine: Platform) -> Self {
         let dir = tempfile::tempdir().expect("temp dir");
         let mut config = config(dir.path());
         change(&mut config);

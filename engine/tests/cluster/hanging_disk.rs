@@ -20,7 +20,7 @@ fn every_disk_hangs_in_turn_in_the_synced_tier() {
     every_disk_hangs_in_turn("tier=synced");
 }
 
-fn every_disk_hangs_in_turn(tier: &str) {
+fn every_disk_hangs_in_turn(durability: &str) {
     let mut cluster = Cluster::prepare_here(3, &[]);
     let machine = |id| {
         let disk = cluster.node(id).data_dir();
@@ -29,7 +29,7 @@ fn every_disk_hangs_in_turn(tier: &str) {
     };
     let Some(machines) = cluster.ids().into_iter().map(machine).collect::<Option<Vec<Machine>>>() else { return };
     cluster.start_all_fresh();
-    let mut under_load = UnderLoad::start(cluster, &[tier, "segment_entries=20000"]);
+    let mut under_load = UnderLoad::start(cluster, &[durability, "segment_entries=20000"]);
     for turn in 0..6 {
         let victim = turn % 3;
         // First the device: the page cache still takes writes. Then the file system: nothing does.

@@ -22,7 +22,7 @@ fn a_topic_created_on_any_node_is_the_same_on_all() {
     for topic in state.topics.values() {
         let segment = topic.last();
         assert_eq!((segment.replicas.len(), segment.write_quorum), (3, 2));
-        assert_eq!(segment.leader_run, group.nodes[&segment.leader].run_id());
+        assert_eq!(segment.leader_incarnation, group.nodes[&segment.leader].incarnation_id());
     }
 }
 
@@ -130,12 +130,12 @@ fn a_group_of_one_is_ready_at_once_and_keeps_its_state() {
 fn a_node_that_is_to_leave_goes_once_no_segment_names_it() {
     let mut group = Group::start(3);
     let node = group.nodes[&1].clone();
-    let Outcome::Created(topic_id) = propose(&node, &create("t")) else { panic!("the name is new") };
+    let Outcome::Created(partition_id) = propose(&node, &create("t")) else { panic!("the name is new") };
     let leave = Command::LeaveNode { node_id: 3, generation: 0, lost: false };
     assert_eq!(propose(&node, &leave), Outcome::Applied(vec![true]));
     assert!(node.view(|state| state.nodes.contains_key(&3)), "its copy of the open segment is still needed");
     let closing = Closing {
-        segment: SegmentAt { uid: SegmentUid { topic_id, number: 1 }, epoch: 1 },
+        segment: SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 },
         count: 10,
         bytes: 100,
         possible_loss: false,
@@ -147,10 +147,10 @@ fn a_node_that_is_to_leave_goes_once_no_segment_names_it() {
         short: Vec::new(),
     };
     propose(&node, &Command::SealAndOpen { closings: vec![closing], at_ms: 2 });
-    let uid = SegmentUid { topic_id, number: 1 };
+    let uid = SegmentUid { partition_id, number: 1 };
     let from = node.view(|state| state.topics["t"].segments[0].replicas.clone());
     let to = from.iter().filter(|replica| replica.node_id != 3).cloned().collect();
-    propose(&node, &Command::SetReplicas { run_id: node.run_id(), uid, from, to });
+    propose(&node, &Command::SetReplicas { incarnation_id: node.incarnation_id(), uid, from, to });
     eventually("it is gone", || voters(&node) == [1, 2] && node.view(|state| !state.nodes.contains_key(&3)));
     assert!(node.view(|state| !state.holds_segments(3)));
     // Its id may come again, with an empty directory, as another voter.

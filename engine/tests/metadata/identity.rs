@@ -82,14 +82,14 @@ fn a_node_id_that_is_in_use_is_not_given_twice() {
     setup.dir = group.dir(30);
     let (sender, joined) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(open(setup).map(|(node, _)| node)));
-    let kept = group.nodes[&3].run_id();
+    let kept = group.nodes[&3].incarnation_id();
     propose(&group.nodes[&1], &create("t"));
     assert!(joined.try_recv().is_err(), "it still waits");
-    assert_eq!(group.state().nodes[&3].run_id, kept);
+    assert_eq!(group.state().nodes[&3].incarnation_id, kept);
     // Once the owner is gone, the id is free.
     group.stop_node(3);
     let other = joined.recv().expect("it answers").expect("it joins");
-    assert_ne!(other.run_id(), kept);
+    assert_ne!(other.incarnation_id(), kept);
     group.nodes.insert(3, other);
     assert_eq!(group.state().nodes[&3].generation, 1);
 }

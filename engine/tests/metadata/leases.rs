@@ -42,10 +42,10 @@ fn lose(group: &mut Group, lost: u64) -> Duration {
     let stopped = Instant::now();
     let node = &group.nodes[&watcher];
     eventually("the segment is being recovered", || {
-        let Phase::Sealing { recoverer, recoverer_run } = last(node, &topic).phase else { return false };
+        let Phase::Sealing { recoverer, recoverer_incarnation } = last(node, &topic).phase else { return false };
         assert!(!lease.is_valid(), "its lease still ran when the segment was given away");
         assert_ne!(recoverer, lost);
-        assert_eq!(recoverer_run, group.nodes[&recoverer].run_id());
+        assert_eq!(recoverer_incarnation, group.nodes[&recoverer].incarnation_id());
         true
     });
     stopped.elapsed()
@@ -72,12 +72,12 @@ fn what_an_earlier_run_led_is_recovered_at_once() {
     let mut group = Group::start(3);
     let back = if group.leader() == 3 { 2 } else { 3 };
     let topic = topic_led_by(&group, back);
-    let old_run = group.nodes[&back].run_id();
+    let old_run = group.nodes[&back].incarnation_id();
     group.stop_node(back);
     group.start_node(back, &[]);
     eventually("the segment is being recovered", || {
         let segment = last(&group.nodes[&back], &topic);
-        assert_eq!(segment.leader_run, old_run);
+        assert_eq!(segment.leader_incarnation, old_run);
         matches!(segment.phase, Phase::Sealing { .. })
     });
 }
@@ -91,8 +91,8 @@ fn a_recoverer_that_is_lost_is_replaced() {
     let mut found = None;
     for n in 0..200 {
         let topic = format!("t{n}");
-        let Outcome::Created(topic_id) = propose(&node, &create(&topic)) else { panic!("the name is new") };
-        let at = SegmentAt { uid: SegmentUid { topic_id, number: 1 }, epoch: 1 };
+        let Outcome::Created(partition_id) = propose(&node, &create(&topic)) else { panic!("the name is new") };
+        let at = SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 };
         propose(&node, &Command::BeginSeal { segments: vec![at], recoverers: Vec::new() });
         if matches!(last(&node, &topic).phase, Phase::Sealing { recoverer, .. } if recoverer == lost) {
             found = Some(topic);

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use walrus_common::types::{AckPolicy, Rotation, RunMark, Tier};
+use walrus_common::types::{AckPolicy, DirectoryStamp, Durability, Rotation};
 use walrus_metadata::state::{Command, Outcome, Placement, State, TopicConfig};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
@@ -80,7 +80,7 @@ impl Group {
             client_address: format!("client {node_id}"),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
             address_is_known: false,
-            mark: RunMark::default(),
+            mark: DirectoryStamp::default(),
             member: None,
             election_ms: self.election_ms.clone(),
         }
@@ -160,7 +160,7 @@ pub fn create(name: &str) -> Command {
         rotation: Rotation::Always,
         compact: false,
         replicas: 3,
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         acks: AckPolicy::Quorum,
         segment_entries: 10,
         segment_bytes: 1000,

@@ -23,7 +23,7 @@ fn a_member_without_the_others_says_so_and_serves_what_was_sealed() {
     let mut client = cluster.client(2);
     client.ping().unwrap();
     let refused = client.put("t", b"alone").unwrap_err();
-    assert!(matches!(&refused, ClientError::Refusal { code: ErrorCode::NotReady, .. }), "{refused}");
+    assert!(matches!(&refused, ClientError::BrokerError { code: ErrorCode::NotReady, .. }), "{refused}");
     let metrics: serde_json::Value = serde_json::from_str(client.metrics().unwrap()).unwrap();
     assert_eq!(metrics["walrus"]["ready"], false);
     let sealed = client.fetch("t", 0, 20, 1 << 20, Duration::ZERO).unwrap();

@@ -20,13 +20,13 @@ fn a_write_is_stored_in_the_segment_that_it_names_or_nowhere() {
     let mut peer = Peer::connect(&cluster, 1, 1, Purpose::Forward);
     assert_eq!(peer.write(0, "t", first, b"1"), Fate::Stored);
 
-    let SegmentAt { uid: SegmentUid { topic_id, number }, epoch } = first;
-    let other = |topic_id, number, epoch| SegmentAt { uid: SegmentUid { topic_id, number }, epoch };
+    let SegmentAt { uid: SegmentUid { partition_id, number }, epoch } = first;
+    let other = |partition_id, number, epoch| SegmentAt { uid: SegmentUid { partition_id, number }, epoch };
     let others = [
-        other(topic_id + 1, number, epoch),
-        other(topic_id, number + 1, epoch),
-        other(topic_id, number, epoch + 1),
-        other(topic_id, number, epoch - 1),
+        other(partition_id + 1, number, epoch),
+        other(partition_id, number + 1, epoch),
+        other(partition_id, number, epoch + 1),
+        other(partition_id, number, epoch - 1),
     ];
     for at in others {
         assert_eq!(peer.write(0, "t", at, b"elsewhere"), Fate::Moved, "{at:?}");

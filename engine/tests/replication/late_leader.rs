@@ -1,6 +1,6 @@
 //! A leader that was deposed long ago reaches a replica that has just started, and has forgotten it.
 
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_engine::log::replication::messages::{Message, Open, Purpose};
 use walrus_metadata::state::Replica;
 use walrus_store::SegmentSpec;
@@ -31,8 +31,13 @@ fn a_replica_takes_nothing_before_its_metadata_have_caught_up() {
     cluster.spawn(3);
     let _ = cluster.client(3);
     let mut leader = Peer::connect(&cluster, 3, 1, Purpose::Replicate);
-    let spec =
-        SegmentSpec { uid: at.uid, epoch: at.epoch, tier: Tier::PageCache, segment_entries: 10, segment_bytes: 1000 };
+    let spec = SegmentSpec {
+        uid: at.uid,
+        epoch: at.epoch,
+        durability: Durability::PageCache,
+        segment_entries: 10,
+        segment_bytes: 1000,
+    };
     leader.send(&Message::Open(Open { spec: spec.into(), replicas, from: None }));
 
     cluster.spawn(1);

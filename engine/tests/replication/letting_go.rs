@@ -36,7 +36,7 @@ fn a_node_that_leaves_is_missed_by_nobody() {
     let mut client = cluster.client(4);
     eventually("writes flow", || client.put("t", b"after").is_ok());
     let refused = client.leave(3).unwrap_err();
-    assert!(matches!(&refused, ClientError::Refusal { code: ErrorCode::BadRequest, .. }), "{refused}");
+    assert!(matches!(&refused, ClientError::BrokerError { code: ErrorCode::BadRequest, .. }), "{refused}");
 }
 
 /// Its machine may be wanted for another cluster.

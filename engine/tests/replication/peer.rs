@@ -9,7 +9,7 @@ use walrus_common::types::SegmentUid;
 use walrus_engine::broker::forward::messages::put_group;
 use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
 use walrus_metadata::state::SegmentAt;
-use walrus_store::Take;
+use walrus_store::SplitPolicy;
 
 use crate::support::{Cluster, PATIENCE};
 
@@ -52,7 +52,7 @@ impl Peer {
         // No metadata index to wait for.
         body.put_u64_le(0);
         body.put_u64_le(generation);
-        put_group(&mut body, topic, at, Take::UpToLimit, &[record]);
+        put_group(&mut body, topic, at, SplitPolicy::UpToLimit, &[record]);
         self.stream.write_all(&(body.len() as u32).to_le_bytes()).unwrap();
         self.stream.write_all(&body).unwrap();
         let mut length = [0; 4];
@@ -109,6 +109,6 @@ fn greet(address: &str, cluster_id: u128, run: u64) -> (TcpStream, u128) {
 pub fn last_at(cluster: &Cluster, node: u64, topic: &str) -> SegmentAt {
     let state: Value = cluster.state(node, topic);
     let number = |name: &str| state[name].as_u64().unwrap();
-    let uid = SegmentUid { topic_id: number("topic_id"), number: number("current_segment") };
+    let uid = SegmentUid { partition_id: number("topic_id"), number: number("current_segment") };
     SegmentAt { uid, epoch: number("epoch") }
 }

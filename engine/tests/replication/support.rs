@@ -206,7 +206,7 @@ impl Told {
                 self.acknowledged.push(record.to_vec());
                 true
             }
-            Err(ClientError::Refusal { code, .. }) if code.retry() == walrus_client::protocol::Retry::Safe => {
+            Err(ClientError::BrokerError { code, .. }) if code.retry() == walrus_client::protocol::Retry::Safe => {
                 self.refused += 1;
                 false
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use turmoil::Sim;
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::{Machine, disk};
+use walrus_common::platform::{Platform, disk};
 use walrus_common::sim::steps::Step;
 use walrus_common::sim::{steps, trace};
 use walrus_engine::config::Config;
@@ -140,7 +140,7 @@ impl Host {
         self.disk().begin_run();
         steps::plug_in(self.disk_address(), self.id);
         steps::node(self.id, Step::Start);
-        let machine = Machine { clock: Arc::new(self.clock), disk: self.disk() };
+        let machine = Platform { clock: Arc::new(self.clock), disk: self.disk() };
         let node = match Node::start_on(self.config(), machine).await {
             Err(error) if self.disk().has_trouble() => {
                 // An operator would mend the disk and start it again: see `Faults`.

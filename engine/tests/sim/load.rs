@@ -10,7 +10,7 @@ use walrus_client::protocol::error_code::Retry;
 use walrus_client::protocol::{ErrorCode, Reply, Request, TopicSettings};
 use walrus_common::sim;
 use walrus_common::sim::{random, trace};
-use walrus_common::types::{Tier, split_partition};
+use walrus_common::types::{Durability, split_partition};
 
 use crate::checker::Log;
 use crate::client::Client;
@@ -28,7 +28,7 @@ const READERS: u64 = 2;
 #[derive(Debug)]
 pub struct Topic {
     pub name: String,
-    pub tier: Tier,
+    pub durability: Durability,
     pub segment_entries: u64,
     /// Nobody writes to it any more.
     pub rests: Cell<bool>,
@@ -40,11 +40,11 @@ pub struct Topic {
 }
 
 impl Topic {
-    pub fn new(number: usize, tier: Tier, segment_entries: u64) -> Self {
+    pub fn new(number: usize, durability: Durability, segment_entries: u64) -> Self {
         let (rests, id, history, logs) = Default::default();
         // Every other one is a partition of a topic that has two.
         let name = if number.is_multiple_of(2) { format!("t{number}/1") } else { format!("t{number}") };
-        Topic { name, tier, segment_entries, rests, id, history, logs }
+        Topic { name, durability, segment_entries, rests, id, history, logs }
     }
 
     /// A client was told this, or lost its connection.
@@ -122,7 +122,7 @@ pub async fn run(shared: Rc<Shared>) {
         }
         trace::note(
             "clients",
-            format!("{}: {:?}, {} records a segment", topic.name, topic.tier, topic.segment_entries),
+            format!("{}: {:?}, {} records a segment", topic.name, topic.durability, topic.segment_entries),
         );
     }
     for producer in 1..=PRODUCERS {
@@ -181,7 +181,7 @@ async fn register(node: u64, topic: &Topic) -> io::Result<bool> {
     let settings = TopicSettings {
         partitions: (name != topic.name).then_some(2),
         replicas: Some(3),
-        tier: Some(topic.tier),
+        durability: Some(topic.durability),
         segment_entries: Some(topic.segment_entries),
         ..TopicSettings::default()
     };

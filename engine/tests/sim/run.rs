@@ -9,7 +9,7 @@ use tracing_subscriber::EnvFilter;
 use turmoil::Sim;
 use walrus_common::sim::disk_latency::Pace;
 use walrus_common::sim::{fence_check, random, steps, trace};
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_common::{injected_bugs, sim};
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::Renamed;
@@ -49,7 +49,7 @@ const NOTES_SHOWN: usize = 80;
 #[derive(Debug)]
 struct Plan {
     /// Tier and records a segment of each topic.
-    topics: Vec<(Tier, u64)>,
+    topics: Vec<(Durability, u64)>,
     slowest: Duration,
     /// How each clock runs.
     rates: Vec<f64>,
@@ -69,10 +69,14 @@ impl Plan {
         // Any machine may lose its power where all topics are synced, or where records may be lost.
         let all_synced = dice.below(4) == 0;
         let harm = Harm { power: all_synced || dice.below(4) == 0, few: dice.below(4) == 0 };
-        let mut tier = || if all_synced || dice.below(4) == 0 { Tier::Synced } else { Tier::PageCache };
-        let tiers: Vec<Tier> = (0..TOPICS_MAX).map(|_| tier()).collect();
+        let mut durability =
+            || if all_synced || dice.below(4) == 0 { Durability::Synced } else { Durability::PageCache };
+        let tiers: Vec<Durability> = (0..TOPICS_MAX).map(|_| durability()).collect();
         let count = 1 + dice.below(TOPICS_MAX) as usize;
-        let topics = tiers.into_iter().take(count).map(|tier| (tier, [20, 60, 200, 100_000][dice.below(4) as usize]));
+        let topics = tiers
+            .into_iter()
+            .take(count)
+            .map(|durability| (durability, [20, 60, 200, 100_000][dice.below(4) as usize]));
         let topics = topics.collect();
         let slowest = Duration::from_millis([4, 10, 30][dice.below(3) as usize]);
         // Leases count on clocks that run wrong by at most 1 %. The safety of writes does not.
@@ -168,7 +172,8 @@ impl Run {
         for host in hosts.iter().filter(|host| host.id <= FOUNDERS) {
             host.add_to(&mut sim);
         }
-        let topics = (1..).zip(&plan.topics).map(|(number, (tier, entries))| Topic::new(number, *tier, *entries));
+        let topics =
+            (1..).zip(&plan.topics).map(|(number, (durability, entries))| Topic::new(number, *durability, *entries));
         let shared = Rc::new(Shared::new(topics.collect(), FOUNDERS));
         let faults = Faults::new(dice, hosts.clone(), plan.harm);
         let (seen, hanging) = (vec![(false, Vec::new()); hosts.len()], vec![None; hosts.len()]);
@@ -361,7 +366,7 @@ impl Run {
     /// Have as many copies lost records as a write quorum has? One is always the frail machine's.
     fn may_have_lost(&self, topic: &Topic) -> bool {
         let mut others = self.hosts.iter().filter(|host| !self.faults.is_frail(host));
-        topic.tier == Tier::PageCache && others.any(|host| host.bereft().contains(&topic.id.get()))
+        topic.durability == Durability::PageCache && others.any(|host| host.bereft().contains(&topic.id.get()))
     }
 
     fn verdict(self) -> Result<String, Vec<String>> {

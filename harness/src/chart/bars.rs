@@ -1,6 +1,6 @@
 //! Figures made of bars: one bar a row, a panel a deployment.
 
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use super::figure::{Axis, Bar, Ceiling, Figure, Panel, Plot};
 use super::scale::{Kind, number_label};
@@ -57,7 +57,7 @@ pub(crate) fn headline(groups: &[Group<'_>]) -> Vec<Figure> {
     };
     [("writes-burst", burst), ("writes", sustained)]
         .iter()
-        .filter_map(|(name, spec)| figure(&select(groups, |key| key.workload == *name), Tier::PageCache, spec))
+        .filter_map(|(name, spec)| figure(&select(groups, |key| key.workload == *name), Durability::PageCache, spec))
         .collect()
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn cluster(groups: &[Group<'_>]) -> Vec<Figure> {
         .iter()
         .filter_map(|(is_open, spec)| {
             let rows = select(groups, |key| key.workload == "cluster" && (key.offered_per_s > 0) == *is_open);
-            figure(&rows, Tier::PageCache, spec)
+            figure(&rows, Durability::PageCache, spec)
         })
         .collect()
 }
@@ -121,7 +121,7 @@ pub(crate) fn failover(groups: &[Group<'_>]) -> Vec<Figure> {
     let many = Spec { slug: "failover-1000-gap", ..few };
     [("failover", few), ("failover-1000", many)]
         .iter()
-        .filter_map(|(name, spec)| figure(&select(groups, |key| key.workload == *name), Tier::PageCache, spec))
+        .filter_map(|(name, spec)| figure(&select(groups, |key| key.workload == *name), Durability::PageCache, spec))
         .collect()
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn synced(groups: &[Group<'_>]) -> Vec<Figure> {
         .iter()
         .filter_map(|(is_one, spec)| {
             let rows = select(groups, |key| key.workload == "writes-synced" && key.is_one_in_flight() == *is_one);
-            figure(&rows, Tier::Synced, spec)
+            figure(&rows, Durability::Synced, spec)
         })
         .collect()
 }
@@ -184,8 +184,8 @@ pub(crate) fn read(groups: &[Group<'_>]) -> Vec<Figure> {
         .iter()
         .filter_map(|(phase, spec)| {
             let rows = select(groups, |key| key.workload == "read" && key.phase == *phase);
-            let tier = rows.first()?.key.tier;
-            figure(&rows, tier, spec)
+            let durability = rows.first()?.key.durability;
+            figure(&rows, durability, spec)
         })
         .collect()
 }
@@ -194,7 +194,7 @@ pub(crate) fn read(groups: &[Group<'_>]) -> Vec<Figure> {
 pub(crate) fn cpu(groups: &[Group<'_>]) -> Option<Figure> {
     ["writes", "writes-burst"]
         .into_iter()
-        .find_map(|name| figure(&select(groups, |key| key.workload == name), Tier::PageCache, &CPU))
+        .find_map(|name| figure(&select(groups, |key| key.workload == name), Durability::PageCache, &CPU))
 }
 
 const CPU: Spec<'static> = Spec {
@@ -218,12 +218,12 @@ fn select<'g, 'a>(groups: &'g [Group<'a>], filter: impl Fn(&RowKey) -> bool) -> 
     groups.iter().filter(|g| filter(&g.key)).collect()
 }
 
-fn figure(groups: &[&Group<'_>], tier: Tier, spec: &Spec<'_>) -> Option<Figure> {
+fn figure(groups: &[&Group<'_>], durability: Durability, spec: &Spec<'_>) -> Option<Figure> {
     let mut panels = Vec::new();
     let mut deployments = Vec::new();
     let mut shown: Vec<&Group<'_>> = Vec::new();
     for deployment in labels::DEPLOYMENTS {
-        let all = labels::panel_groups(groups.iter().copied(), tier, deployment);
+        let all = labels::panel_groups(groups.iter().copied(), durability, deployment);
         let chosen = labels::keep_best_original(&all);
         let bars: Vec<Bar> = chosen.iter().filter_map(|g| bar(g, spec)).collect();
         if bars.is_empty() {
@@ -232,7 +232,7 @@ fn figure(groups: &[&Group<'_>], tier: Tier, spec: &Spec<'_>) -> Option<Figure> 
         panels.push(Panel {
             title: labels::deployment_title(deployment).to_owned(),
             plot: Plot::Bars(bars),
-            ceiling: spec.has_ceiling.then(|| ceiling(groups, tier, deployment)).flatten(),
+            ceiling: spec.has_ceiling.then(|| ceiling(groups, durability, deployment)).flatten(),
         });
         deployments.push(deployment);
         shown.extend(chosen);
@@ -249,12 +249,12 @@ fn figure(groups: &[&Group<'_>], tier: Tier, spec: &Spec<'_>) -> Option<Figure> 
         names => format!("The client was the limit in at least one repeat of: {names}."),
     };
     Some(Figure {
-        stem: labels::stem(spec.slug, tier, &deployments),
+        stem: labels::stem(spec.slug, durability, &deployments),
         workload: key.workload.clone(),
-        title: labels::title(spec.title, tier, &deployments),
+        title: labels::title(spec.title, durability, &deployments),
         subtitle: format!(
             "{} · {}\n{} · {}",
-            labels::tier_meaning(tier),
+            labels::tier_meaning(durability),
             labels::full_load(key),
             labels::repeats_words(&shown, "bar"),
             spec.better,
@@ -280,10 +280,10 @@ fn bar(group: &Group<'_>, spec: &Spec<'_>) -> Option<Bar> {
 }
 
 /// The hardware's limit for one panel: the best raw row that did the same work.
-fn ceiling(groups: &[&Group<'_>], tier: Tier, deployment: Deployment) -> Option<Ceiling> {
+fn ceiling(groups: &[&Group<'_>], durability: Durability, deployment: Deployment) -> Option<Ceiling> {
     groups
         .iter()
-        .filter(|g| g.key.system == "raw" && g.key.tier == tier && g.key.deployment == deployment)
+        .filter(|g| g.key.system == "raw" && g.key.durability == durability && g.key.deployment == deployment)
         .map(|g| g.median_per_s())
         .max_by(f64::total_cmp)
         .map(|value| Ceiling { value, label: labels::CEILING.to_owned() })

@@ -1,6 +1,6 @@
 //! Figures made of lines: over time, over producers, topics and record sizes.
 
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use super::canvas::Marker;
 use super::figure::{Axis, Figure, Panel, Plot, Series};
@@ -34,7 +34,7 @@ pub(crate) fn over_time(results: &Results, groups: &[Group<'_>]) -> Option<Figur
         reading: "The first seconds go into free page cache; then the kernel throttles writers, \
             and what the device takes remains. Dips are flushes, compactions and pauses.",
     };
-    sketch.draw(&rows, Tier::PageCache, |all, deployment| {
+    sketch.draw(&rows, Durability::PageCache, |all, deployment| {
         let mut series: Vec<Series> = labels::representatives(&all)
             .into_iter()
             .filter_map(|g| time_series(results, g, INTERVAL_MS_MIN))
@@ -71,7 +71,7 @@ pub(crate) fn failover(results: &Results, groups: &[Group<'_>]) -> Option<Figure
         reading: "Records are offered at one steady rate. Where a line falls, nobody acknowledges; where it \
             rises above the rate, what had piled up meanwhile is written.",
     };
-    sketch.draw(&rows, Tier::PageCache, |all, _| {
+    sketch.draw(&rows, Durability::PageCache, |all, _| {
         let mut series: Vec<Series> =
             all.into_iter().filter_map(|g| time_series(results, g, FAILOVER_INTERVAL_MS_MIN)).collect();
         set_markers(&mut series);
@@ -186,13 +186,13 @@ impl Sketch<'_> {
     fn draw<'g, 'a: 'g>(
         self,
         groups: &[&'g Group<'a>],
-        tier: Tier,
+        durability: Durability,
         series: impl Fn(Vec<&'g Group<'a>>, Deployment) -> Vec<Series>,
     ) -> Option<Figure> {
         let mut panels = Vec::new();
         let mut deployments = Vec::new();
         for deployment in labels::DEPLOYMENTS {
-            let all = labels::panel_groups(groups.iter().copied(), tier, deployment);
+            let all = labels::panel_groups(groups.iter().copied(), durability, deployment);
             let series = series(all, deployment);
             if series.iter().all(|s| s.points.len() < 2) {
                 continue;
@@ -209,10 +209,10 @@ impl Sketch<'_> {
         }
         let apart = if panels.len() > 1 { labels::PANELS_APART } else { "" };
         Some(Figure {
-            stem: labels::stem(self.slug, tier, &deployments),
+            stem: labels::stem(self.slug, durability, &deployments),
             workload: groups.first()?.key.workload.clone(),
-            title: labels::title(self.title, tier, &deployments),
-            subtitle: format!("{} · {}\n{}", labels::tier_meaning(tier), self.load, self.marks),
+            title: labels::title(self.title, durability, &deployments),
+            subtitle: format!("{} · {}\n{}", labels::tier_meaning(durability), self.load, self.marks),
             x: self.x,
             y: self.y,
             note: [self.note, apart].join(" ").trim().to_owned(),
@@ -229,9 +229,9 @@ fn lines_over(
     x: impl Fn(&RowKey) -> f64,
     y: fn(&SummaryRow) -> Option<f64>,
 ) -> Option<Figure> {
-    let tier = groups.first()?.key.tier;
+    let durability = groups.first()?.key.durability;
     let sketch = Sketch { x: sketch.x.clone(), y: sketch.y.clone(), ..*sketch };
-    sketch.draw(groups, tier, |all, deployment| {
+    sketch.draw(groups, durability, |all, deployment| {
         let raw: Vec<&Group<'_>> =
             groups.iter().copied().filter(|g| g.key.system == "raw" && g.key.deployment == deployment).collect();
         let mut series = series_over(&all, &x, y);

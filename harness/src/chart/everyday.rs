@@ -1,6 +1,6 @@
 //! Everyday load: how many cores the broker keeps busy at each rate.
 
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use super::curves::{series_over, set_markers};
 use super::figure::{Axis, Figure, Panel, Plot};
@@ -12,7 +12,7 @@ use crate::results::{Group, labels};
 /// The figure by which people pay for machines: a panel for one node, and one for a cluster.
 pub(crate) fn cores(groups: &[Group<'_>]) -> Option<Figure> {
     let rows: Vec<&Group<'_>> = groups.iter().filter(|group| group.key.workload == "everyday").collect();
-    let rows = labels::panel_groups(rows.into_iter(), Tier::PageCache, Deployment::Networked);
+    let rows = labels::panel_groups(rows.into_iter(), Durability::PageCache, Deployment::Networked);
     let rows: Vec<&Group<'_>> = rows.into_iter().filter(|group| labels::takes_all(group)).collect();
     let first = &rows.first()?.key;
     let mut rates: Vec<f64> = rows.iter().map(|group| group.key.offered_per_s as f64).collect();
@@ -28,14 +28,14 @@ pub(crate) fn cores(groups: &[Group<'_>]) -> Option<Figure> {
         let title = if *nodes == 1 { "One node".to_owned() } else { format!("{nodes} nodes, all together") };
         Panel { title, plot: Plot::Lines(series), ceiling: None }
     });
-    let (tier, places) = (first.tier, [first.deployment]);
+    let (durability, places) = (first.durability, [first.deployment]);
     Some(Figure {
-        stem: labels::stem("cores", tier, &places),
+        stem: labels::stem("cores", durability, &places),
         workload: first.workload.clone(),
-        title: labels::title("Cores for your load", tier, &places),
+        title: labels::title("Cores for your load", durability, &places),
         subtitle: format!(
             "{} · {}\nmark: median, small dot: one repeat · lower is better",
-            labels::tier_meaning(tier),
+            labels::tier_meaning(durability),
             labels::load(first)
         ),
         x: Axis::log("offered records per second (logarithmic)", number_label, &rates),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use walrus_drivers::Tier;
+use walrus_drivers::Durability;
 
 use super::curves::{series_over, set_markers};
 use super::figure::{Axis, Figure, Panel, Plot, Series};
@@ -158,12 +158,12 @@ fn frame(
     reading: &str,
 ) -> Option<Figure> {
     let first = shown.first().filter(|_| !panels.is_empty())?;
-    let (tier, deployment): (Tier, _) = (first.key.tier, first.key.deployment);
+    let (durability, deployment): (Durability, _) = (first.key.durability, first.key.deployment);
     Some(Figure {
-        stem: labels::stem(slug, tier, &[deployment]),
+        stem: labels::stem(slug, durability, &[deployment]),
         workload: first.key.workload.clone(),
-        title: labels::title(title, tier, &[deployment]),
-        subtitle: format!("{} · {}\n{marks}", labels::tier_meaning(tier), labels::load(&first.key)),
+        title: labels::title(title, durability, &[deployment]),
+        subtitle: format!("{} · {}\n{marks}", labels::tier_meaning(durability), labels::load(&first.key)),
         x,
         y: Axis::log("latency (logarithmic)", human_us, &[]),
         panels,

@@ -260,13 +260,13 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
 fn possible_plan(args: &RunArgs, throttle: Throttle) -> Result<(Plan, Vec<Finding>), String> {
     let (mut plan, tools) = (Plan::make(&args.wishes(), throttle)?, args.tools());
     let missing = preflight::missing(&plan, &tools);
-    let can_run = |name: &str, deployment, tier| {
+    let can_run = |name: &str, deployment, durability| {
         !missing.contains_key(name)
-            && registry::find(&tools, name, deployment).is_some_and(|system| system.offers(tier))
+            && registry::find(&tools, name, deployment).is_some_and(|system| system.offers(durability))
     };
-    plan.retain(|row, case| can_run(&row.system, row.deployment, case.tier));
+    plan.retain(|row, case| can_run(&row.system, row.deployment, case.durability));
     crate::plan::survival::choose(&mut plan.survival, |subject| {
-        can_run(&subject.system, subject.deployment, subject.trial.setting.tier())
+        can_run(&subject.system, subject.deployment, subject.trial.setting.durability())
     });
     let findings: Vec<Finding> = missing.into_values().collect();
     if plan.blocks.is_empty() && plan.survival.is_empty() {

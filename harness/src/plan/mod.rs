@@ -278,7 +278,7 @@ fn add_baseline(rows: &mut Vec<RowName>) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_drivers::Tier;
+    use walrus_drivers::Durability;
 
     use super::*;
 
@@ -359,7 +359,9 @@ mod tests {
     #[test]
     fn a_block_goes_with_its_last_system() {
         let mut plan = plan("reference", &["writes-burst", "writes-synced"], &["walrus", "nats"]);
-        plan.retain(|row, case| row.system != "walrus" && (row.system != "nats" || case.tier != Tier::Synced));
+        plan.retain(|row, case| {
+            row.system != "walrus" && (row.system != "nats" || case.durability != Durability::Synced)
+        });
         let systems = |block: &Block| block.rows.iter().map(|row| row.system.clone()).collect::<Vec<_>>();
         assert_eq!(plan.blocks.iter().map(systems).collect::<Vec<_>>(), [["raw", "nats"]]);
     }

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{DriverError, Tier, folder};
+use walrus_drivers::{DriverError, Durability, folder};
 
 /// Names of the tables that are profiles.
 const TABLES: [&str; 4] = ["vanilla", "tuned", "latency", "synced"];
@@ -17,22 +17,22 @@ pub fn for_row(
     dir: Option<&Path>,
     system: &str,
     variant: &[String],
-    tier: Tier,
+    durability: Durability,
     is_latency: bool,
 ) -> Result<toml::Table, DriverError> {
     let file = read(dir, system)?;
-    let name = table_name(&file, variant, tier, is_latency);
+    let name = table_name(&file, variant, durability, is_latency);
     let Some(toml::Value::Table(table)) = file.get(name) else { return Ok(toml::Table::new()) };
     Ok(lay_over(table.clone(), variant))
 }
 
 /// Which of the tables in `file` a row uses.
-pub fn table_name(file: &toml::Table, variant: &[String], tier: Tier, is_latency: bool) -> &'static str {
+pub fn table_name(file: &toml::Table, variant: &[String], durability: Durability, is_latency: bool) -> &'static str {
     if variant.iter().any(|word| word == "vanilla") {
         "vanilla"
     } else if is_latency && file.contains_key("latency") {
         "latency"
-    } else if tier == Tier::Synced && file.contains_key("synced") {
+    } else if durability == Durability::Synced && file.contains_key("synced") {
         "synced"
     } else {
         "tuned"
@@ -75,23 +75,23 @@ pub fn is_profile(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn settings(variant: &[&str], tier: Tier, is_latency: bool) -> toml::Table {
+    fn settings(variant: &[&str], durability: Durability, is_latency: bool) -> toml::Table {
         let dir = tempfile::tempdir().unwrap();
         let text = "[vanilla]\na = 0\n[tuned]\na = 1\nb = 1\n[tuned.batch]\nb = 2\n[latency]\na = 3\n[synced]\na = 4\n";
         std::fs::create_dir(dir.path().join("x")).unwrap();
         std::fs::write(dir.path().join("x/system.toml"), text).unwrap();
         let words: Vec<String> = variant.iter().map(|&word| word.to_owned()).collect();
-        for_row(Some(dir.path()), "x", &words, tier, is_latency).unwrap()
+        for_row(Some(dir.path()), "x", &words, durability, is_latency).unwrap()
     }
 
     #[test]
     fn the_variant_tier_and_load_choose_the_table() {
-        assert_eq!(settings(&["vanilla"], Tier::Synced, true)["a"].as_integer(), Some(0));
-        assert_eq!(settings(&["tuned"], Tier::PageCache, true)["a"].as_integer(), Some(3));
-        assert_eq!(settings(&["tuned"], Tier::Synced, false)["a"].as_integer(), Some(4));
-        let put = settings(&["put", "tuned"], Tier::PageCache, false);
+        assert_eq!(settings(&["vanilla"], Durability::Synced, true)["a"].as_integer(), Some(0));
+        assert_eq!(settings(&["tuned"], Durability::PageCache, true)["a"].as_integer(), Some(3));
+        assert_eq!(settings(&["tuned"], Durability::Synced, false)["a"].as_integer(), Some(4));
+        let put = settings(&["put", "tuned"], Durability::PageCache, false);
         assert_eq!(put.to_string(), "a = 1\nb = 1\n");
-        let batch = settings(&["batch", "tuned"], Tier::PageCache, false);
+        let batch = settings(&["batch", "tuned"], Durability::PageCache, false);
         assert_eq!(batch["b"].as_integer(), Some(2));
     }
 
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_system_without_a_file_has_no_settings_and_a_broken_file_is_an_error() {
-        assert!(for_row(None, "nosuch", &[], Tier::PageCache, false).unwrap().is_empty());
+        assert!(for_row(None, "nosuch", &[], Durability::PageCache, false).unwrap().is_empty());
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("x")).unwrap();
         std::fs::write(dir.path().join("x/system.toml"), "= 3").unwrap();

@@ -15,7 +15,7 @@
 //! ```
 
 use serde::Deserialize;
-use walrus_drivers::Tier;
+use walrus_drivers::Durability;
 
 use crate::results::csv::LoadMode;
 use crate::worker::load::OPEN_LOOP_BYTES_MAX;
@@ -91,7 +91,7 @@ pub struct Case {
     /// Sizes of the records.
     pub record_bytes: RecordBytes,
     /// Tier asked for.
-    pub tier: Tier,
+    pub durability: Durability,
     /// Bound on unacknowledged bytes of each producer; `None`: one record.
     pub window_bytes: Option<u64>,
     /// Offered rate over all producers.
@@ -119,8 +119,8 @@ impl Case {
     }
 
     /// Cases with the same key share their best `raw`: tier, and whether it is one in flight.
-    pub fn ceiling_key(&self) -> (Tier, bool) {
-        (self.tier, self.window_bytes.is_none())
+    pub fn ceiling_key(&self) -> (Durability, bool) {
+        (self.durability, self.window_bytes.is_none())
     }
 
     /// The CSV's column `in_flight`.
@@ -181,7 +181,8 @@ struct Cases {
     producers: Vec<u32>,
     topics: Vec<u32>,
     record_bytes: Vec<RecordBytes>,
-    tier: Tier,
+    #[serde(rename = "tier")]
+    durability: Durability,
     in_flight: Vec<String>,
     #[serde(default)]
     rates_per_s: Vec<f64>,
@@ -222,7 +223,7 @@ impl Cases {
                                 producers,
                                 topics,
                                 record_bytes,
-                                tier: self.tier,
+                                durability: self.durability,
                                 window_bytes: bytes_of_words(in_flight)?,
                                 rate_per_s,
                                 systems: self.systems.clone(),

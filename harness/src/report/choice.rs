@@ -43,7 +43,7 @@ pub fn form(measured: &[Measured<'_>]) -> String {
         (labels::slug(name), name.to_owned(), theme::of_system(&group.key.system).hex())
     }));
     let tiers = distinct(groups().map(|group| {
-        let name = labels::tier_name(group.key.tier);
+        let name = labels::tier_name(group.key.durability);
         (name.to_owned(), name.to_owned(), String::new())
     }));
     let workloads = distinct(groups().map(|group| {
@@ -156,12 +156,13 @@ fn case(key: &RowKey, rivals: &[&Measured<'_>]) -> String {
     let most = bars.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
     // The best one stands first.
     bars.sort_by(|(_, a), (_, b)| if measure.more_is_better { b.total_cmp(a) } else { a.total_cmp(b) });
-    let facts = Facts { tier: labels::tier_name(key.tier), workload: key.workload.clone(), ..Facts::default() };
+    let facts =
+        Facts { durability: labels::tier_name(key.durability), workload: key.workload.clone(), ..Facts::default() };
     let mut html = format!(
         "<section class=\"case\"{}><h3>{}</h3><p class=\"small\">{}, {}<br>{}<br>{}, {} is better</p><ol class=\"bars\">\n",
         facts.attributes(),
         escape(&title(key)),
-        labels::tier_name(key.tier),
+        labels::tier_name(key.durability),
         labels::deployment_name(key.deployment),
         escape(&labels::full_load(key)),
         measure.unit,

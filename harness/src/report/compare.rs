@@ -85,7 +85,7 @@ pub(crate) fn work(key: &RowKey) -> String {
         key.workload,
         if key.phase.is_empty() { String::new() } else { format!("-{}", key.phase) },
         labels::deployment_name(key.deployment),
-        labels::tier_name(key.tier),
+        labels::tier_name(key.durability),
         key.producers,
         key.topics,
         key.record_bytes,

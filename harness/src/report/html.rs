@@ -34,7 +34,7 @@ pub struct Facts {
     /// Its name as a slug.
     pub system: String,
     /// Its name.
-    pub tier: &'static str,
+    pub durability: &'static str,
     /// Its name.
     pub workload: String,
     /// Name of its file, where there are several.
@@ -46,7 +46,7 @@ impl Facts {
     pub fn attributes(&self) -> String {
         let facts = [
             ("system", self.system.as_str()),
-            ("tier", self.tier),
+            ("tier", self.durability),
             ("workload", &self.workload),
             ("machine", &self.machine),
         ];

@@ -229,8 +229,9 @@ fn chosen(groups: &[Group<'_>]) -> String {
 }
 
 fn figure(chart: &Chart) -> String {
-    let tier = ["synced", "page-cache", "memory"].into_iter().find(|tier| chart.stem.contains(tier));
-    let facts = Facts { tier: tier.unwrap_or_default(), workload: chart.workload.clone(), ..Facts::default() };
+    let durability = ["synced", "page-cache", "memory"].into_iter().find(|durability| chart.stem.contains(durability));
+    let facts =
+        Facts { durability: durability.unwrap_or_default(), workload: chart.workload.clone(), ..Facts::default() };
     format!(
         "<figure{}><div class=\"wide\">{}</div><div class=\"narrow\">{}</div>\
          <figcaption>{}</figcaption></figure>\n",

@@ -15,7 +15,7 @@ pub fn work(c: &Comparison) -> String {
         words.push(c.phase.clone());
     }
     words.push(labels::deployment_name(c.deployment).to_owned());
-    words.push(labels::tier_name(c.tier).to_owned());
+    words.push(labels::tier_name(c.durability).to_owned());
     words.join(", ")
 }
 
@@ -68,7 +68,7 @@ pub fn ratios(comparisons: &[Comparison]) -> String {
         .collect();
     let facts = comparisons.iter().map(|c| Facts {
         system: labels::slug(labels::system_name(&c.rival)),
-        tier: labels::tier_name(c.tier),
+        durability: labels::tier_name(c.durability),
         workload: c.workload.clone(),
         ..Facts::default()
     });
@@ -197,7 +197,7 @@ pub fn all_rows(groups: &[Group<'_>]) -> String {
     let rows: Vec<Vec<Cell>> = groups.iter().map(group_row).collect();
     let facts = groups.iter().map(|group| Facts {
         system: labels::slug(labels::system_name(&group.key.system)),
-        tier: labels::tier_name(group.key.tier),
+        durability: labels::tier_name(group.key.durability),
         workload: group.key.workload.clone(),
         ..Facts::default()
     });
@@ -247,7 +247,7 @@ fn group_row(group: &Group<'_>) -> Vec<Cell> {
         Cell::text(&key.workload),
         Cell::text(labels::full_name(key)),
         Cell::text(labels::deployment_name(key.deployment)),
-        Cell::text(labels::tier_name(key.tier)),
+        Cell::text(labels::tier_name(key.durability)),
         Cell::number(key.producers.to_string()),
         Cell::number(key.topics.to_string()),
         Cell::number(key.nodes.to_string()),
@@ -301,7 +301,7 @@ pub fn failures(results: &Results) -> Option<String> {
                 Cell::text(&row.workload),
                 Cell::text(labels::full_name(&key)),
                 Cell::text(labels::deployment_name(row.deployment)),
-                Cell::text(labels::tier_name(row.tier)),
+                Cell::text(labels::tier_name(row.durability)),
                 Cell::number(row.repeat.to_string()),
                 Cell::classed(error, "error"),
             ]

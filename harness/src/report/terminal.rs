@@ -1,6 +1,6 @@
 //! The headline as a few lines of text, for a terminal.
 
-use walrus_drivers::Tier;
+use walrus_drivers::Durability;
 
 use crate::results::{Group, labels};
 
@@ -13,7 +13,7 @@ const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
 pub(crate) fn burst(groups: &[Group<'_>]) -> String {
     let burst: Vec<&Group<'_>> = groups.iter().filter(|group| group.key.workload == "writes-burst").collect();
     let panels = labels::DEPLOYMENTS.map(|deployment| {
-        let chosen = labels::panel_groups(burst.iter().copied(), Tier::PageCache, deployment);
+        let chosen = labels::panel_groups(burst.iter().copied(), Durability::PageCache, deployment);
         (labels::deployment_title(deployment), chosen)
     });
     let all = || panels.iter().flat_map(|(_, chosen)| chosen);

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use serde_json::json;
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use crate::chart::Chart;
 use crate::report::{compare, sentence};
@@ -371,7 +371,7 @@ fn a_put_that_waits_for_its_flush_meets_only_what_waits_too() {
         let mut f = Fixture::default();
         for (system, variant, per_s) in [("walrus-embedded", "tuned", 20_000.0), ("rocksdb", "put-tuned", 10_000.0)] {
             f.add(&plain_row("writes-synced", system, variant, per_s), |row| {
-                row.tier = Tier::Synced;
+                row.durability = Durability::Synced;
                 row.in_flight = in_flight.into();
             });
         }

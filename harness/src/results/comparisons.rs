@@ -7,7 +7,7 @@
 //! client and the same settings of it.
 
 use serde::Serialize;
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use crate::results::csv::{LoadMode, SummaryRow};
 use crate::results::stats::{Better, Spread, Verdict, human, paired_ratio};
@@ -21,7 +21,8 @@ pub struct Comparison {
     /// What tells works of one name apart: `warm` or `cold` for reads, the number of topics, the rate; else empty.
     pub phase: String,
     /// What an ack promises.
-    pub tier: Tier,
+    #[serde(rename = "tier")]
+    pub durability: Durability,
     /// In process or through a socket.
     pub deployment: Deployment,
     /// Our row.
@@ -102,7 +103,7 @@ impl Measure {
 struct Arena {
     workload: String,
     phase: String,
-    tier: Tier,
+    durability: Durability,
     deployment: Deployment,
     load: (u32, u32, u64, u64),
     cluster: (u32, u32),
@@ -115,7 +116,7 @@ impl Arena {
         Self {
             workload: key.workload.clone(),
             phase: phase(key),
-            tier: key.tier,
+            durability: key.durability,
             deployment: key.deployment,
             load: (key.producers, key.topics, key.record_bytes, key.offered_per_s),
             cluster: (key.nodes, key.replicas),
@@ -281,7 +282,7 @@ fn is_told(arena: &Arena, groups: &[&Group<'_>]) -> bool {
     if arena.load_mode != LoadMode::Open || arena.workload != "latency" {
         return true;
     }
-    let of_tier: Vec<&Group<'_>> = groups.iter().copied().filter(|g| g.key.tier == arena.tier).collect();
+    let of_tier: Vec<&Group<'_>> = groups.iter().copied().filter(|g| g.key.durability == arena.durability).collect();
     labels::half_knee(&of_tier).is_none_or(|rate| rate == arena.load.3)
 }
 
@@ -341,7 +342,7 @@ fn may_meet(ours: &RowKey, theirs: &RowKey, arena: &Arena) -> bool {
 
 /// A synced `Put` of `RocksDB` returns after its flush, so it has one record in flight in any window.
 fn has_as_much_in_flight(key: &RowKey, arena: &Arena) -> bool {
-    let waits_for_each = key.system == "rocksdb" && key.has("put") && arena.tier == Tier::Synced;
+    let waits_for_each = key.system == "rocksdb" && key.has("put") && arena.durability == Durability::Synced;
     arena.is_one_in_flight || !waits_for_each
 }
 
@@ -357,7 +358,7 @@ fn compare(
     Some(Comparison {
         workload: arena.workload.clone(),
         phase: arena.phase.clone(),
-        tier: arena.tier,
+        durability: arena.durability,
         deployment: arena.deployment,
         ours: labels::full_name(&ours.key),
         theirs: labels::full_name(&theirs.key),

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 /// Why a CSV file could not be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,8 @@ pub struct SummaryRow {
     /// In process or through a socket.
     pub deployment: Deployment,
     /// Tier that the acknowledgements promised (and the proof confirmed).
-    pub tier: Tier,
+    #[serde(rename = "tier")]
+    pub durability: Durability,
     /// Producers that ran at the same time.
     pub producers: u32,
     /// Topics that they wrote to.
@@ -284,7 +285,7 @@ mod tests {
             system: "walrus".into(),
             variant: "put-tuned".into(),
             deployment: Deployment::Networked,
-            tier: Tier::PageCache,
+            durability: Durability::PageCache,
             producers: 10,
             topics: 10,
             record_bytes_mean: 762.0,

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use serde_json::json;
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use crate::results::csv;
 use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
@@ -32,7 +32,7 @@ pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> Sum
         system: system.into(),
         variant: variant.into(),
         deployment: if embedded { Deployment::Embedded } else { Deployment::Networked },
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         producers: 10,
         topics: 10,
         record_bytes_mean: 762.0,
@@ -217,7 +217,7 @@ fn synced(f: &mut Fixture) {
         ("kafka", "tuned", 11_000.0, "1"),
     ] {
         f.add(&plain_row("writes-synced", system, variant, per_s), |row| {
-            row.tier = Tier::Synced;
+            row.durability = Durability::Synced;
             row.in_flight = in_flight.into();
             if system == "raw" {
                 row.deployment = Deployment::Embedded;

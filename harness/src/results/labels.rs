@@ -1,7 +1,7 @@
 //! Choosing rows for a figure, and naming them the same way everywhere.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use crate::results::csv::{P99_MAX_US, SHARE_MIN, SummaryRow};
 use crate::results::stats::human;
@@ -80,7 +80,7 @@ pub(crate) fn settings_name(key: &RowKey) -> String {
         }
     }
     extras.extend((key.system == "kafka-java").then_some("Java client"));
-    if key.tier == Tier::Synced && !key.is_one_in_flight() {
+    if key.durability == Durability::Synced && !key.is_one_in_flight() {
         extras.extend((key.system == "rocksdb" && key.has("put")).then_some("one in flight a thread"));
         extras.extend((key.system == "nats").then_some("a flush for each message"));
     }
@@ -95,26 +95,26 @@ pub(crate) fn full_name(key: &RowKey) -> String {
 }
 
 /// `page-cache`, as in file names and tables.
-pub(crate) fn tier_name(tier: Tier) -> &'static str {
-    match tier {
-        Tier::Memory => "memory",
-        Tier::PageCache => "page-cache",
-        Tier::Synced => "synced",
+pub(crate) fn tier_name(durability: Durability) -> &'static str {
+    match durability {
+        Durability::Memory => "memory",
+        Durability::PageCache => "page-cache",
+        Durability::Synced => "synced",
     }
 }
 
 /// What an acknowledgement in the tier promises, for subtitles.
-pub(crate) fn tier_meaning(tier: Tier) -> &'static str {
-    match tier {
-        Tier::Memory => "acknowledged from process memory",
-        Tier::PageCache => "acknowledged once the kernel has it",
-        Tier::Synced => "acknowledged once flushed to the device",
+pub(crate) fn tier_meaning(durability: Durability) -> &'static str {
+    match durability {
+        Durability::Memory => "acknowledged from process memory",
+        Durability::PageCache => "acknowledged once the kernel has it",
+        Durability::Synced => "acknowledged once flushed to the device",
     }
 }
 
 /// The title of a figure: what, in which tier, in which deployments.
-pub(crate) fn title(what: &str, tier: Tier, deployments: &[Deployment]) -> String {
-    format!("{what}, {} tier, {}", tier_name(tier), deployments_words(deployments))
+pub(crate) fn title(what: &str, durability: Durability, deployments: &[Deployment]) -> String {
+    format!("{what}, {} tier, {}", tier_name(durability), deployments_words(deployments))
 }
 
 /// `networked` or `embedded`.
@@ -177,14 +177,14 @@ pub(crate) fn rank(key: &RowKey) -> (u8, u8) {
 /// Systems of one tier and deployment, in display order.
 pub(crate) fn panel_groups<'g, 'a>(
     groups: impl Iterator<Item = &'g Group<'a>>,
-    tier: Tier,
+    durability: Durability,
     deployment: Deployment,
 ) -> Vec<&'g Group<'a>>
 where
     'a: 'g,
 {
     let mut chosen: Vec<&Group<'_>> =
-        groups.filter(|g| is_system(g) && g.key.tier == tier && g.key.deployment == deployment).collect();
+        groups.filter(|g| is_system(g) && g.key.durability == durability && g.key.deployment == deployment).collect();
     chosen.sort_by_key(|g| rank(&g.key));
     chosen
 }
@@ -295,9 +295,9 @@ pub(crate) fn records(key: &RowKey) -> String {
 }
 
 /// File name of a figure, without its ending: it carries tier and deployments.
-pub(crate) fn stem(slug: &str, tier: Tier, deployments: &[Deployment]) -> String {
+pub(crate) fn stem(slug: &str, durability: Durability, deployments: &[Deployment]) -> String {
     let places: Vec<&str> = deployments.iter().map(|d| deployment_name(*d)).collect();
-    format!("{slug}-{}-{}", tier_name(tier), places.join("-"))
+    format!("{slug}-{}-{}", tier_name(durability), places.join("-"))
 }
 
 /// `networked and embedded`, for subtitles.

@@ -17,7 +17,7 @@ mod survival_outcome;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use self::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
 use self::stats::Spread;
@@ -197,7 +197,7 @@ pub struct RowKey {
     /// In process or through a socket.
     pub deployment: Deployment,
     /// What an ack promises.
-    pub tier: Tier,
+    pub durability: Durability,
     /// Producers at the same time.
     pub producers: u32,
     /// Topics.
@@ -225,7 +225,7 @@ impl RowKey {
             variant: row.variant.clone(),
             phase: phase(row),
             deployment: row.deployment,
-            tier: row.tier,
+            durability: row.durability,
             producers: row.producers,
             topics: row.topics,
             record_bytes: two_digits(row.record_bytes_mean),

@@ -12,7 +12,7 @@
 //! Every system gets the same records at the same pace, so that what is lost can also be told in seconds.
 
 use serde::{Deserialize, Serialize};
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 pub use crate::results::survival_outcome::{Outcome, outcomes};
 
@@ -33,10 +33,10 @@ pub enum Setting {
 
 impl Setting {
     /// What drivers call it.
-    pub fn tier(self) -> Tier {
+    pub fn durability(self) -> Durability {
         match self {
-            Setting::Shipped => Tier::PageCache,
-            Setting::Durable => Tier::Synced,
+            Setting::Shipped => Durability::PageCache,
+            Setting::Durable => Durability::Synced,
         }
     }
 

@@ -2,7 +2,7 @@
 //! loads and warm-ups end where it does.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Tier};
+use walrus_drivers::{Deployment, Durability};
 
 use crate::plan::profile::{Profile, RowName};
 use crate::plan::workload::Kind;
@@ -99,7 +99,7 @@ fn preparation_s(profile: &Profile) -> f64 {
 /// Cost of one run of one row.
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let load = plan.load(&block.case, row);
-    let habits = Habits::of(row, block.case.tier, jvm_start_s(plan, block)).on(block.case.nodes);
+    let habits = Habits::of(row, block.case.durability, jvm_start_s(plan, block)).on(block.case.nodes);
     let longest_s = load.seconds.unwrap_or(0.0);
     let offered = load.rate_per_s.map_or(f64::MAX, |rate| rate * block.case.record_bytes.mean());
     let bytes_per_s = habits.bytes_per_s.min(offered);
@@ -176,7 +176,7 @@ struct Habits {
 }
 
 impl Habits {
-    fn of(row: &RowName, tier: Tier, jvm_start_s: f64) -> Habits {
+    fn of(row: &RowName, durability: Durability, jvm_start_s: f64) -> Habits {
         let is_vanilla = row.variant.contains("vanilla");
         let (start_s, bytes_per_s, amplification) = match row.system.as_str() {
             "null" => (0.2, 4e9, 0.0),
@@ -187,7 +187,7 @@ impl Habits {
             "rocksdb" => (0.5, 200e6, 2.2),
             _ => (0.5, 180e6, 1.2),
         };
-        let bytes_per_s = if tier == Tier::Synced { bytes_per_s / 4.0 } else { bytes_per_s };
+        let bytes_per_s = if durability == Durability::Synced { bytes_per_s / 4.0 } else { bytes_per_s };
         Habits { start_s, bytes_per_s, amplification }
     }
 }

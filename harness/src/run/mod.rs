@@ -27,7 +27,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Server, Setup, System, Tier, Tools, registry};
+use walrus_drivers::{Durability, Server, Setup, System, Tools, registry};
 
 use self::warm_servers::{Fleet, Running};
 use self::warm_up::{WarmUp, Warmed};
@@ -55,7 +55,7 @@ pub struct Env {
     /// The block device below `bench_dir`.
     pub device: Option<Device>,
     /// The best `raw` of each tier, with a window and (`true`) with one record in flight.
-    pub raw_settings: HashMap<(Tier, bool), toml::Table>,
+    pub raw_settings: HashMap<(Durability, bool), toml::Table>,
     /// CPUs of the machine.
     pub cores: u32,
     /// Settings to use instead of those of the profiles (trials of `harness tune`).

@@ -10,7 +10,7 @@ use std::process::Command;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{System, Tier, registry};
+use walrus_drivers::{Durability, System, registry};
 
 use crate::host::{Throttle, proc};
 use crate::plan::{Plan, resume, settings};
@@ -108,7 +108,7 @@ pub struct Earlier {
     /// Volume of a burst. Free memory, which it is derived from, may be another now.
     pub burst_bytes: Option<u64>,
     /// The best settings of `raw` that were found.
-    pub raw_settings: HashMap<(Tier, bool), toml::Table>,
+    pub raw_settings: HashMap<(Durability, bool), toml::Table>,
 }
 
 impl Earlier {
@@ -120,7 +120,8 @@ impl Earlier {
         let env = results::read_env(&out.join(ENV_FILE))?;
         let parts = std::iter::once(&env).chain(env["continued"].as_array().into_iter().flatten());
         let found = parts.filter_map(|part| part["raw"].as_object()).flatten();
-        let keys = [Tier::Memory, Tier::PageCache, Tier::Synced].map(|tier| [(tier, false), (tier, true)]);
+        let keys = [Durability::Memory, Durability::PageCache, Durability::Synced]
+            .map(|durability| [(durability, false), (durability, true)]);
         let key = |name: &str| keys.iter().flatten().copied().find(|key| raw_name(*key) == name);
         let setting = |(name, table): (&String, &Value)| Some((key(name)?, toml::Table::deserialize(table).ok()?));
         Ok(Earlier {
@@ -248,8 +249,8 @@ fn raw_settings(env: &Env) -> BTreeMap<String, Value> {
     env.raw_settings.iter().map(|(key, table)| (raw_name(*key), json!(table))).collect()
 }
 
-fn raw_name((tier, is_one): (Tier, bool)) -> String {
-    format!("{tier:?}, {}", if is_one { "one in flight" } else { "windowed" })
+fn raw_name((durability, is_one): (Durability, bool)) -> String {
+    format!("{durability:?}, {}", if is_one { "one in flight" } else { "windowed" })
 }
 
 /// First line of what a program says (Java says it on stderr).
@@ -303,7 +304,7 @@ mod tests {
         });
         fs::write(out.path().join(ENV_FILE), env.to_string()).expect("written");
         fs::write(out.path().join(csv::SUMMARY_FILE), "").expect("written");
-        let (earlier, keys) = (of(), [(Tier::Synced, true), (Tier::PageCache, false)]);
+        let (earlier, keys) = (of(), [(Durability::Synced, true), (Durability::PageCache, false)]);
         assert_eq!((earlier.burst_bytes, earlier.raw_settings.len()), (Some(5), 2));
         assert!(keys.iter().all(|key| earlier.raw_settings.contains_key(key)));
         assert_eq!(earlier.raw_settings[&keys[1]]["buffer_bytes"].as_integer(), Some(7));

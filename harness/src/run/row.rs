@@ -1,6 +1,6 @@
 //! From what the worker and the kernel said to the row of `summary.csv`.
 
-use walrus_drivers::Tier;
+use walrus_drivers::Durability;
 
 use super::{Outcome, Run, Task};
 use crate::host::meter::Reading;
@@ -44,7 +44,7 @@ impl Run<'_> {
         if let Some(late) = histogram::at(&drained.lateness_us, 99.0) {
             row.add_mark(&format!("late_p99_us={late:.0}"));
         }
-        if task.case.tier == Tier::Synced {
+        if task.case.durability == Durability::Synced {
             self.require_flushes(row);
         }
         let achieved_per_s = row.records_per_s;
@@ -146,7 +146,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
         system: task.row.system.clone(),
         variant: task.row.variant.clone(),
         deployment: task.row.deployment,
-        tier: case.tier,
+        durability: case.durability,
         producers: case.producers,
         topics: case.topics,
         record_bytes_mean: case.record_bytes.mean(),

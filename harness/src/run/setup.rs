@@ -23,7 +23,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let wrong = |error: walrus_drivers::DriverError| RunError::System(error.to_string());
     let mut settings = match env.settings_override.as_ref().or(best_raw) {
         Some(table) => table.clone(),
-        None => settings::for_row(dir, whose, &words, task.case.tier, is_latency).map_err(wrong)?,
+        None => settings::for_row(dir, whose, &words, task.case.durability, is_latency).map_err(wrong)?,
     };
     if is_networked_raw {
         settings.remove("server");
@@ -31,7 +31,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     Ok(Setup {
         data_dir: env.bench_dir.join("run"),
         topics: (0..task.case.topics).map(|topic| format!("bench-{topic}")).collect(),
-        tier: task.case.tier,
+        durability: task.case.durability,
         producers: task.case.producers,
         one_in_flight: task.case.window_bytes.is_none(),
         in_flight_bytes: task.case.window_bytes.unwrap_or(task.case.record_bytes.max as u64),

@@ -69,17 +69,17 @@ fn crash(env: &Env, subject: &Subject, dir: &Path, mut take: impl FnMut(Survival
 }
 
 fn setup(env: &Env, subject: &Subject, dir: &Path) -> Result<Setup, RunError> {
-    let tier = subject.trial.setting.tier();
+    let durability = subject.trial.setting.durability();
     // One record a request. The drivers' `synced` settings are what the makers advise.
     let settings = if subject.trial.setting == Setting::Shipped { "vanilla" } else { "tuned" };
     let variant = ["put", settings].map(str::to_owned).to_vec();
     let words: Vec<String> = variant.iter().cloned().chain([crate::results::survival::NAME.to_owned()]).collect();
-    let settings = settings::for_row(env.tools.systems_dir.as_deref(), &subject.system, &words, tier, false)
+    let settings = settings::for_row(env.tools.systems_dir.as_deref(), &subject.system, &words, durability, false)
         .map_err(|error| RunError::System(error.to_string()))?;
     Ok(Setup {
         data_dir: dir.to_owned(),
         topics: Vec::new(),
-        tier,
+        durability,
         producers: PRODUCERS,
         one_in_flight: false,
         in_flight_bytes: 4 << 20,

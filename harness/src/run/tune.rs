@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Serialize;
-use walrus_drivers::{Deployment, DriverError, Tier};
+use walrus_drivers::{Deployment, DriverError, Durability};
 
 use crate::plan::profile::RowName;
 use crate::plan::workload::Case;
@@ -53,7 +53,8 @@ struct Trial {
     workload: String,
     system: String,
     variant: String,
-    tier: Tier,
+    #[serde(rename = "tier")]
+    durability: Durability,
     load_mode: LoadMode,
     offered_per_s: Option<f64>,
     settings: String,
@@ -166,12 +167,12 @@ fn sweep_row(env: &Env, sweep: &Sweep, trials: &Trials<'_>) -> Result<(), TuneEr
     let Trials { case, row, dir, .. } = *trials;
     let (variant, is_latency) = (words(&row.variant), case.rate_per_s.is_some());
     let file = settings::read(Some(dir), &row.system)?;
-    let table = settings::table_name(&file, &variant, case.tier, is_latency);
+    let table = settings::table_name(&file, &variant, case.durability, is_latency);
     let Some(grid) = file.get("grid").and_then(|grid| grid.get(table)?.as_table()) else {
         println!("{}: its profile has no [grid.{table}], nothing to sweep", row.system);
         return Ok(());
     };
-    let base = settings::for_row(Some(dir), &row.system, &variant, case.tier, is_latency)?;
+    let base = settings::for_row(Some(dir), &row.system, &variant, case.durability, is_latency)?;
     let mut best: Option<(SummaryRow, String)> = None;
     for overlay in spread(grid, sweep.trials) {
         check_stop()?;
@@ -220,7 +221,7 @@ fn try_settings(env: &Env, trials: &Trials<'_>, seconds: f64, settings: &str) ->
         workload: workload.to_owned(),
         system: row.system.clone(),
         variant: row.variant.clone(),
-        tier: case.tier,
+        durability: case.durability,
         load_mode: case.kind.load_mode(),
         offered_per_s: case.rate_per_s,
         settings: settings.to_owned(),

@@ -261,7 +261,7 @@ fn tail(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_drivers::{Ack, Producer, Tier, Tools};
+    use walrus_drivers::{Ack, Durability, Producer, Tools};
 
     use super::*;
     use crate::worker::load::{Lane, Limit};
@@ -334,7 +334,7 @@ mod tests {
         let setup = Setup {
             data_dir: "unused".into(),
             topics: vec!["a".into(), "b".into(), "c".into()],
-            tier: Tier::Memory,
+            durability: Durability::Memory,
             producers: 1,
             one_in_flight: false,
             in_flight_bytes: 10_000,

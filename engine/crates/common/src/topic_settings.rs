@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::types::{AckPolicy, Rotation, Tier, TopicSettings};
+use crate::types::{AckPolicy, Durability, Rotation, TopicSettings};
 
 /// A setting that `REGISTER` does not take.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,7 +37,7 @@ impl TopicSettings {
             "partitions" => fill(&mut self.partitions, "partitions", positive(value)),
             "rotate" => fill(&mut self.rotation, "rotate", Rotation::from_str(value)),
             "replicas" => fill(&mut self.replicas, "replicas", positive(value)),
-            "tier" => fill(&mut self.tier, "tier", Tier::from_str(value)),
+            "tier" => fill(&mut self.durability, "tier", Durability::from_str(value)),
             "acks" => fill(&mut self.acks, "acks", AckPolicy::from_str(value)),
             "segment_entries" => fill(&mut self.segment_entries, "segment_entries", positive(value)),
             "segment_bytes" => fill(&mut self.segment_bytes, "segment_bytes", positive(value)),
@@ -54,7 +54,7 @@ impl fmt::Display for TopicSettings {
         pair(f, "partitions", self.partitions)?;
         pair(f, "rotate", self.rotation)?;
         pair(f, "replicas", self.replicas)?;
-        pair(f, "tier", self.tier)?;
+        pair(f, "tier", self.durability)?;
         pair(f, "acks", self.acks)?;
         pair(f, "segment_entries", self.segment_entries)?;
         pair(f, "segment_bytes", self.segment_bytes)?;

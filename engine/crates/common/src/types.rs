@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// from process memory, so it is not a value here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Tier {
+pub enum Durability {
     /// The kernel has the bytes: they survive a crash of the process, not of the machine.
     #[default]
     PageCache,
@@ -21,22 +21,22 @@ pub enum Tier {
     Synced,
 }
 
-impl fmt::Display for Tier {
+impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Tier::PageCache => "page-cache",
-            Tier::Synced => "synced",
+            Durability::PageCache => "page-cache",
+            Durability::Synced => "synced",
         })
     }
 }
 
-impl FromStr for Tier {
+impl FromStr for Durability {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
-            "page-cache" => Ok(Tier::PageCache),
-            "synced" => Ok(Tier::Synced),
+            "page-cache" => Ok(Durability::PageCache),
+            "synced" => Ok(Durability::Synced),
             other => Err(format!("tier is `page-cache` or `synced`, not `{other}`")),
         }
     }
@@ -148,7 +148,7 @@ pub struct TopicSettings {
     /// Copies of each segment that are asked for.
     pub replicas: Option<u32>,
     /// Durability tier of acknowledgements.
-    pub tier: Option<Tier>,
+    pub durability: Option<Durability>,
     /// Copies that an acknowledgement waits for.
     pub acks: Option<AckPolicy>,
     /// A segment is full once it holds this many records.
@@ -187,14 +187,14 @@ impl fmt::Display for SeekTo {
 
 /// The mark that every file of a data directory bears. Each run draws a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct RunMark {
+pub struct DirectoryStamp {
     /// What they bear from this run on.
     pub now: u64,
     /// What the last run left; 0: nobody knows, and anything is taken.
     pub before: u64,
 }
 
-impl RunMark {
+impl DirectoryStamp {
     /// Was a file that bears `found` left by the last run?
     pub fn takes(self, found: Option<u64>) -> bool {
         self.before == 0 || found == Some(self.before) || found == Some(self.now)
@@ -265,7 +265,8 @@ impl fmt::Display for Offset {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SegmentUid {
     /// Number of the metadata command that created the topic; never reused.
-    pub topic_id: u64,
+    #[serde(rename = "topic_id")]
+    pub partition_id: u64,
     /// Position of the segment in its topic's chain, from 1.
     pub number: u64,
 }
@@ -280,6 +281,6 @@ impl SegmentUid {
 
 impl fmt::Display for SegmentUid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}/{}", self.topic_id, self.number)
+        write!(f, "{:x}/{}", self.partition_id, self.number)
     }
 }

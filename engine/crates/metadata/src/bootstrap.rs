@@ -23,21 +23,21 @@ use walrus_common::platform::clock::Clock;
 use walrus_common::platform::net;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
-use walrus_common::types::{Member, RunMark};
+use walrus_common::types::{DirectoryStamp, Member};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{Acceptor, Known, Local, PeerListener, Peers};
 use walrus_store::Health;
 
 use crate::controller::membership;
 use crate::identity::{Identity, Origin};
-use crate::lease::self_check::Fitness;
+use crate::lease::self_check::SelfCheck;
 use crate::lease::{Granter, Lease, self_check};
 use crate::raft::log::{RaftLog, file};
 use crate::raft::network::Nodes;
-use crate::raft::read_index::Rounds;
+use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
-use crate::raft::{Agent, fast_election, read_index};
+use crate::raft::{RaftNode, fast_election, read_index};
 use crate::state::NodeInfo;
 use crate::{MetadataError, controller, identity};
 
@@ -78,7 +78,7 @@ pub struct Setup {
     /// moment whether they call, before it founds a cluster.
     pub address_is_known: bool,
     /// What the files of the data directory bear.
-    pub mark: RunMark,
+    pub mark: DirectoryStamp,
     /// As whom the data directory was last a member of a cluster, by what is kept beside the metadata.
     pub member: Option<Member>,
     /// Between which election timeouts one is drawn, in milliseconds: [`ELECTION_MS`], but for tests.
@@ -87,7 +87,7 @@ pub struct Setup {
 
 /// What the thread has once it runs.
 pub(crate) struct Started {
-    pub(crate) agent: Arc<Agent>,
+    pub(crate) agent: Arc<RaftNode>,
     pub(crate) listener: PeerListener,
     pub(crate) foreign: watch::Receiver<Option<Hello>>,
 }
@@ -159,12 +159,15 @@ fn check_identity(setup: &Setup, path: &Path, is: &Identity) -> Result<(), Metad
 
 /// Starts everything on the current runtime, which must be the Raft thread's.
 async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError> {
-    let run_id = random_u64().map_err(|error| MetadataError::io("draw a run id for", &setup.dir, error))?;
+    let incarnation_id = random_u64().map_err(|error| MetadataError::io("draw a run id for", &setup.dir, error))?;
     #[cfg(feature = "sim")]
-    walrus_common::sim::steps::node(setup.node_id, walrus_common::sim::steps::Step::Run { run: run_id });
+    walrus_common::sim::steps::node(
+        setup.node_id,
+        walrus_common::sim::steps::Step::Incarnation { run: incarnation_id },
+    );
     let local = Arc::new(Local {
         node_id: setup.node_id,
-        run_id,
+        incarnation_id,
         address: setup.peer_address.clone(),
         membership: OnceLock::new(),
     });
@@ -197,7 +200,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     let info = NodeInfo {
         generation: 0,
         disk_id: setup.disk_id.clone(),
-        run_id,
+        incarnation_id,
         peer_address: setup.peer_address.clone(),
         client_address: setup.client_address.clone(),
     };
@@ -262,7 +265,7 @@ async fn start_raft(
     identity: Identity,
     peers: Peers,
     info: NodeInfo,
-) -> Result<(Arc<Agent>, Queue), MetadataError> {
+) -> Result<(Arc<RaftNode>, Queue), MetadataError> {
     let raft_id = raft_id(identity.generation, setup.node_id);
     let nodes = Nodes::new(peers.clone());
     let (view, inherited) = (files.machine.view(), files.log.last_index());
@@ -283,7 +286,7 @@ async fn start_raft(
     files.log.elections().pace(raft.clone());
     let clock = Arc::clone(&setup.clock);
     let (queue, queued) = mpsc::channel(controller::QUEUED_MAX);
-    let agent = Agent {
+    let agent = RaftNode {
         raft,
         raft_id,
         node_id: setup.node_id,
@@ -302,9 +305,9 @@ async fn start_raft(
         granter: Mutex::new(Granter::default()),
         resigned: AtomicBool::new(false),
         stopping: AtomicBool::new(false),
-        fitness: Fitness::new(Arc::clone(&setup.health)),
+        self_check: SelfCheck::new(Arc::clone(&setup.health)),
         loyalty: Duration::from_millis(setup.election_ms.end),
-        rounds: Rounds::default(),
+        rounds: ReadIndexBatcher::default(),
         queue,
         batches: AtomicU64::new(0),
         catching_up: Mutex::default(),
@@ -329,7 +332,7 @@ fn raft_config(election_ms: &std::ops::Range<u64>) -> openraft::Config {
 }
 
 fn spawn_tasks(
-    agent: &Arc<Agent>,
+    agent: &Arc<RaftNode>,
     queue: Queue,
     incoming: mpsc::Receiver<walrus_peer::control::Incoming>,
     join: Vec<String>,

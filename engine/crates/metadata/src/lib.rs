@@ -40,7 +40,7 @@ use walrus_peer::{PeerListener, Peers};
 use self::bootstrap::Started;
 pub use self::bootstrap::{ELECTION_MS, Setup};
 use self::lease::Lease;
-use self::raft::Agent;
+use self::raft::RaftNode;
 use self::state::{Command, Outcome, State};
 
 /// Errors of the metadata layer.
@@ -180,7 +180,7 @@ pub struct CaughtUp(());
 /// The handle: a view of the state, and proposals. Cheap to clone.
 #[derive(Clone)]
 pub struct Metadata {
-    agent: Arc<Agent>,
+    agent: Arc<RaftNode>,
     /// Where they are kept.
     dir: PathBuf,
     /// The Raft thread's runtime.
@@ -217,8 +217,8 @@ impl Metadata {
     }
 
     /// The run id of this process: random, drawn at its start.
-    pub fn run_id(&self) -> u64 {
-        self.agent.info.run_id
+    pub fn incarnation_id(&self) -> u64 {
+        self.agent.info.incarnation_id
     }
 
     /// `host:port` under which other nodes reach this one.
@@ -293,7 +293,7 @@ impl Metadata {
         self.wait_leased(|agent| agent.was_leased.load(Ordering::Acquire)).await;
     }
 
-    async fn wait_leased(&self, enough: impl Fn(&Agent) -> bool) {
+    async fn wait_leased(&self, enough: impl Fn(&RaftNode) -> bool) {
         loop {
             let mut leased = std::pin::pin!(self.agent.leased.notified());
             // Listening begins before the look, so that no renewal falls in between.

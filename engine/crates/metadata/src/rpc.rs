@@ -32,7 +32,8 @@ pub(crate) enum Request {
     /// To the Raft leader: a lease for a run of a node. `full`: its disk takes no records.
     Lease {
         node_id: u64,
-        run_id: u64,
+        #[serde(rename = "run_id")]
+        incarnation_id: u64,
         #[serde(default)]
         full: bool,
     },

@@ -54,7 +54,7 @@ pub struct Hello {
     pub purpose: Purpose,
     pub membership: Membership,
     pub(crate) from: u64,
-    pub(crate) run_id: u64,
+    pub(crate) incarnation_id: u64,
     pub(crate) to: u64,
     pub address: String,
 }
@@ -78,7 +78,7 @@ pub struct Answer {
     pub(crate) verdict: Verdict,
     pub membership: Membership,
     pub node_id: u64,
-    pub(crate) run_id: u64,
+    pub(crate) incarnation_id: u64,
 }
 
 fn invalid(what: &str) -> io::Error {
@@ -119,7 +119,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 impl Hello {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = begin(self.purpose as u32, self.membership);
-        for number in [self.from, self.run_id, self.to] {
+        for number in [self.from, self.incarnation_id, self.to] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(&(self.address.len() as u32).to_le_bytes());
@@ -142,8 +142,8 @@ impl Hello {
         let mut address = vec![0; length];
         stream.read_exact(&mut address).await?;
         let address = String::from_utf8(address).map_err(|_| invalid("address is not text"))?;
-        let (from, run_id, to) = (u64_at(&bytes, 40), u64_at(&bytes, 48), u64_at(&bytes, 56));
-        Ok(Hello { purpose, membership, from, run_id, to, address })
+        let (from, incarnation_id, to) = (u64_at(&bytes, 40), u64_at(&bytes, 48), u64_at(&bytes, 56));
+        Ok(Hello { purpose, membership, from, incarnation_id, to, address })
     }
 }
 
@@ -151,7 +151,7 @@ impl Answer {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = begin(self.verdict as u32, self.membership);
         bytes.extend_from_slice(&self.node_id.to_le_bytes());
-        bytes.extend_from_slice(&self.run_id.to_le_bytes());
+        bytes.extend_from_slice(&self.incarnation_id.to_le_bytes());
         bytes
     }
 
@@ -163,7 +163,7 @@ impl Answer {
             .into_iter()
             .find(|known| *known as u32 == verdict)
             .ok_or_else(|| invalid("unknown verdict"))?;
-        Ok(Answer { verdict, membership, node_id: u64_at(&bytes, 40), run_id: u64_at(&bytes, 48) })
+        Ok(Answer { verdict, membership, node_id: u64_at(&bytes, 40), incarnation_id: u64_at(&bytes, 48) })
     }
 }
 

@@ -67,7 +67,7 @@ pub struct DataConnection {
     /// The node at the other end.
     pub node_id: u64,
     /// The run of that node.
-    pub run_id: u64,
+    pub incarnation_id: u64,
     /// The generation of its data directory.
     pub generation: u64,
     /// The bytes after the hellos.
@@ -77,7 +77,7 @@ pub struct DataConnection {
 /// A data connection on its way from the runtime that accepted it to the one that uses it.
 struct Accepted {
     node_id: u64,
-    run_id: u64,
+    incarnation_id: u64,
     generation: u64,
     stream: DetachedStream,
 }
@@ -91,9 +91,9 @@ impl PeerListener {
     /// The next connection, on the caller's runtime; `None` once the node stops.
     pub async fn accept(&mut self) -> Option<DataConnection> {
         loop {
-            let Accepted { node_id, run_id, generation, stream } = self.accepted.recv().await?;
+            let Accepted { node_id, incarnation_id, generation, stream } = self.accepted.recv().await?;
             match net::attach(stream) {
-                Ok(stream) => return Some(DataConnection { node_id, run_id, generation, stream }),
+                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, stream }),
                 Err(error) => tracing::warn!(node_id, %error, "a connection could not be taken over"),
             }
         }
@@ -104,7 +104,7 @@ impl PeerListener {
 #[derive(Debug)]
 pub struct Local {
     pub node_id: u64,
-    pub run_id: u64,
+    pub incarnation_id: u64,
     /// Where it listens.
     pub address: String,
     /// Not known before the node has initialised or joined a cluster.
@@ -160,8 +160,8 @@ impl Peers {
         for address in self.addresses(node_id) {
             match self.connect_to(&address, node_id, purpose).await {
                 Ok((stream, answer)) => {
-                    let (run_id, generation) = (answer.run_id, answer.membership.generation);
-                    return Ok(DataConnection { node_id, run_id, generation, stream });
+                    let (incarnation_id, generation) = (answer.incarnation_id, answer.membership.generation);
+                    return Ok(DataConnection { node_id, incarnation_id, generation, stream });
                 }
                 Err(error) => last = error,
             }
@@ -215,19 +215,19 @@ impl Peers {
     }
 
     /// Does this run of a node listen there, and wait to be let into a cluster?
-    pub async fn is_waiting_at(&self, address: &str, node_id: u64, run_id: u64) -> bool {
-        self.found_at(address, node_id, run_id).await.is_some_and(|membership| membership.cluster_id == 0)
+    pub async fn is_waiting_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> bool {
+        self.found_at(address, node_id, incarnation_id).await.is_some_and(|membership| membership.cluster_id == 0)
     }
 
     /// Does this run of a node listen there? Then others reach it.
-    pub async fn is_at(&self, address: &str, node_id: u64, run_id: u64) -> bool {
-        self.found_at(address, node_id, run_id).await.is_some()
+    pub async fn is_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> bool {
+        self.found_at(address, node_id, incarnation_id).await.is_some()
     }
 
-    async fn found_at(&self, address: &str, node_id: u64, run_id: u64) -> Option<Membership> {
+    async fn found_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> Option<Membership> {
         // Not called by its id, by which it would take itself for a member already.
         let (_, answer) = self.greet(address, 0, Purpose::Control).await.ok()?;
-        ((answer.node_id, answer.run_id) == (node_id, run_id)).then_some(answer.membership)
+        ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
     }
 
     /// Connects, and hears who is there.
@@ -241,7 +241,7 @@ impl Peers {
             purpose,
             membership: self.local.membership(),
             from: self.local.node_id,
-            run_id: self.local.run_id,
+            incarnation_id: self.local.incarnation_id,
             to: node_id,
             address: self.local.address.clone(),
         };
@@ -313,7 +313,7 @@ impl Acceptor {
             }
             verdict => verdict,
         };
-        let answer = Answer { verdict, membership, node_id: local.node_id, run_id: local.run_id };
+        let answer = Answer { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
         handshake::answer(&mut stream, &answer).await?;
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
             self.foreign.send_replace(Some(hello.clone()));
@@ -327,8 +327,9 @@ impl Acceptor {
         match hello.purpose {
             Purpose::Control | Purpose::Join => control::serve(stream, hello, self.requests.clone()).await,
             Purpose::Data => {
-                let (node_id, run_id, generation) = (hello.from, hello.run_id, hello.membership.generation);
-                let accepted = Accepted { node_id, run_id, generation, stream: net::detach(stream)? };
+                let (node_id, incarnation_id, generation) =
+                    (hello.from, hello.incarnation_id, hello.membership.generation);
+                let accepted = Accepted { node_id, incarnation_id, generation, stream: net::detach(stream)? };
                 // Without a taker the connection is closed.
                 let _ = self.data.send(accepted).await;
             }
@@ -361,7 +362,7 @@ mod tests {
     /// One whose data directory is of the generation `own`, and that knows of `newest` ones.
     fn of_generations(node_id: u64, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
         let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-        let local = Local { node_id, run_id: 1, address: address.into(), membership };
+        let local = Local { node_id, incarnation_id: 1, address: address.into(), membership };
         let of_others = of_others.to_owned();
         let known = move |node_id| Known { address: (node_id == 1).then(|| of_others.clone()), generation: newest };
         Peers::new(Arc::new(local), Arc::new(known))

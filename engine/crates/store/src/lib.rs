@@ -35,19 +35,19 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::platform::lock::lock;
-use walrus_common::records::Form;
-use walrus_common::types::{Member, RunMark, SegmentUid, Tier};
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{DirectoryStamp, Durability, Member, SegmentUid};
 
 use self::backend::threads::Threads;
 pub use self::disk::health::Health;
 use self::disk::segment_files::Files;
-pub use self::disk::stall_detector::Pulse;
+pub use self::disk::stall_detector::StallDetector;
 pub use self::error::StoreError;
 use self::recovery::data_dir::Identity;
 use self::recovery::startup::{FlushedAtStart, Start};
 use self::replica::fences::Fences;
 pub use self::replica::raw_batches::{BatchError, EncodedBatches};
-pub use self::replica::{Certainty, FencedCopy};
+pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
 use self::segment::state::State;
 use self::write::background_fsync::Background;
@@ -92,7 +92,7 @@ pub struct SegmentSpec {
     /// Fences writers; stamped into each batch.
     pub epoch: u64,
     /// Tier of its acknowledgements.
-    pub tier: Tier,
+    pub durability: Durability,
     /// It is full once it holds this many records.
     pub segment_entries: u64,
     /// It is full once it holds this many bytes of batches.
@@ -101,7 +101,7 @@ pub struct SegmentSpec {
 
 /// How much of an append may be taken when the segment's entry limit is in its midst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Take {
+pub enum SplitPolicy {
     /// All records in one batch, or none; may exceed the limit (the segment is full afterwards).
     AllOrNone,
     /// As many records as the segment has room for.
@@ -133,7 +133,7 @@ pub trait Observer: Send + Sync + std::fmt::Debug {
 #[derive(Debug, Clone)]
 pub struct ReadBatch {
     /// How they are written.
-    pub form: Form,
+    pub form: RecordFormat,
     /// Index within the segment of the first record in `records`. Record batches are read whole, so that the first one
     /// may begin before what was asked for.
     pub base_index: u64,
@@ -279,7 +279,7 @@ impl Store {
     }
 
     /// What all files of the directory bear.
-    pub fn mark(&self) -> RunMark {
+    pub fn mark(&self) -> DirectoryStamp {
         self.running.identity.mark()
     }
 

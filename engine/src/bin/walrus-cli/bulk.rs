@@ -138,7 +138,7 @@ struct Sending<'a> {
     request_lines: std::collections::VecDeque<u64>,
     answered: u64,
     stored: u64,
-    refusal: Option<(u64, ErrorCode, String)>,
+    rejection: Option<(u64, ErrorCode, String)>,
     progress: Progress,
 }
 
@@ -154,7 +154,7 @@ impl<'a> Sending<'a> {
             request_lines: std::collections::VecDeque::new(),
             answered: 0,
             stored: 0,
-            refusal: None,
+            rejection: None,
             progress: Progress::new(),
         })
     }
@@ -206,7 +206,7 @@ impl<'a> Sending<'a> {
         let flushed = self.pipeline.flush();
         self.check(flushed)?;
         while self.pipeline.in_flight() > 0 {
-            let Sending { pipeline, request_lines, answered, stored, refusal, .. } = self;
+            let Sending { pipeline, request_lines, answered, stored, rejection, .. } = self;
             let mut lines_of = |requests: u64| match request_lines.len() {
                 0 => requests,
                 _ => request_lines.drain(..requests as usize).sum(),
@@ -218,7 +218,7 @@ impl<'a> Sending<'a> {
                     *stored += lines;
                 }
                 Outcome::Err { code, text } => {
-                    refusal.get_or_insert_with(|| (*answered + 1, code, text.into()));
+                    rejection.get_or_insert_with(|| (*answered + 1, code, text.into()));
                     *answered += lines_of(1);
                 }
             });
@@ -244,7 +244,7 @@ impl<'a> Sending<'a> {
     }
 
     fn refused(&mut self) -> Option<BulkError> {
-        let (line, code, text) = self.refusal.take()?;
+        let (line, code, text) = self.rejection.take()?;
         Some(BulkError::Refused { line, code, text, stored: self.stored })
     }
 }

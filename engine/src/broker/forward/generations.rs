@@ -68,8 +68,8 @@ pub struct Sender {
 
 impl Senders {
     /// The sender's entry; all its connections share it.
-    pub fn get(&self, node_id: u64, run_id: u64) -> Arc<Sender> {
-        Arc::clone(lock(&self.by_run).entry((node_id, run_id)).or_default())
+    pub fn get(&self, node_id: u64, incarnation_id: u64) -> Arc<Sender> {
+        Arc::clone(lock(&self.by_run).entry((node_id, incarnation_id)).or_default())
     }
 }
 

@@ -5,7 +5,7 @@
 //! request    │ u32 length of the rest │ u8 kind │ u64 metadata index │ ...
 //! Write      │ u64 generation │ groups: │ u16 name bytes │ name │ u64 topic id │ u64 segment │ u64 epoch │
 //!            │ u8 all or none │ u32 records bytes │ records │
-//! Ask        │ u32 most bytes of records in the reply │ JSON: an `Ask` │
+//! Ask        │ u32 most bytes of records in the reply │ JSON: an `BrokerRequest` │
 //!
 //! reply      │ u32 length of the rest │ u8 kind │ ...
 //! Write      groups: │ u64 first offset │ u32 stored │ u8 rest │ (a refusal) │
@@ -19,13 +19,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use walrus_common::platform::net::TcpStream;
-use walrus_common::records::{Form, PREFIX_BYTES, Records, put_prefix, put_record};
+use walrus_common::records::{PREFIX_BYTES, RecordFormat, Records, put_prefix, put_record};
 use walrus_common::types::{Offset, SeekTo};
 use walrus_metadata::state::SegmentAt;
-use walrus_store::Take;
+use walrus_store::SplitPolicy;
 
-use crate::broker::Answer;
-use crate::error::{ErrorKind, Refusal};
+use crate::broker::BrokerResponse;
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::reader::Read;
 use crate::log::replication::messages::{put_at, take_at};
 
@@ -40,7 +40,7 @@ const FRAME_BYTES_MAX: usize = 256 << 20;
 
 /// A request that concerns one topic and does not append to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask<'a> {
+pub enum BrokerRequest<'a> {
     /// The next record of a group; its cursor moves past it.
     Next {
         /// Name of the topic.
@@ -77,7 +77,7 @@ pub enum Ask<'a> {
         /// How long to wait for the first one; `None`: not at all, and a stop of the node is not waited for either.
         wait_ms: Option<u64>,
         /// How they are to be written.
-        form: Form,
+        form: RecordFormat,
     },
     /// The topic's settings, segments and cursors, as JSON.
     State {
@@ -109,38 +109,38 @@ pub enum Ask<'a> {
     },
 }
 
-impl<'a> Ask<'a> {
+impl<'a> BrokerRequest<'a> {
     /// Which topic, or partition.
     pub fn topic(&self) -> &'a str {
         match self {
-            Ask::Next { topic, .. }
-            | Ask::Seek { topic, .. }
-            | Ask::DeleteGroup { topic, .. }
-            | Ask::Fetch { topic, .. }
-            | Ask::State { topic }
-            | Ask::Groups { topic }
-            | Ask::Positions { topic, .. }
-            | Ask::SetPosition { topic, .. } => topic,
+            BrokerRequest::Next { topic, .. }
+            | BrokerRequest::Seek { topic, .. }
+            | BrokerRequest::DeleteGroup { topic, .. }
+            | BrokerRequest::Fetch { topic, .. }
+            | BrokerRequest::State { topic }
+            | BrokerRequest::Groups { topic }
+            | BrokerRequest::Positions { topic, .. }
+            | BrokerRequest::SetPosition { topic, .. } => topic,
         }
     }
 
     /// The same of another one.
-    pub fn of<'b>(self, topic: &'b str) -> Ask<'b>
+    pub fn of<'b>(self, topic: &'b str) -> BrokerRequest<'b>
     where
         'a: 'b,
     {
         match self {
-            Ask::Next { group, .. } => Ask::Next { topic, group },
-            Ask::Seek { group, to, .. } => Ask::Seek { topic, group, to },
-            Ask::DeleteGroup { group, .. } => Ask::DeleteGroup { topic, group },
-            Ask::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } => {
-                Ask::Fetch { topic, offset, max_records, max_bytes, wait_ms, form }
+            BrokerRequest::Next { group, .. } => BrokerRequest::Next { topic, group },
+            BrokerRequest::Seek { group, to, .. } => BrokerRequest::Seek { topic, group, to },
+            BrokerRequest::DeleteGroup { group, .. } => BrokerRequest::DeleteGroup { topic, group },
+            BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } => {
+                BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, form }
             }
-            Ask::State { .. } => Ask::State { topic },
-            Ask::Groups { .. } => Ask::Groups { topic },
-            Ask::Positions { group, .. } => Ask::Positions { topic, group },
-            Ask::SetPosition { group, partition_id, offset, .. } => {
-                Ask::SetPosition { topic, group, partition_id, offset }
+            BrokerRequest::State { .. } => BrokerRequest::State { topic },
+            BrokerRequest::Groups { .. } => BrokerRequest::Groups { topic },
+            BrokerRequest::Positions { group, .. } => BrokerRequest::Positions { topic, group },
+            BrokerRequest::SetPosition { group, partition_id, offset, .. } => {
+                BrokerRequest::SetPosition { topic, group, partition_id, offset }
             }
         }
     }
@@ -154,18 +154,18 @@ pub struct Written {
     /// How many were stored, from the front.
     pub stored: u32,
     /// What became of the others.
-    pub rest: Rest,
+    pub rest: Remainder,
 }
 
 /// See [`Written`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rest {
+pub enum Remainder {
     /// There are none.
     Nothing,
     /// Not stored, because the node does not lead the topic.
     NotLeader,
     /// Refused.
-    Refused(Refusal),
+    Refused(BrokerError),
 }
 
 /// The records of one topic in a write.
@@ -175,17 +175,17 @@ pub struct Group<'a> {
     /// The segment, in its epoch, in which they are stored or not at all.
     pub at: SegmentAt,
     /// All or none?
-    pub take: Take,
+    pub take: SplitPolicy,
     /// The records.
     pub records: Vec<&'a [u8]>,
 }
 
 /// Adds the records of one topic to a write. They are stored in the segment `at`, or not at all.
-pub fn put_group(out: &mut Vec<u8>, topic: &str, at: SegmentAt, take: Take, records: &[&[u8]]) {
+pub fn put_group(out: &mut Vec<u8>, topic: &str, at: SegmentAt, take: SplitPolicy, records: &[&[u8]]) {
     out.put_u16_le(topic.len() as u16);
     out.put_slice(topic.as_bytes());
     put_at(out, at);
-    out.put_u8(u8::from(take == Take::AllOrNone));
+    out.put_u8(u8::from(take == SplitPolicy::AllOrNone));
     let bytes: usize = records.iter().map(|record| PREFIX_BYTES + record.len()).sum();
     out.put_u32_le(bytes as u32);
     records.iter().for_each(|record| put_record(out, record));
@@ -195,7 +195,7 @@ pub fn put_group(out: &mut Vec<u8>, topic: &str, at: SegmentAt, take: Take, reco
 pub fn take_group<'a>(body: &mut &'a [u8]) -> Option<Group<'a>> {
     let topic = take_counted(body, |body| body.try_get_u16_le().ok().map(usize::from))?;
     let at = take_at(body)?;
-    let take = if body.try_get_u8().ok()? == 1 { Take::AllOrNone } else { Take::UpToLimit };
+    let take = if body.try_get_u8().ok()? == 1 { SplitPolicy::AllOrNone } else { SplitPolicy::UpToLimit };
     let records = take_counted(body, |body| body.try_get_u32_le().ok().map(|bytes| bytes as usize))?;
     let records = Records::parse(records).ok()?.iter().collect();
     Some(Group { topic: std::str::from_utf8(topic).ok()?, at, take, records })
@@ -217,11 +217,11 @@ pub fn put_written(out: &mut Vec<u8>, written: &Written) {
     out.put_u64_le(written.first_offset.0);
     out.put_u32_le(written.stored);
     match &written.rest {
-        Rest::Nothing => out.put_u8(REST_NONE),
-        Rest::NotLeader => out.put_u8(REST_NOT_LEADER),
-        Rest::Refused(refusal) => {
+        Remainder::Nothing => out.put_u8(REST_NONE),
+        Remainder::NotLeader => out.put_u8(REST_NOT_LEADER),
+        Remainder::Refused(rejection) => {
             out.put_u8(REST_REFUSED);
-            put_refusal(out, refusal);
+            put_error(out, rejection);
         }
     }
 }
@@ -233,9 +233,9 @@ pub fn take_written(mut body: Bytes) -> Option<Vec<Written>> {
         let first_offset = Offset(body.try_get_u64_le().ok()?);
         let stored = body.try_get_u32_le().ok()?;
         let rest = match body.try_get_u8().ok()? {
-            REST_NONE => Rest::Nothing,
-            REST_NOT_LEADER => Rest::NotLeader,
-            _ => Rest::Refused(take_refusal(&mut body)?),
+            REST_NONE => Remainder::Nothing,
+            REST_NOT_LEADER => Remainder::NotLeader,
+            _ => Remainder::Refused(take_refusal(&mut body)?),
         };
         all.push(Written { first_offset, stored, rest });
     }
@@ -251,74 +251,74 @@ const NOT_LEADER: u8 = 5;
 const TOO_LARGE: u8 = 6;
 const REFUSED: u8 = 7;
 
-/// Writes the reply to an [`Ask`].
-pub fn put_answer(out: &mut Vec<u8>, answer: &Result<Answer, Refusal>) {
+/// Writes the reply to an [`BrokerRequest`].
+pub fn put_answer(out: &mut Vec<u8>, answer: &Result<BrokerResponse, BrokerError>) {
     match answer {
-        Ok(Answer::Done) => out.put_u8(DONE),
-        Ok(Answer::Record { partition, offset, payload }) => {
+        Ok(BrokerResponse::Done) => out.put_u8(DONE),
+        Ok(BrokerResponse::Record { partition, offset, payload }) => {
             out.put_u8(RECORD);
             out.put_u32_le(*partition);
             out.put_u64_le(offset.0);
             out.put_slice(payload);
         }
-        Ok(Answer::NoRecord) => out.put_u8(NO_RECORD),
-        Ok(Answer::Json(json)) => {
+        Ok(BrokerResponse::NoRecord) => out.put_u8(NO_RECORD),
+        Ok(BrokerResponse::Json(json)) => {
             out.put_u8(JSON);
             out.put_slice(json);
         }
-        Ok(Answer::Records(read)) => {
+        Ok(BrokerResponse::Records(read)) => {
             out.put_u8(RECORDS);
             out.put_u64_le(read.next_offset.0);
             out.put_u64_le(read.count);
             read.chunks.iter().for_each(|chunk| out.put_slice(chunk));
         }
-        Ok(Answer::NotLeader) => out.put_u8(NOT_LEADER),
-        Ok(Answer::TooLarge { bytes }) => {
+        Ok(BrokerResponse::NotLeader) => out.put_u8(NOT_LEADER),
+        Ok(BrokerResponse::TooLarge { bytes }) => {
             out.put_u8(TOO_LARGE);
             out.put_u64_le(*bytes as u64);
         }
-        Err(refusal) => {
+        Err(rejection) => {
             out.put_u8(REFUSED);
-            put_refusal(out, refusal);
+            put_error(out, rejection);
         }
     }
 }
 
-/// Reads the reply to an [`Ask`]. `None`: it is malformed. Records stay where they are.
-pub fn take_answer(mut body: Bytes) -> Option<Result<Answer, Refusal>> {
+/// Reads the reply to an [`BrokerRequest`]. `None`: it is malformed. Records stay where they are.
+pub fn take_answer(mut body: Bytes) -> Option<Result<BrokerResponse, BrokerError>> {
     let answer = match body.try_get_u8().ok()? {
-        DONE => Answer::Done,
+        DONE => BrokerResponse::Done,
         RECORD => {
             let (partition, offset) = (body.try_get_u32_le().ok()?, Offset(body.try_get_u64_le().ok()?));
-            Answer::Record { partition, offset, payload: body }
+            BrokerResponse::Record { partition, offset, payload: body }
         }
-        NO_RECORD => Answer::NoRecord,
-        JSON => Answer::Json(body),
+        NO_RECORD => BrokerResponse::NoRecord,
+        JSON => BrokerResponse::Json(body),
         RECORDS => {
             let (next_offset, count) = (Offset(body.try_get_u64_le().ok()?), body.try_get_u64_le().ok()?);
             let chunks = if body.is_empty() { Vec::new() } else { vec![body] };
-            Answer::Records(Read { next_offset, count, chunks })
+            BrokerResponse::Records(Read { next_offset, count, chunks })
         }
-        NOT_LEADER => Answer::NotLeader,
-        TOO_LARGE => Answer::TooLarge { bytes: body.try_get_u64_le().ok()? as usize },
+        NOT_LEADER => BrokerResponse::NotLeader,
+        TOO_LARGE => BrokerResponse::TooLarge { bytes: body.try_get_u64_le().ok()? as usize },
         REFUSED => return take_refusal(&mut body).map(Err),
         _ => return None,
     };
     Some(Ok(answer))
 }
 
-fn put_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
+fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
     // A kind and a text always have a form in JSON.
-    let json = serde_json::to_vec(&(refusal.kind, &*refusal.text)).unwrap_or_default();
+    let json = serde_json::to_vec(&(rejection.kind, &*rejection.text)).unwrap_or_default();
     put_prefix(out, json.len());
     out.put_slice(&json);
 }
 
-fn take_refusal(body: &mut Bytes) -> Option<Refusal> {
+fn take_refusal(body: &mut Bytes) -> Option<BrokerError> {
     let bytes = body.try_get_u32_le().ok()? as usize;
     let json = (bytes <= body.len()).then(|| body.split_to(bytes))?;
     let (kind, text): (ErrorKind, String) = serde_json::from_slice(&json).ok()?;
-    Some(Refusal::new(kind, text))
+    Some(BrokerError::new(kind, text))
 }
 
 /// Reads the next frame: its kind and its body. `None` at the end of the stream.
@@ -350,11 +350,11 @@ mod tests {
 
     #[test]
     fn outcomes_of_writes_survive_the_wire() {
-        let full = Refusal::new(ErrorKind::DiskFull, "full");
+        let full = BrokerError::new(ErrorKind::DiskFull, "full");
         let all = vec![
-            Written { first_offset: Offset(7), stored: 3, rest: Rest::Nothing },
-            Written { first_offset: Offset(0), stored: 0, rest: Rest::NotLeader },
-            Written { first_offset: Offset(9), stored: 1, rest: Rest::Refused(full) },
+            Written { first_offset: Offset(7), stored: 3, rest: Remainder::Nothing },
+            Written { first_offset: Offset(0), stored: 0, rest: Remainder::NotLeader },
+            Written { first_offset: Offset(9), stored: 1, rest: Remainder::Refused(full) },
         ];
         let mut bytes = Vec::new();
         all.iter().for_each(|written| put_written(&mut bytes, written));
@@ -365,14 +365,14 @@ mod tests {
     fn answers_survive_the_wire() {
         let read = Read { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a")] };
         let answers = [
-            Ok(Answer::Done),
-            Ok(Answer::Record { partition: 3, offset: Offset(7), payload: Bytes::from_static(b"record") }),
-            Ok(Answer::NoRecord),
-            Ok(Answer::Json(Bytes::from_static(b"{}"))),
-            Ok(Answer::Records(read)),
-            Ok(Answer::NotLeader),
-            Ok(Answer::TooLarge { bytes: 1 << 40 }),
-            Err(Refusal::out_of_range(Offset(3), Offset(9))),
+            Ok(BrokerResponse::Done),
+            Ok(BrokerResponse::Record { partition: 3, offset: Offset(7), payload: Bytes::from_static(b"record") }),
+            Ok(BrokerResponse::NoRecord),
+            Ok(BrokerResponse::Json(Bytes::from_static(b"{}"))),
+            Ok(BrokerResponse::Records(read)),
+            Ok(BrokerResponse::NotLeader),
+            Ok(BrokerResponse::TooLarge { bytes: 1 << 40 }),
+            Err(BrokerError::out_of_range(Offset(3), Offset(9))),
         ];
         for answer in answers {
             let mut bytes = Vec::new();
@@ -384,8 +384,8 @@ mod tests {
 
     #[test]
     fn a_request_survives_the_wire() {
-        let ask = Ask::Seek { topic: "t", group: "g", to: SeekTo::Offset(7) };
+        let ask = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Offset(7) };
         let json = serde_json::to_string(&ask).expect("has a form");
-        assert_eq!(serde_json::from_str::<Ask<'_>>(&json).expect("is read"), ask);
+        assert_eq!(serde_json::from_str::<BrokerRequest<'_>>(&json).expect("is read"), ask);
     }
 }

@@ -24,10 +24,10 @@ use walrus_peer::pool::IdleConnections;
 use walrus_peer::{DataConnection, Peers};
 
 use self::generations::Generations;
-use self::messages::{ASK, Ask, Rest, STOPPING, WRITE, Written, read_frame, take_answer, take_written};
-use super::Answer;
-use crate::error::Refusal;
-use crate::log::partition::{Route, Topic};
+use self::messages::{ASK, BrokerRequest, Remainder, STOPPING, WRITE, Written, read_frame, take_answer, take_written};
+use super::BrokerResponse;
+use crate::error::BrokerError;
+use crate::log::partition::{Partition, Route};
 use crate::log::replication::messages::Purpose;
 
 /// Idle connections kept for each node.
@@ -71,7 +71,7 @@ impl Forwards {
         let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT).await?;
         pending.answered();
         let written = take_written(body).ok_or(ForwardError::Unknown)?;
-        self.keep(connection, written.iter().all(|written| written.rest != Rest::NotLeader));
+        self.keep(connection, written.iter().all(|written| written.rest != Remainder::NotLeader));
         Ok(written)
     }
 
@@ -79,10 +79,10 @@ impl Forwards {
     pub async fn ask(
         &self,
         node_id: u64,
-        ask: &Ask<'_>,
+        ask: &BrokerRequest<'_>,
         reply_bytes_max: usize,
         wait: Duration,
-    ) -> Result<Result<Answer, Refusal>, ForwardError> {
+    ) -> Result<Result<BrokerResponse, BrokerError>, ForwardError> {
         // Names and numbers always have a form in JSON.
         let encoded = serde_json::to_vec(ask).unwrap_or_default();
         let mut connection = self.connect(node_id).await?;
@@ -90,7 +90,7 @@ impl Forwards {
         let request = self.request(ASK, &[&reply_bytes_max, &encoded]);
         let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT + wait).await?;
         let answer = take_answer(body).ok_or(ForwardError::Unknown)?;
-        self.keep(connection, !matches!(answer, Ok(Answer::NotLeader)));
+        self.keep(connection, !matches!(answer, Ok(BrokerResponse::NotLeader)));
         Ok(answer)
     }
 
@@ -152,7 +152,7 @@ impl Forwards {
 }
 
 /// Completes once a node has lost a topic for so long that its answer would have come.
-pub async fn deposed(topic: &Topic, node_id: u64) {
+pub async fn deposed(topic: &Partition, node_id: u64) {
     let led_elsewhere = |route: Route| !matches!(route, Route::Wait) && route != Route::Node(node_id);
     topic.wait_for(|chain| led_elsewhere(chain.route()).then_some(())).await;
     tokio::time::sleep(DEPOSED_TIMEOUT).await;

@@ -10,7 +10,7 @@ use crate::broker::topics;
 use crate::groups::kafka;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
-const ASKER: Asker = Asker { origin: Origin::Client, reply_bytes_max: 1 << 20, patience: None };
+const ASKER: RequestContext = RequestContext { origin: Origin::Client, reply_bytes_max: 1 << 20, patience: None };
 
 /// The others have no copy of what is open, and would take the end for its start.
 #[test]
@@ -28,9 +28,9 @@ fn no_group_is_moved_to_the_end_while_nobody_knows_it() {
     nodes[0].runtime.block_on(async {
         topics::register(&broker, kafka::TOPIC, kafka::topic_settings()).await.expect("is registered");
         let internal = broker.consumers.partition_of("g").expect("is there");
-        let set = Ask::SetPosition { topic: &internal.name, group: "g", partition_id, offset: Offset(2) };
+        let set = BrokerRequest::SetPosition { topic: &internal.name, group: "g", partition_id, offset: Offset(2) };
         broker.ask(set, ASKER).await.expect("is stored");
-        let seek = Ask::Seek { topic: "t", group: "g", to: SeekTo::Last };
+        let seek = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Last };
         broker.ask(seek, ASKER).await.expect_err("nobody leads the topic");
         let positions = broker.positions(Some("g"), ASKER).await.expect("are known");
         assert_eq!(positions[0].offsets[&partition_id], 2);
@@ -88,7 +88,7 @@ impl Coordinating {
     fn first_segment(&self) -> SegmentUid {
         let internal = self.node.broker().consumers.partition_of("g").expect("is there");
         let number = self.node.log().metadata.view(|state| state.topics[&*internal.name].segments[0].number);
-        SegmentUid { topic_id: internal.id, number }
+        SegmentUid { partition_id: internal.id, number }
     }
 }
 
@@ -112,10 +112,10 @@ fn damage_that_no_copy_makes_good_locks_no_group_out() {
     let dir = tempfile::tempdir().expect("temp dir");
     let coordinating = Coordinating::start(dir.path());
     coordinating.commit(1, 0);
-    let SegmentUid { topic_id, number } = coordinating.first_segment();
+    let SegmentUid { partition_id, number } = coordinating.first_segment();
     drop(coordinating);
     Coordinating::start(dir.path()).commit(2, 0);
-    let path = dir.path().join("segments").join(format!("{topic_id:016x}-{number:010}.seg"));
+    let path = dir.path().join("segments").join(format!("{partition_id:016x}-{number:010}.seg"));
     let mut bytes = std::fs::read(&path).expect("is there");
     let at = bytes.windows(9).position(|bytes| bytes == b"Committed").expect("the first position");
     bytes[at] ^= 1;

@@ -11,7 +11,7 @@ use walrus_metadata::state::{Command, CursorCommit, CursorMove, Outcome, Segment
 
 use super::MOVES_MAX;
 use crate::groups::Groups;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 
@@ -23,7 +23,7 @@ struct PendingMove {
 }
 
 /// Takes the positions of a topic that no commit holds yet. Hand them to [`settle`] afterwards.
-async fn take_pending(topic: &Topic) -> Vec<PendingMove> {
+async fn take_pending(topic: &Partition) -> Vec<PendingMove> {
     let mut pending = Vec::new();
     for cursor in topic.cursors().all() {
         let mut position = cursor.position.lock().await;
@@ -37,7 +37,7 @@ async fn take_pending(topic: &Topic) -> Vec<PendingMove> {
 }
 
 /// Says what became of positions that were taken: committed, or to be tried again.
-async fn settle(groups: &Groups, topic: &Topic, pending: Vec<PendingMove>, committed: bool) {
+async fn settle(groups: &Groups, topic: &Partition, pending: Vec<PendingMove>, committed: bool) {
     let mut again = false;
     for PendingMove { cursor, position: sent } in pending {
         let mut position = cursor.position.lock().await;
@@ -61,7 +61,7 @@ async fn settle(groups: &Groups, topic: &Topic, pending: Vec<PendingMove>, commi
             }
         }
     }
-    if again && let Some(topic) = groups.log.topics.get(&topic.name).filter(|found| found.id == topic.id) {
+    if again && let Some(topic) = groups.log.partitions.get(&topic.name).filter(|found| found.id == topic.id) {
         groups.committer.enqueue(&topic);
     }
 }
@@ -69,7 +69,7 @@ async fn settle(groups: &Groups, topic: &Topic, pending: Vec<PendingMove>, commi
 /// Collects moved cursors and commits them in batches.
 #[derive(Default)]
 pub struct Committer {
-    moved: Mutex<HashMap<u64, Arc<Topic>>>,
+    moved: Mutex<HashMap<u64, Arc<Partition>>>,
     wanted: Notify,
     /// Rings once positions were committed.
     pub(crate) committed: Notify,
@@ -77,13 +77,13 @@ pub struct Committer {
 
 impl Committer {
     /// A cursor of the topic has moved: it is committed soon.
-    pub(crate) fn note_move(&self, topic: &Arc<Topic>, position: &mut Position) {
+    pub(crate) fn note_move(&self, topic: &Arc<Partition>, position: &mut Position) {
         if position.moved() {
             self.enqueue(topic);
         }
     }
 
-    pub(crate) fn enqueue(&self, topic: &Arc<Topic>) {
+    pub(crate) fn enqueue(&self, topic: &Arc<Partition>) {
         let mut moved = lock(&self.moved);
         if moved.is_empty() {
             self.wanted.notify_one();
@@ -108,7 +108,7 @@ impl Committer {
 }
 
 /// A topic, and the segment that was open when its moves were taken.
-type Place = (Arc<Topic>, SegmentAt);
+type Place = (Arc<Partition>, SegmentAt);
 
 /// Commits everything that has moved, in as many commands as it takes.
 pub async fn commit_moved(groups: &Arc<Groups>) {
@@ -195,7 +195,7 @@ mod tests {
             group: "g".repeat(249),
             cursor: CursorInfo { offset: Offset(u64::MAX), generation: u64::MAX, used_ms: u64::MAX },
         };
-        let segment = SegmentAt { uid: SegmentUid { topic_id: u64::MAX, number: u64::MAX }, epoch: u64::MAX };
+        let segment = SegmentAt { uid: SegmentUid { partition_id: u64::MAX, number: u64::MAX }, epoch: u64::MAX };
         // The most that metadata take is 1 MiB; each move of a topic of its own is the worst case.
         let commits = vec![CursorCommit { segment, moves: vec![long] }; MOVES_MAX];
         let bytes = serde_json::to_vec(&Command::CommitCursors { commits }).unwrap().len();

@@ -15,7 +15,7 @@ use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove};
 use super::MOVES_MAX;
 use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// A use is noted once the last note is older than this part of the retention.
 const NOTES: u64 = 4;
@@ -38,7 +38,7 @@ async fn look_regularly(log: &Arc<Log>) {
         // A clock that was set may be wrong, and both looks at a group may fall into that time.
         let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
         let mut still_unused = HashSet::new();
-        for topic in log.topics.all() {
+        for topic in log.partitions.all() {
             // Only the leader of the open segment moves cursors.
             if !topic.chain().cursors_here {
                 continue;
@@ -84,14 +84,14 @@ fn plan(cursors: &BTreeMap<String, CursorInfo>, used_ms: impl Fn(&str) -> u64, n
 /// moment costs no group its position.
 async fn expire(
     log: &Log,
-    topic: &Topic,
+    topic: &Partition,
     now_ms: u64,
     before: &HashSet<(u64, String)>,
     still_unused: &mut HashSet<(u64, String)>,
 ) {
     let (cursors, segment) = (topic.cursors(), topic.last_at());
     let plan = log.metadata.view(|state| {
-        let (_, info) = state.topic_by_id(topic.id)?;
+        let (_, info) = state.partition_by_id(topic.id)?;
         Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.config.group_retention_ms))
     });
     let Some(Plan { used, unused }) = plan else { return };

@@ -16,13 +16,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::records::Form;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::{Offset, SeekTo};
 use walrus_metadata::state::{Command, CursorInfo, CursorMove, Outcome};
 
 use super::Groups;
-use crate::error::{ErrorKind, Refusal};
-use crate::log::partition::Topic;
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::reader::{Limits, Read, ReadError};
@@ -45,18 +45,18 @@ pub enum CursorError {
         bytes: usize,
     },
     /// Refused.
-    Refused(Refusal),
+    Refused(BrokerError),
 }
 
-impl From<Refusal> for CursorError {
-    fn from(refusal: Refusal) -> Self {
-        CursorError::Refused(refusal)
+impl From<BrokerError> for CursorError {
+    fn from(rejection: BrokerError) -> Self {
+        CursorError::Refused(rejection)
     }
 }
 
 /// The next record of a group, if it was read ahead: no wait, no I/O. A record larger than `bytes_max` is left for
 /// [`next`], because its reply needs memory first.
-pub fn try_next(groups: &Groups, topic: &Arc<Topic>, group: &str, bytes_max: usize) -> Option<Bytes> {
+pub fn try_next(groups: &Groups, topic: &Arc<Partition>, group: &str, bytes_max: usize) -> Option<Bytes> {
     let cursors = topic.cursors();
     let cursor = cursors.find(group)?;
     let mut position = cursor.position.try_lock().ok()?;
@@ -70,7 +70,7 @@ pub fn try_next(groups: &Groups, topic: &Arc<Topic>, group: &str, bytes_max: usi
 
 /// Are these the topic's cursors now, and is this node the one that moves them? To be asked with a position locked: the
 /// task that ends the segment first says so in the chain, and then takes each position under its lock.
-fn owns(groups: &Groups, topic: &Topic, cursors: &Arc<Cursors>) -> bool {
+fn owns(groups: &Groups, topic: &Partition, cursors: &Arc<Cursors>) -> bool {
     topic.chain().cursors_here && Arc::ptr_eq(&topic.cursors(), cursors) && groups.log.lease.is_valid()
 }
 
@@ -83,7 +83,7 @@ fn commit_wait(groups: &Groups) -> Duration {
 /// The next record of a group, with its offset, if it has at most `reply_bytes_max`, or `None` at the tail.
 pub async fn next(
     groups: &Arc<Groups>,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     group: &str,
     reply_bytes_max: usize,
 ) -> Result<Option<(Offset, Bytes)>, CursorError> {
@@ -106,7 +106,7 @@ pub async fn next(
         }
         if tokio::time::timeout_at(deadline, committed).await.is_err() {
             let text = "the cursor's last moves could not be made durable yet";
-            return Err(Refusal::new(ErrorKind::NotReady, text).into());
+            return Err(BrokerError::new(ErrorKind::NotReady, text).into());
         }
     }
 }
@@ -124,7 +124,7 @@ enum Turn {
 
 async fn take_turn(
     groups: &Arc<Groups>,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     cursors: &Arc<Cursors>,
     cursor: &Cursor,
     reply_bytes_max: usize,
@@ -146,7 +146,7 @@ async fn take_turn(
                 drop(position);
                 // Behind a read that fails slowly, requests whose clients have given up would take records later on.
                 let turn = tokio::time::timeout_at(deadline, cursor.reading.lock()).await;
-                let waits = |_| Refusal::new(ErrorKind::NotReady, "others of this group wait for the same record");
+                let waits = |_| BrokerError::new(ErrorKind::NotReady, "others of this group wait for the same record");
                 reading = Some(turn.map_err(waits)?);
                 continue;
             }
@@ -171,31 +171,32 @@ async fn take_turn(
 /// Records from `offset` on, wherever they are. `None`: it is the tail.
 async fn read_ahead(
     groups: &Arc<Groups>,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     offset: Offset,
     reply_bytes_max: usize,
 ) -> Result<Option<Read>, CursorError> {
     loop {
         // What retention removed is skipped: it is gone for every reader.
         let offset = offset.max(topic.bounds().0);
-        let (max_records, max_bytes, form) = (u64::MAX, READ_AHEAD_BYTES, Form::Plain);
+        let (max_records, max_bytes, form) = (u64::MAX, READ_AHEAD_BYTES, RecordFormat::Plain);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
         match read_anywhere(&groups.log, topic, limits).await {
             Ok(read) => return Ok(Some(read).filter(|read| read.count > 0)),
             Err(ReadError::TooLarge { bytes }) => return Err(CursorError::TooLarge { bytes }),
-            Err(error) => match Refusal::from(error) {
+            Err(error) => match BrokerError::from(error) {
                 // Retention was faster.
-                refusal if matches!(refusal.kind, ErrorKind::OffsetOutOfRange { .. }) && topic.bounds().0 > offset => {}
+                rejection
+                    if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }) && topic.bounds().0 > offset => {}
                 // It was in range: a segment that is just being closed has its end here for a moment.
-                refusal if matches!(refusal.kind, ErrorKind::OffsetOutOfRange { .. }) => return Ok(None),
-                refusal => return Err(refusal.into()),
+                rejection if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }) => return Ok(None),
+                rejection => return Err(rejection.into()),
             },
         }
     }
 }
 
 /// Sets a cursor; durable, and applied here, when this returns.
-pub async fn seek(groups: &Groups, topic: &Arc<Topic>, group: &str, to: SeekTo) -> Result<(), CursorError> {
+pub async fn seek(groups: &Groups, topic: &Arc<Partition>, group: &str, to: SeekTo) -> Result<(), CursorError> {
     let cursors = topic.cursors();
     // The search may take a while, and holds nobody up.
     let since = match to {
@@ -215,7 +216,7 @@ pub async fn seek(groups: &Groups, topic: &Arc<Topic>, group: &str, to: SeekTo) 
         SeekTo::Time(_) => since.map_or(tail, |(_, offset)| offset.max(first)),
     };
     if !(first..=tail).contains(&offset) {
-        return Err(Refusal::out_of_range(first, tail).into());
+        return Err(BrokerError::out_of_range(first, tail).into());
     }
     let generation = position.at.generation;
     let command = Command::Seek { segment: topic.last_at(), group: group.to_owned(), generation, offset };
@@ -225,13 +226,13 @@ pub async fn seek(groups: &Groups, topic: &Arc<Topic>, group: &str, to: SeekTo) 
             // have counts from now on.
             position.reload(in_metadata(&groups.log.metadata, topic.id, &cursor.group));
             let text = "the cursor was moved by another request meanwhile; try again";
-            return Err(Refusal::new(ErrorKind::NotReady, text).into());
+            return Err(BrokerError::new(ErrorKind::NotReady, text).into());
         }
         Ok(_) => {}
         Err(error) => {
             // It may yet be applied: nothing is delivered from the old position.
             position.reload(in_metadata(&groups.log.metadata, topic.id, &cursor.group));
-            return Err(Refusal::from(error).into());
+            return Err(BrokerError::from(error).into());
         }
     }
     *position = Position::at(CursorInfo { offset, generation: generation + 1, used_ms: now_ms() });
@@ -239,7 +240,7 @@ pub async fn seek(groups: &Groups, topic: &Arc<Topic>, group: &str, to: SeekTo) 
 }
 
 /// Deletes a group: its cursor begins anew if the group is used again. Durable when this returns.
-pub async fn delete_group(groups: &Groups, topic: &Topic, group: &str) -> Result<(), CursorError> {
+pub async fn delete_group(groups: &Groups, topic: &Partition, group: &str) -> Result<(), CursorError> {
     let cursors = topic.cursors();
     let deadline = Instant::now() + commit_wait(groups);
     loop {
@@ -247,7 +248,7 @@ pub async fn delete_group(groups: &Groups, topic: &Topic, group: &str) -> Result
             let unknown = || {
                 let text =
                     format!("no group {group} reads the topic with GET; Kafka's tools delete those of its consumers");
-                Refusal::new(ErrorKind::BadRequest, text)
+                BrokerError::new(ErrorKind::BadRequest, text)
             };
             return Err(if owns(groups, topic, &cursors) { unknown().into() } else { CursorError::NotHere });
         };
@@ -260,7 +261,8 @@ pub async fn delete_group(groups: &Groups, topic: &Topic, group: &str) -> Result
         tracing::info!(topic = %topic.name, ?group, "deleting a group's cursor at a client's request");
         let deleted = vec![CursorMove { group: group.to_owned(), cursor: known }];
         let command = Command::DeleteGroups { segment: topic.last_at(), groups: deleted };
-        if !is_new && groups.log.metadata.propose(command).await.map_err(Refusal::from)? == Outcome::Applied(vec![true])
+        if !is_new
+            && groups.log.metadata.propose(command).await.map_err(BrokerError::from)? == Outcome::Applied(vec![true])
         {
             *position = Position::at(in_metadata(&groups.log.metadata, topic.id, group).unwrap_or_default().0);
             drop(position);
@@ -274,7 +276,7 @@ pub async fn delete_group(groups: &Groups, topic: &Topic, group: &str) -> Result
         cursors.forget_new(&groups.log.metadata, topic.id, group);
         if Instant::now() >= deadline {
             let text = "the group is being read; stop its readers first, or try again";
-            return Err(Refusal::new(ErrorKind::NotReady, text).into());
+            return Err(BrokerError::new(ErrorKind::NotReady, text).into());
         }
         tokio::time::sleep(COMMIT_INTERVAL / 4).await;
     }
@@ -283,7 +285,7 @@ pub async fn delete_group(groups: &Groups, topic: &Topic, group: &str) -> Result
 /// Delivers the next of the records that were read ahead, which may be `fresh` and not counted yet.
 fn deliver(
     groups: &Groups,
-    topic: &Arc<Topic>,
+    topic: &Arc<Partition>,
     position: &mut Position,
     reply_bytes_max: usize,
     fresh: bool,

@@ -12,12 +12,12 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::Instant;
 use walrus_common::platform::lock::lock;
 use walrus_common::platform::random::random_u64;
-use walrus_common::records::{Form, Records};
+use walrus_common::records::{RecordFormat, Records};
 use walrus_common::types::Offset;
 use walrus_metadata::state::Command;
-use walrus_store::Take;
+use walrus_store::SplitPolicy;
 
-use super::messages::{Description, Joined, Joining};
+use super::messages::{Description, JoinRequest, Joined};
 use super::rebalance::Group;
 use super::records::{Committed, Event};
 use super::state::State;
@@ -25,7 +25,7 @@ use super::{GroupError, PARTITIONS, Positions, SEGMENT_BYTES};
 use crate::log::Log;
 use crate::log::append::{Accepted, Blocked, try_append};
 use crate::log::partition::reader::Limits;
-use crate::log::partition::{Chain, Route, Topic};
+use crate::log::partition::{Chain, Partition, Route};
 use crate::log::read::{behind_damage, read_anywhere};
 use crate::memory::MemoryBudget;
 
@@ -39,7 +39,7 @@ const CLEANUP_BATCH: usize = 32;
 /// The groups of one internal partition.
 pub struct Coordinator {
     log: Arc<Log>,
-    partition: Arc<Topic>,
+    partition: Arc<Partition>,
     /// For the members of all groups of this node.
     memory: Arc<MemoryBudget>,
     /// `None`: the log has to be read first.
@@ -53,13 +53,13 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    pub(super) fn new(log: Arc<Log>, partition: Arc<Topic>, memory: Arc<MemoryBudget>) -> Self {
+    pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
         let (reading, writing) = (AsyncMutex::default(), AsyncMutex::default());
         Coordinator { log, partition, memory, state: Mutex::default(), reading, writing, changed: Notify::new() }
     }
 
     /// A member joins; returns once all others have, too.
-    pub async fn join(self: &Arc<Self>, name: &str, joining: &Joining) -> Result<Joined, GroupError> {
+    pub async fn join(self: &Arc<Self>, name: &str, joining: &JoinRequest) -> Result<Joined, GroupError> {
         joining.validate(&self.log.config)?;
         let new_id = || format!("{:.64}-{:016x}", joining.client_id, random_u64().unwrap_or_default());
         let joined = self.with(|state, now| {
@@ -254,8 +254,9 @@ impl Coordinator {
             .with(|state, now| {
                 // A partition with a higher id is one that this node has not heard of yet.
                 let metadata = &self.log.metadata;
-                metadata
-                    .view(|known| state.retain_offsets(|id| id > known.commands || known.topic_by_id(id).is_some()));
+                metadata.view(|known| {
+                    state.retain_offsets(|id| id > known.commands || known.partition_by_id(id).is_some())
+                });
                 let all = state.groups.iter_mut();
                 let left = all.filter_map(|(name, group)| {
                     group.look_at(now);
@@ -366,7 +367,7 @@ impl Coordinator {
         // Names, numbers and bytes always have a form in JSON.
         let encoded: Vec<Vec<u8>> = events.iter().map(|event| serde_json::to_vec(event).unwrap_or_default()).collect();
         let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
-        let accepted = try_append(&self.log, &self.partition, &records, Take::AllOrNone)?;
+        let accepted = try_append(&self.log, &self.partition, &records, SplitPolicy::AllOrNone)?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
         if first != state.end || accepted.segment.spec().uid.number != state.segment {
             // Somebody else writes here, or the segment is another one by now: the log has to be read again.
@@ -398,7 +399,7 @@ impl Coordinator {
     /// Returns once everything up to the last append that an answer rests on is committed.
     async fn settled(&self, last: Option<Arc<Accepted>>) -> Result<(), GroupError> {
         let Some(last) = last else { return Ok(()) };
-        if last.settled(&self.log, &self.partition).await.refusal.is_some() {
+        if last.settled(&self.log, &self.partition).await.rejection.is_some() {
             // It may be in the log, or not.
             *lock(&self.state) = None;
             return Err(GroupError::NotCoordinator);
@@ -428,7 +429,7 @@ impl Coordinator {
         let mut state = State::new(open.number, end, self.log.config.group_state_bytes / PARTITIONS as usize);
         let (mut offset, now, mut bytes) = (self.partition.bounds().0, Instant::now(), 0);
         while offset < end {
-            let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, Form::Plain);
+            let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, RecordFormat::Plain);
             let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
             let read = match read_anywhere(&self.log, &self.partition, limits).await {
                 Ok(read) => read,
@@ -479,7 +480,7 @@ impl Coordinator {
         };
         // Else the next segment brings another attempt.
         if written.await.is_ok() {
-            let trim = Command::Trim { topic_id: self.partition.id, upto, configured: None };
+            let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
             if let Err(error) = self.log.metadata.propose(trim).await {
                 tracing::warn!(topic = %self.partition.name, %error, "the log of groups could not be trimmed");
             }

@@ -11,7 +11,7 @@ const PROTOCOL_NAME_BYTES_MAX: usize = 255;
 
 /// A member that joins.
 #[derive(Debug, Clone)]
-pub struct Joining {
+pub struct JoinRequest {
     /// Its id, or nothing if it has none yet.
     pub member_id: String,
     /// By which it is known across restarts.
@@ -32,7 +32,7 @@ pub struct Joining {
     pub needs_id: bool,
 }
 
-impl Joining {
+impl JoinRequest {
     /// Checks the parts of the request that do not depend on the group.
     pub(super) fn validate(&self, config: &Config) -> Result<(), GroupError> {
         let allowed_ms = config.group_min_session_timeout_ms..=config.group_max_session_timeout_ms;

@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::lock::lock;
-use walrus_common::types::{Rotation, Tier, TopicSettings, partition_name, split_partition};
+use walrus_common::types::{Durability, Rotation, TopicSettings, partition_name, split_partition};
 
 pub use self::coordinator::Coordinator;
-pub use self::messages::{Description, Joined, Joining, MemberDescription};
+pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
 pub use self::records::Committed;
 use crate::log::Log;
-use crate::log::partition::{Route, Topic};
+use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
 
 /// The topic in whose partitions the coordinators keep what must last. Some clients know it by this name.
@@ -51,7 +51,7 @@ pub fn topic_settings() -> TopicSettings {
     TopicSettings {
         partitions: Some(PARTITIONS),
         rotation: Some(Rotation::Balance),
-        tier: Some(Tier::Synced),
+        durability: Some(Durability::Synced),
         segment_bytes: Some(SEGMENT_BYTES),
         ..TopicSettings::default()
     }
@@ -67,11 +67,11 @@ pub enum GroupError {
     /// There is no such member: it has to join anew.
     UnknownMember,
     /// The member acts on an assignment of before.
-    OldGeneration,
+    IllegalGeneration,
     /// The members are being asked who reads what: join again.
     Rebalancing,
     /// The member gets this id, and is to join with it.
-    TakeId(String),
+    MemberIdRequired(String),
     /// Another process has come with the same instance id.
     Fenced,
     /// No way to share the partitions that all members know.
@@ -103,20 +103,20 @@ pub struct Positions {
 pub struct Coordinators {
     log: Arc<Log>,
     memory: Arc<MemoryBudget>,
-    by_topic_id: Mutex<HashMap<u64, Arc<Coordinator>>>,
+    by_partition_id: Mutex<HashMap<u64, Arc<Coordinator>>>,
 }
 
 impl Coordinators {
     /// None yet.
     pub fn new(log: Arc<Log>) -> Self {
         let memory = Arc::new(MemoryBudget::new(0, MEMBERS_BYTES_MAX));
-        Coordinators { log, memory, by_topic_id: Mutex::default() }
+        Coordinators { log, memory, by_partition_id: Mutex::default() }
     }
 
     /// The internal partition that a group belongs to.
-    pub fn partition_of(&self, group: &str) -> Result<Arc<Topic>, GroupError> {
+    pub fn partition_of(&self, group: &str) -> Result<Arc<Partition>, GroupError> {
         let number = crc_fast::crc32_iscsi(group.as_bytes()) % PARTITIONS;
-        self.log.topics.get(&partition_name(TOPIC, number)).ok_or(GroupError::NoCoordinator)
+        self.log.partitions.get(&partition_name(TOPIC, number)).ok_or(GroupError::NoCoordinator)
     }
 
     /// The coordinator of a group. If that is another node, its methods answer [`GroupError::NotCoordinator`].
@@ -125,8 +125,8 @@ impl Coordinators {
     }
 
     /// The internal partitions; none before the first group.
-    pub fn partitions(&self) -> Vec<Arc<Topic>> {
-        (0..PARTITIONS).filter_map(|number| self.log.topics.get(&partition_name(TOPIC, number))).collect()
+    pub fn partitions(&self) -> Vec<Arc<Partition>> {
+        (0..PARTITIONS).filter_map(|number| self.log.partitions.get(&partition_name(TOPIC, number))).collect()
     }
 
     /// The coordinators that this node is.
@@ -166,8 +166,8 @@ impl Coordinators {
     }
 
     /// As [`Coordinators::of`], of the groups that hash to an internal partition.
-    pub fn for_partition(&self, partition: &Arc<Topic>) -> Arc<Coordinator> {
+    pub fn for_partition(&self, partition: &Arc<Partition>) -> Arc<Coordinator> {
         let new = || Arc::new(Coordinator::new(Arc::clone(&self.log), Arc::clone(partition), Arc::clone(&self.memory)));
-        Arc::clone(lock(&self.by_topic_id).entry(partition.id).or_insert_with(new))
+        Arc::clone(lock(&self.by_partition_id).entry(partition.id).or_insert_with(new))
     }
 }

@@ -14,26 +14,26 @@ use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentInfo};
 
 use crate::log::Log;
-use crate::log::partition::Topic;
-use crate::log::rpc::messages::{Call, CallReply};
-use crate::log::rpc::{call, given_up};
+use crate::log::partition::Partition;
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use crate::log::rpc::{call, declared_dead};
 
 /// Has the loss recorded if no copy of a sealed segment is whole. False: one is. An error: not every disk
 /// has answered.
-pub async fn record(log: &Arc<Log>, topic: &Topic, info: &SegmentInfo) -> io::Result<bool> {
+pub async fn record(log: &Arc<Log>, topic: &Partition, info: &SegmentInfo) -> io::Result<bool> {
     let Phase::Sealed { count, .. } = info.phase else { return Ok(false) };
-    let uid = SegmentUid { topic_id: topic.id, number: info.number };
+    let uid = SegmentUid { partition_id: topic.id, number: info.number };
     let mut left = 0;
     for replica in &info.replicas {
-        let ask = Call::Held {
+        let ask = ReplicaRequest::Held {
             spec: segment_spec(topic.id, &topic.config(), info).into(),
             disk_id: replica.disk_id.clone(),
             count,
         };
         match call(log, replica.node_id, ask, &Bytes::new()).await {
-            Ok((CallReply::Held(held), _)) => left = held.max(left),
-            Ok((CallReply::Failed { reason }, _)) => return Err(io::Error::other(reason)),
-            Err(_) if given_up(log).contains(&replica.node_id) => {}
+            Ok((ReplicaResponse::Held(held), _)) => left = held.max(left),
+            Ok((ReplicaResponse::Failed { reason }, _)) => return Err(io::Error::other(reason)),
+            Err(_) if declared_dead(log).contains(&replica.node_id) => {}
             Err(error) => return Err(error),
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }

@@ -11,12 +11,12 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Command, Phase, Replica, SegmentInfo, State, TopicInfo};
+use walrus_metadata::state::{Command, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_store::SegmentSpec;
 
 use crate::log::Log;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{Call, CallReply};
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Segments in one round.
 const SEGMENTS_MAX: usize = 256;
@@ -43,7 +43,7 @@ pub async fn round(log: &Arc<Log>, whole: &HashSet<SegmentUid>) {
             short.insert(node_id);
             continue;
         }
-        let command = Command::SetReplicas { run_id: log.metadata.run_id(), uid: spec.uid, from, to };
+        let command = Command::SetReplicas { incarnation_id: log.metadata.incarnation_id(), uid: spec.uid, from, to };
         if let Err(error) = log.metadata.propose(command).await {
             tracing::debug!(segment = %spec.uid, %error, "a leaving node is still named");
             return;
@@ -62,7 +62,7 @@ fn plan(log: &Log, state: &State, whole: &HashSet<SegmentUid>) -> Vec<Departure>
 fn departure(
     log: &Log,
     state: &State,
-    topic: &TopicInfo,
+    topic: &PartitionInfo,
     info: &SegmentInfo,
     whole: &HashSet<SegmentUid>,
 ) -> Option<Departure> {
@@ -85,9 +85,9 @@ async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: 
         return None;
     }
     for replica in nodes.iter().filter(|replica| replica.node_id != log.config.node_id) {
-        let last = Call::Read { spec: spec.into(), from: count.saturating_sub(1), max_bytes: 1 };
+        let last = ReplicaRequest::Read { spec: spec.into(), from: count.saturating_sub(1), max_bytes: 1 };
         match call(log, replica.node_id, last, &Bytes::new()).await {
-            Ok((CallReply::Batches { end_index, .. }, _)) if end_index >= count => {}
+            Ok((ReplicaResponse::Batches { end_index, .. }, _)) if end_index >= count => {}
             _ => return Some(replica.node_id),
         }
     }

@@ -45,15 +45,15 @@ pub async fn try_again(log: &Arc<Log>) {
 
 /// In the change that lets a topic's records in, or stops them: if the disk takes none, nor does the topic.
 pub fn refuse_if_the_disk_does(log: &Log, chain: &mut Chain) {
-    let refusal = log.store.health().refusal();
-    chain.waits_for_disk = refusal.is_some();
-    if let Some(error) = refusal {
+    let rejection = log.store.health().refusal();
+    chain.waits_for_disk = rejection.is_some();
+    if let Some(error) = rejection {
         chain.writing = AppendState::Refusing(error.into());
     }
 }
 
 fn resume(log: &Log) {
-    for topic in log.topics.all() {
+    for topic in log.partitions.all() {
         if !topic.chain().waits_for_disk {
             continue;
         }

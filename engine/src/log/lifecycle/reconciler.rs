@@ -23,13 +23,13 @@ use walrus_common::platform::exec;
 use walrus_common::platform::lock::lock;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Phase, SegmentAt, SegmentInfo, State, TopicInfo};
+use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State};
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
 use super::{disk_full, recovery, removal, retention, rollover};
 use crate::log::Log;
-use crate::log::partition::{AppendState, Chain, Link, Topic};
+use crate::log::partition::{AppendState, Chain, Partition, SegmentEntry};
 use crate::log::replication::leader::LedSegment;
 use crate::log::replication::queue::ReplicaQueue;
 use crate::log::replication::sender::Sender;
@@ -45,7 +45,7 @@ const DECLINE_PAUSE: Duration = Duration::from_millis(500);
 
 /// What changed since the last pass.
 struct Changes {
-    topics: Vec<(String, TopicInfo)>,
+    topics: Vec<(String, PartitionInfo)>,
     gone: Vec<u64>,
 }
 
@@ -62,8 +62,8 @@ struct Work {
 
 /// A segment that this run leads from now on.
 struct Opening {
-    topic: Arc<Topic>,
-    info: TopicInfo,
+    topic: Arc<Partition>,
+    info: PartitionInfo,
     segment: Segment,
     leading: Option<Arc<LedSegment>>,
 }
@@ -117,7 +117,7 @@ fn changes(state: &State, seen: &mut HashMap<u64, u64>, looked: &mut u64) -> Cha
     let mut gone = Vec::new();
     if seen.len() > state.topics.len() {
         seen.retain(|id, _| {
-            let there = state.topic_by_id(*id).is_some();
+            let there = state.partition_by_id(*id).is_some();
             if !there {
                 gone.push(*id);
             }
@@ -131,15 +131,15 @@ fn changes(state: &State, seen: &mut HashMap<u64, u64>, looked: &mut u64) -> Cha
 fn reconcile(log: &Arc<Log>, changes: Changes) {
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     for id in changes.gone {
-        if let Some(topic) = log.topics.by_id(id) {
+        if let Some(topic) = log.partitions.by_id(id) {
             unwanted.append(&mut remove(log, &topic));
         }
     }
     let mut work = Work::default();
     for (name, info) in changes.topics {
-        let topic = log.topics.by_id(info.id).unwrap_or_else(|| {
-            let topic = Arc::new(Topic::new(&name, &info));
-            log.topics.insert(&topic);
+        let topic = log.partitions.by_id(info.id).unwrap_or_else(|| {
+            let topic = Arc::new(Partition::new(&name, &info));
+            log.partitions.insert(&topic);
             topic
         });
         topic.configure(&info.config);
@@ -148,7 +148,7 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
     }
     // Together, since it takes a flush, for which writers wait; and first, since what is opened may need the space.
     removal::discard(log, &unwanted);
-    open_copies(log, work.copies);
+    open_replicas(log, work.copies);
     open(log, work.openings);
     if !work.left_open.is_empty() {
         let log = Arc::clone(log);
@@ -160,12 +160,12 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
 }
 
 /// Seals and removes links as the metadata show them, and adds those that are new. Returns what is no longer to be kept here.
-fn follow_chain(log: &Arc<Log>, topic: &Topic, info: &TopicInfo) -> Vec<SegmentUid> {
-    let mut removed: Vec<Link> = Vec::new();
+fn follow_chain(log: &Arc<Log>, topic: &Partition, info: &PartitionInfo) -> Vec<SegmentUid> {
+    let mut removed: Vec<SegmentEntry> = Vec::new();
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     topic.change(|chain| {
         chain.first_offset = info.first_offset();
-        let mut old = std::mem::take(&mut chain.links);
+        let mut old = std::mem::take(&mut chain.segments);
         for segment in &info.segments {
             while old.front().is_some_and(|link| link.number < segment.number) {
                 // Trimmed, or sealed at 0.
@@ -173,27 +173,27 @@ fn follow_chain(log: &Arc<Log>, topic: &Topic, info: &TopicInfo) -> Vec<SegmentU
             }
             let known = old.front().is_some_and(|link| link.number == segment.number);
             let link = if known { old.pop_front() } else { None };
-            chain.links.push_back(follow_segment(log, topic, segment, link, &mut unwanted));
+            chain.segments.push_back(follow_segment(log, topic, segment, link, &mut unwanted));
         }
         removed.extend(old);
     });
     abandon_unfinished(info, &removed);
-    unwanted.extend(removed.into_iter().map(|link| SegmentUid { topic_id: topic.id, number: link.number }));
+    unwanted.extend(removed.into_iter().map(|link| SegmentUid { partition_id: topic.id, number: link.number }));
     unwanted
 }
 
 /// Did a segment leave the chain because it had no records? Then the next one begins where it did. Another one was trimmed,
 /// perhaps with the records of clients that still wait here: after a pause, a node may hear of seal and removal at once.
-fn was_empty(info: &TopicInfo, link: &Link) -> bool {
+fn was_empty(info: &PartitionInfo, link: &SegmentEntry) -> bool {
     let next = info.segments.iter().find(|segment| segment.number > link.number);
     next.is_some_and(|next| next.base_offset == link.base_offset)
 }
 
 /// A copy that is still being filled must not be written after its removal. (One that is whole may still be read.) Blocks.
-fn abandon_unfinished(info: &TopicInfo, removed: &[Link]) {
+fn abandon_unfinished(info: &PartitionInfo, removed: &[SegmentEntry]) {
     for link in removed {
         if let Some(segment) = &link.segment
-            && link.sealed_count.is_none_or(|count| segment.watermark() < count)
+            && link.sealed_count.is_none_or(|count| segment.local_end() < count)
         {
             if !was_empty(info, link) {
                 segment.fail_waiters();
@@ -206,12 +206,12 @@ fn abandon_unfinished(info: &TopicInfo, removed: &[Link]) {
 /// Adds to `unwanted` what is no longer to be kept here: removing it may take a while, and the chain is locked.
 fn follow_segment(
     log: &Arc<Log>,
-    topic: &Topic,
+    topic: &Partition,
     segment: &SegmentInfo,
-    link: Option<Link>,
+    link: Option<SegmentEntry>,
     unwanted: &mut Vec<SegmentUid>,
-) -> Link {
-    let mut link = link.unwrap_or(Link {
+) -> SegmentEntry {
+    let mut link = link.unwrap_or(SegmentEntry {
         number: segment.number,
         epoch: segment.epoch,
         base_offset: segment.base_offset,
@@ -225,7 +225,7 @@ fn follow_segment(
         let before = link.sealed_count.replace(count);
         if before.is_some_and(|before| before != count) {
             // Records were lost on every copy: another handle knows the new end.
-            log.copies.remove(SegmentUid { topic_id: topic.id, number: link.number });
+            log.copies.remove(SegmentUid { partition_id: topic.id, number: link.number });
             link.segment = None;
         }
         let fresh = before.is_none();
@@ -236,7 +236,7 @@ fn follow_segment(
         }
         // (A repair may be fetching a copy at this moment that is named only once it is whole.)
         if !named && (fresh || link.segment.is_some()) {
-            unwanted.push(SegmentUid { topic_id: topic.id, number: link.number });
+            unwanted.push(SegmentUid { partition_id: topic.id, number: link.number });
             link.segment = None;
         }
     }
@@ -244,8 +244,8 @@ fn follow_segment(
 }
 
 /// Ends this node's copy of a segment that was sealed.
-fn end(log: &Arc<Log>, topic: &Topic, segment: &SegmentInfo, count: u64, copy: Option<Segment>) -> Option<Segment> {
-    let uid = SegmentUid { topic_id: topic.id, number: segment.number };
+fn end(log: &Arc<Log>, topic: &Partition, segment: &SegmentInfo, count: u64, copy: Option<Segment>) -> Option<Segment> {
+    let uid = SegmentUid { partition_id: topic.id, number: segment.number };
     let opened = log.copies.remove(uid).map(|copy| copy.segment);
     // After a failure a recovery may have opened it anew, while producers wait at the first handle.
     opened.iter().chain(&copy).for_each(|copy| copy.end_at(count));
@@ -264,20 +264,20 @@ fn release(log: &Arc<Log>, uid: SegmentUid, count: u64) {
     let Some((_, leading)) = log.led.get(uid) else { return };
     let log = Arc::clone(log);
     tokio::spawn(async move {
-        let given_up = tokio::time::Instant::now() + LINGER;
-        while leading.lacking(count) && tokio::time::Instant::now() < given_up {
+        let declared_dead = tokio::time::Instant::now() + LINGER;
+        while leading.lacking(count) && tokio::time::Instant::now() < declared_dead {
             tokio::time::sleep(LINGER_CHECK).await;
         }
         log.led.remove(uid);
     });
 }
 
-fn follow_last(log: &Arc<Log>, topic: &Arc<Topic>, info: TopicInfo, work: &mut Work) {
+fn follow_last(log: &Arc<Log>, topic: &Arc<Partition>, info: PartitionInfo, work: &mut Work) {
     let me = log.config.node_id;
-    let run = log.metadata.run_id();
+    let run = log.metadata.incarnation_id();
     let last = info.last();
-    let at = SegmentAt { uid: SegmentUid { topic_id: topic.id, number: last.number }, epoch: last.epoch };
-    let mine = last.leader == me && last.leader_run == run;
+    let at = SegmentAt { uid: SegmentUid { partition_id: topic.id, number: last.number }, epoch: last.epoch };
+    let mine = last.leader == me && last.leader_incarnation == run;
     match last.phase {
         Phase::Open if mine => {
             if !is_led(topic, last.number) {
@@ -297,10 +297,10 @@ fn follow_last(log: &Arc<Log>, topic: &Arc<Topic>, info: TopicInfo, work: &mut W
             work.copies.extend(copy_to_open(log, topic, last));
             set_writing(topic, AppendState::Elsewhere(last.leader));
         }
-        Phase::Sealing { recoverer, recoverer_run } => {
+        Phase::Sealing { recoverer, recoverer_incarnation } => {
             stop_leading(topic);
             work.copies.extend(copy_to_open(log, topic, last));
-            if (recoverer, recoverer_run) == (me, run) {
+            if (recoverer, recoverer_incarnation) == (me, run) {
                 work.recoveries.push(Recovery {
                     spec: segment_spec(topic.id, &topic.config(), last),
                     replicas: last.replicas.clone(),
@@ -316,7 +316,7 @@ fn follow_last(log: &Arc<Log>, topic: &Arc<Topic>, info: TopicInfo, work: &mut W
 }
 
 /// Is the segment open here, or was it closed here by a rollover whose outcome is not known yet?
-fn is_led(topic: &Topic, number: u64) -> bool {
+fn is_led(topic: &Partition, number: u64) -> bool {
     let chain = topic.chain();
     let last = chain.last();
     last.number == number
@@ -324,7 +324,7 @@ fn is_led(topic: &Topic, number: u64) -> bool {
         && !matches!(chain.writing, AppendState::Elsewhere(_))
 }
 
-fn set_writing(topic: &Topic, writing: AppendState) {
+fn set_writing(topic: &Partition, writing: AppendState) {
     topic.change(|chain| {
         chain.cursors_here = false;
         chain.writing = writing;
@@ -332,7 +332,7 @@ fn set_writing(topic: &Topic, writing: AppendState) {
 }
 
 /// Another epoch has begun: this node assigns and delivers nothing more.
-fn stop_leading(topic: &Topic) {
+fn stop_leading(topic: &Partition) {
     topic.change(|chain| {
         if let Some(segment) = &chain.last().segment {
             segment.close();
@@ -345,13 +345,13 @@ fn stop_leading(topic: &Topic) {
 }
 
 /// This node's copy of a segment, if it is in the set and the copy is not open yet.
-fn copy_to_open(log: &Log, topic: &Topic, segment: &SegmentInfo) -> Option<SegmentSpec> {
+fn copy_to_open(log: &Log, topic: &Partition, segment: &SegmentInfo) -> Option<SegmentSpec> {
     let wanted = log.copies.is_named(&segment.replicas) && topic.segment(segment.number).is_none();
     wanted.then(|| segment_spec(topic.id, &topic.config(), segment))
 }
 
 /// Opens copies on a few threads: reading what an earlier run left of one may take a while, and there may be thousands.
-fn open_copies(log: &Arc<Log>, mut copies: Vec<SegmentSpec>) {
+fn open_replicas(log: &Arc<Log>, mut copies: Vec<SegmentSpec>) {
     // Topics wait for them, and most need not wait for those that take long.
     copies.sort_by_cached_key(|spec| Reverse(log.store.file_bytes(spec.uid)));
     let threads = copies.len().min(OPENERS);
@@ -369,7 +369,7 @@ fn open_copies(log: &Arc<Log>, mut copies: Vec<SegmentSpec>) {
 }
 
 /// Makes the handle of a segment that this run leads; it takes nothing yet.
-fn prepare(log: &Arc<Log>, topic: &Arc<Topic>, info: TopicInfo) -> Opening {
+fn prepare(log: &Arc<Log>, topic: &Arc<Partition>, info: PartitionInfo) -> Opening {
     let last = info.last();
     let spec = segment_spec(topic.id, &topic.config(), last);
     let me = log.config.node_id;
@@ -415,7 +415,7 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         decline(log, late.iter().map(Opening::at).collect());
     }
     let segments: Vec<(Segment, bool)> = openings.iter().map(|opening| (opening.segment.clone(), true)).collect();
-    match log.store.record_copies(&segments, None) {
+    match log.store.record_replicas(&segments, None) {
         Ok(ahead) => log.copies.record_ahead(ahead),
         Err(error) => {
             tracing::error!(%error, "segments cannot be opened; others are asked to take them over");
@@ -452,7 +452,7 @@ fn decline(log: &Arc<Log>, segments: Vec<SegmentAt>) {
 }
 
 fn lead(log: &Log, chain: &mut Chain, segment: Segment) {
-    if let Some(last) = chain.links.back_mut() {
+    if let Some(last) = chain.segments.back_mut() {
         last.segment = Some(segment);
     }
     chain.cursors_here = true;
@@ -461,16 +461,16 @@ fn lead(log: &Log, chain: &mut Chain, segment: Segment) {
 }
 
 /// A topic that was deleted.
-fn remove(log: &Arc<Log>, topic: &Topic) -> Vec<SegmentUid> {
-    log.topics.remove(topic);
+fn remove(log: &Arc<Log>, topic: &Partition) -> Vec<SegmentUid> {
+    log.partitions.remove(topic);
     let uids: Vec<SegmentUid> = topic.change(|chain| {
         chain.writing = AppendState::Deleted;
         chain.cursors_here = false;
         // The one that never came may be on record already.
-        let numbers = chain.links.iter().map(|link| link.number).chain([chain.last().number + 1]);
-        numbers.map(|number| SegmentUid { topic_id: topic.id, number }).collect()
+        let numbers = chain.segments.iter().map(|link| link.number).chain([chain.last().number + 1]);
+        numbers.map(|number| SegmentUid { partition_id: topic.id, number }).collect()
     });
-    for link in &topic.chain().links {
+    for link in &topic.chain().segments {
         if let Some(segment) = &link.segment {
             // What is being written must not come after the removal.
             segment.abandon();

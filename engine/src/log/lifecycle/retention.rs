@@ -9,11 +9,11 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::Offset;
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
-use walrus_metadata::state::{Command, Phase, State, TopicInfo};
+use walrus_metadata::state::{Command, PartitionInfo, Phase, State};
 
 use super::rollover;
 use crate::log::Log;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// A wall clock that differs from the even one by more than this was set.
 const JUMP_MS: u64 = 1000;
@@ -38,7 +38,7 @@ async fn look_regularly(log: &Arc<Log>) {
         tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
         clock.look(now_ms(), Instant::now());
         let with_deleted = log.metadata.view(with_deleted_records);
-        for topic in log.topics.all() {
+        for topic in log.partitions.all() {
             let config = topic.config();
             if config.retention_ms.is_some() || config.retention_bytes.is_some() || with_deleted.contains(&topic.id) {
                 retain(log, &topic, Some(&clock)).await;
@@ -49,13 +49,14 @@ async fn look_regularly(log: &Arc<Log>) {
 
 /// Topics whose first segment has records that were deleted.
 fn with_deleted_records(state: &State) -> HashSet<u64> {
-    let has_some = |info: &&TopicInfo| info.segments.first().is_some_and(|first| first.base_offset < info.kept_from);
+    let has_some =
+        |info: &&PartitionInfo| info.segments.first().is_some_and(|first| first.base_offset < info.log_start_offset);
     state.topics.values().filter(has_some).map(|info| info.id).collect()
 }
 
 /// The topic goes on in a new segment, so the oldest one may be too many: a busy topic need not wait for the
 /// next regular look.
-pub fn rolled_over(log: &Arc<Log>, topic: &Arc<Topic>) {
+pub fn rolled_over(log: &Arc<Log>, topic: &Arc<Partition>) {
     if topic.config().retention_bytes.is_some() {
         let (log, topic) = (Arc::clone(log), Arc::clone(topic));
         tokio::spawn(async move { retain(&log, &topic, None).await });
@@ -64,7 +65,7 @@ pub fn rolled_over(log: &Arc<Log>, topic: &Arc<Topic>) {
 
 /// Only the leader of the open segment looks after the rest. Without a clock nothing goes by its age. A compacted topic
 /// has the last record of each key for ever, whatever its limits, and so far all others, too.
-async fn retain(log: &Arc<Log>, topic: &Arc<Topic>, clock: Option<&WallClock>) {
+async fn retain(log: &Arc<Log>, topic: &Arc<Partition>, clock: Option<&WallClock>) {
     if topic.config().compact {
         return;
     }
@@ -75,11 +76,12 @@ async fn retain(log: &Arc<Log>, topic: &Arc<Topic>, clock: Option<&WallClock>) {
     let now_ms = topic.config().retention_ms.and_then(|limit| clock?.trusted(limit));
     let plan = log.metadata.view(|state| {
         // A leader that was paused may still hold an open segment for which others have sealed: its size would count twice.
-        let (_, info) = state.topic_by_id(topic.id).filter(|(_, info)| info.last().number == open.spec().uid.number)?;
+        let (_, info) =
+            state.partition_by_id(topic.id).filter(|(_, info)| info.last().number == open.spec().uid.number)?;
         let upto = too_large(info, open_bytes).max(now_ms.and_then(|now_ms| too_old(info, now_ms))).max(deleted(info));
         // Settings that were changed elsewhere, or are changed before this is applied, may keep what would go now.
-        let trim = upto.map(|upto| Command::Trim { topic_id: topic.id, upto, configured: Some(info.configured) });
-        let is_deleted = info.last().base_offset + open.committed() <= info.kept_from;
+        let trim = upto.map(|upto| Command::Trim { partition_id: topic.id, upto, configured: Some(info.configured) });
+        let is_deleted = info.last().base_offset + open.committed() <= info.log_start_offset;
         Some((trim, now_ms.map_or(Age::Young, |now_ms| age(info, now_ms)), is_deleted))
     });
     let Some((trim, age, is_deleted)) = plan else { return };
@@ -98,7 +100,7 @@ async fn retain(log: &Arc<Log>, topic: &Arc<Topic>, clock: Option<&WallClock>) {
 
 /// Up to which offset the topic can do without its oldest segments: what is left is never less than was
 /// asked for.
-fn too_large(info: &TopicInfo, open_bytes: u64) -> Option<Offset> {
+fn too_large(info: &PartitionInfo, open_bytes: u64) -> Option<Offset> {
     let limit = info.config.retention_bytes?;
     let sealed = info.segments.iter().filter_map(|segment| match segment.phase {
         Phase::Sealed { count, bytes, .. } => Some((segment.base_offset + count, record_bytes(bytes))),
@@ -113,7 +115,7 @@ fn too_large(info: &TopicInfo, open_bytes: u64) -> Option<Offset> {
 }
 
 /// Up to which offset segments were sealed longer ago than records are kept.
-fn too_old(info: &TopicInfo, now_ms: u64) -> Option<Offset> {
+fn too_old(info: &PartitionInfo, now_ms: u64) -> Option<Offset> {
     let limit = info.config.retention_ms?;
     let ended = SealTimes::of(info, now_ms, limit).ended;
     let expired = ended.into_iter().take_while(|(_, ended_ms)| now_ms.saturating_sub(*ended_ms) > limit);
@@ -121,12 +123,12 @@ fn too_old(info: &TopicInfo, now_ms: u64) -> Option<Offset> {
 }
 
 /// Up to which offset all records were deleted, and their segments are still there.
-fn deleted(info: &TopicInfo) -> Option<Offset> {
+fn deleted(info: &PartitionInfo) -> Option<Offset> {
     let sealed = info.segments.iter().map_while(|segment| match segment.phase {
         Phase::Sealed { count, .. } => Some(segment.base_offset + count),
         Phase::Open | Phase::Sealing { .. } => None,
     });
-    sealed.take_while(|end_offset| *end_offset <= info.kept_from).last()
+    sealed.take_while(|end_offset| *end_offset <= info.log_start_offset).last()
 }
 
 /// What is to be done with the open segment.
@@ -141,7 +143,7 @@ enum Age {
     Unknown,
 }
 
-fn age(info: &TopicInfo, now_ms: u64) -> Age {
+fn age(info: &PartitionInfo, now_ms: u64) -> Age {
     let Some(limit) = info.config.retention_ms else { return Age::Young };
     if !SealTimes::of(info, now_ms, limit).last_is_known {
         Age::Unknown
@@ -180,7 +182,7 @@ impl WallClock {
 
 #[cfg(test)]
 mod tests {
-    use walrus_common::types::{AckPolicy, Rotation, Tier};
+    use walrus_common::types::{AckPolicy, Durability, Rotation};
     use walrus_metadata::state::{SegmentInfo, TopicConfig};
     use walrus_store::format::DATA_START;
 
@@ -192,7 +194,7 @@ mod tests {
             base_offset: Offset((number - 1) * 10),
             epoch: number,
             leader: 1,
-            leader_run: 1,
+            leader_incarnation: 1,
             replicas: Vec::new(),
             write_quorum: 1,
             phase,
@@ -208,16 +210,16 @@ mod tests {
     }
 
     /// Segments 1 and 2 sealed with 10 records and 100 bytes each, at 2,000 and 3,000 ms; 3 open.
-    fn topic(retention_bytes: Option<u64>, retention_ms: Option<u64>) -> TopicInfo {
+    fn topic(retention_bytes: Option<u64>, retention_ms: Option<u64>) -> PartitionInfo {
         let sealed = |at_ms| Phase::Sealed { count: 10, bytes: file(100), at_ms };
-        TopicInfo {
+        PartitionInfo {
             id: 1,
             config: TopicConfig {
                 partitions: 1,
                 rotation: Rotation::Always,
                 compact: false,
                 replicas: 1,
-                tier: Tier::PageCache,
+                durability: Durability::PageCache,
                 acks: AckPolicy::Quorum,
                 segment_entries: 10,
                 segment_bytes: 1000,
@@ -228,7 +230,7 @@ mod tests {
             cursors: std::collections::BTreeMap::new(),
             first_generation: 0,
             configured: 0,
-            kept_from: Offset::default(),
+            log_start_offset: Offset::default(),
             lost: Vec::new(),
             losses: 0,
             changed: 0,
@@ -254,12 +256,14 @@ mod tests {
 
     #[test]
     fn a_segment_whose_records_were_all_deleted_goes() {
-        let upto = |kept_from| deleted(&TopicInfo { kept_from: Offset(kept_from), ..topic(None, None) });
+        let upto = |log_start_offset| {
+            deleted(&PartitionInfo { log_start_offset: Offset(log_start_offset), ..topic(None, None) })
+        };
         assert_eq!([0, 9, 10, 19, 25].map(upto), [None, None, Some(Offset(10)), Some(Offset(10)), Some(Offset(20))]);
     }
 
     /// Segment 1 was sealed, and 2 opened, while the clock showed `wrong_ms` in the place of 2,000.
-    fn sealed_by_a_wrong_clock(wrong_ms: u64) -> TopicInfo {
+    fn sealed_by_a_wrong_clock(wrong_ms: u64) -> PartitionInfo {
         let mut topic = topic(None, Some(5000));
         topic.segments[0].phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms };
         topic.segments[1].opened_at_ms = wrong_ms;

@@ -16,9 +16,9 @@ use walrus_metadata::state::{Closing, Command, Phase, Placement, SegmentAt};
 use walrus_store::{Segment, StoreError};
 
 use super::{disk_full, watchdog};
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
-use crate::log::partition::{AppendState, Topic};
+use crate::log::partition::{AppendState, Partition};
 
 /// Longest wait for what is in flight to be committed, before a recovery is asked for.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ const LIST_MAX: usize = 1000;
 
 /// Starts the rollover of `segment`, unless it is under way or done. `failure` is what made the
 /// segment unusable, if anything did.
-pub fn start(log: &Arc<Log>, topic: &Arc<Topic>, segment: &Segment, failure: Option<&StoreError>) {
+pub fn start(log: &Arc<Log>, topic: &Arc<Partition>, segment: &Segment, failure: Option<&StoreError>) {
     if !stop_assigning(log, topic, segment, failure) {
         return;
     }
@@ -52,7 +52,7 @@ pub fn start(log: &Arc<Log>, topic: &Arc<Topic>, segment: &Segment, failure: Opt
 
 /// Closes the open segments of many topics that this node leads, with few commands; returns once the metadata show what
 /// became of them. The Raft leader chooses who leads next.
-pub async fn hand_over(log: &Arc<Log>, topics: Vec<Arc<Topic>>) {
+pub async fn hand_over(log: &Arc<Log>, topics: Vec<Arc<Partition>>) {
     let mut closings = JoinSet::new();
     for topic in topics {
         let open = topic.chain().last().segment.clone();
@@ -78,7 +78,7 @@ pub async fn hand_over(log: &Arc<Log>, topics: Vec<Arc<Topic>>) {
 }
 
 /// From now on the topic waits for its next segment. False: it does so already, or is led elsewhere.
-fn stop_assigning(log: &Log, topic: &Topic, segment: &Segment, failure: Option<&StoreError>) -> bool {
+fn stop_assigning(log: &Log, topic: &Partition, segment: &Segment, failure: Option<&StoreError>) -> bool {
     topic.change(|chain| {
         let mine = chain.last().number == segment.spec().uid.number && chain.is_led();
         if mine {
@@ -95,7 +95,7 @@ fn stop_assigning(log: &Log, topic: &Topic, segment: &Segment, failure: Option<&
 
 /// Waits for what is in flight, stops the cursors, and says how the segment is to be closed. `Err`:
 /// only a recovery can find out where it ends.
-async fn close(log: &Log, topic: &Topic, segment: &Segment) -> Result<Closing, SegmentAt> {
+async fn close(log: &Log, topic: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
     let led = log.led.get(segment.spec().uid);
     // A disk that hangs now and then would hold up the next segment, too.
     let is_stuck = led.as_ref().is_some_and(|(_, leading)| leading.waiting(segment) >= Some(watchdog::STUCK_AFTER));
@@ -124,10 +124,10 @@ async fn close(log: &Log, topic: &Topic, segment: &Segment) -> Result<Closing, S
 async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
     // Closed, so this is the final length, if everything up to it is committed.
     let assigned = segment.next_index();
-    if !segment.has_other_copies() {
+    if !segment.has_other_replicas() {
         // Records that could not be written were never acknowledged, and no other node has them.
-        let _ = segment.wait_watermark(assigned).await;
-        return Some(segment.watermark());
+        let _ = segment.wait_local_end(assigned).await;
+        return Some(segment.local_end());
     }
     let drained = tokio::time::timeout(DRAIN_TIMEOUT, segment.wait_committed(assigned)).await;
     if let Some((_, leading)) = log.led.get(segment.spec().uid) {
@@ -141,7 +141,7 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
 
 /// Proposes the closings until the metadata show the segments closed, or being recovered; in smaller
 /// commands if they are too large for one.
-async fn propose(log: &Log, mut closings: Vec<(Arc<Topic>, Closing)>) {
+async fn propose(log: &Log, mut closings: Vec<(Arc<Partition>, Closing)>) {
     let stopped = log.shutdown.stopped();
     tokio::pin!(stopped);
     let mut most = closings.len();
@@ -167,19 +167,19 @@ async fn propose(log: &Log, mut closings: Vec<(Arc<Topic>, Closing)>) {
     }
 }
 
-fn refuse(closings: &[(Arc<Topic>, Closing)], refusal: &Refusal) {
+fn refuse(closings: &[(Arc<Partition>, Closing)], rejection: &BrokerError) {
     for (topic, _) in closings {
-        if refusal.kind != ErrorKind::NotReady {
-            tracing::error!(topic = %topic.name, error = %refusal, "the topic takes no more records");
+        if rejection.kind != ErrorKind::NotReady {
+            tracing::error!(topic = %topic.name, error = %rejection, "the topic takes no more records");
         }
-        topic.change(|chain| chain.writing = AppendState::Refusing(refusal.clone()));
+        topic.change(|chain| chain.writing = AppendState::Refusing(rejection.clone()));
     }
 }
 
 /// Does this node's metadata show the segment open, at this epoch?
 fn is_open(log: &Log, at: SegmentAt) -> bool {
     log.metadata.view(|state| {
-        state.topic_by_id(at.uid.topic_id).is_some_and(|(_, topic)| {
+        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, topic)| {
             let last = topic.last();
             last.number == at.uid.number && last.epoch == at.epoch && last.phase == Phase::Open
         })
@@ -222,7 +222,7 @@ pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
 fn is_last(log: &Log, at: SegmentAt) -> bool {
     log.metadata.view(|state| {
         state
-            .topic_by_id(at.uid.topic_id)
+            .partition_by_id(at.uid.partition_id)
             .is_some_and(|(_, topic)| topic.last().number == at.uid.number && topic.last().epoch == at.epoch)
     })
 }
@@ -240,7 +240,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
-        let topic = node.log().topics.get("t").expect("is there");
+        let topic = node.log().partitions.get("t").expect("is there");
         let first = topic.chain().last().segment.clone().expect("is open");
         (0..RECORDS).for_each(|_| node.client().put("t", b"a record").expect("is taken"));
         eventually("the next one is led", || (topic.chain().last().number == 2 && topic.is_led_here()).then_some(()));

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::lock::lock;
 use walrus_metadata::Metadata;
-use walrus_metadata::state::{CursorInfo, CursorMove, TopicInfo};
+use walrus_metadata::state::{CursorInfo, CursorMove, PartitionInfo};
 
 use super::read_ahead::ReadAhead;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 
 /// The group of a `GET` that names none.
 pub const SHARED_GROUP: &str = "shared";
@@ -96,9 +96,9 @@ impl Position {
 }
 
 /// A group's cursor as the metadata have it, and whether the group is new to them. `None`: the topic is gone.
-pub fn in_metadata(metadata: &Metadata, topic_id: u64, group: &str) -> Option<(CursorInfo, bool)> {
+pub fn in_metadata(metadata: &Metadata, partition_id: u64, group: &str) -> Option<(CursorInfo, bool)> {
     metadata.view(|state| {
-        let (_, info) = state.topic_by_id(topic_id)?;
+        let (_, info) = state.partition_by_id(partition_id)?;
         Some((info.cursor(group), !info.cursors.contains_key(group)))
     })
 }
@@ -116,26 +116,26 @@ impl Cursors {
     }
 
     /// The cursor of a group; a new one stands at offset 0. The shared one is always let in.
-    pub fn get(&self, metadata: &Metadata, topic_id: u64, group: &str) -> Result<Arc<Cursor>, Refusal> {
+    pub fn get(&self, metadata: &Metadata, partition_id: u64, group: &str) -> Result<Arc<Cursor>, BrokerError> {
         if let Some(cursor) = self.find(group) {
             return Ok(cursor);
         }
-        let (at, _) = in_metadata(metadata, topic_id, group).unwrap_or_default();
+        let (at, _) = in_metadata(metadata, partition_id, group).unwrap_or_default();
         let mut groups = lock(&self.groups);
         if groups.len() >= GROUPS_MAX && group != SHARED_GROUP && !groups.contains_key(group) {
             let text = format!(
                 "a topic has at most {GROUPS_MAX} groups; delete some (GROUPS, DELETE-GROUP), or wait until unused \
                  ones expire (--group-retention-ms)"
             );
-            return Err(Refusal::new(ErrorKind::Overloaded, text));
+            return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
         Ok(Arc::clone(groups.entry(group.into()).or_insert_with(|| Cursor::new(group, at))))
     }
 
     /// Forgets the cursor of a group that is new to the metadata, unless it has moved or is in use: a request that
     /// found no record leaves nothing behind.
-    pub fn forget_new(&self, metadata: &Metadata, topic_id: u64, group: &str) {
-        if in_metadata(metadata, topic_id, group).is_some_and(|(_, is_new)| !is_new) {
+    pub fn forget_new(&self, metadata: &Metadata, partition_id: u64, group: &str) {
+        if in_metadata(metadata, partition_id, group).is_some_and(|(_, is_new)| !is_new) {
             return;
         }
         let mut groups = lock(&self.groups);
@@ -149,14 +149,14 @@ impl Cursors {
     }
 
     /// Forgets the cursors of all groups that the metadata do not have, as [`Cursors::forget_new`].
-    pub fn forget_unused(&self, metadata: &Metadata, topic_id: u64) {
+    pub fn forget_unused(&self, metadata: &Metadata, partition_id: u64) {
         let groups: Vec<Arc<str>> = lock(&self.groups).keys().map(Arc::clone).collect();
-        let is_new = |info: &TopicInfo, group: &str| !info.cursors.contains_key(group);
+        let is_new = |info: &PartitionInfo, group: &str| !info.cursors.contains_key(group);
         let new = metadata.view(|state| {
-            let info = state.topic_by_id(topic_id).map(|(_, info)| info);
+            let info = state.partition_by_id(partition_id).map(|(_, info)| info);
             groups.into_iter().filter(|group| info.is_some_and(|info| is_new(info, group))).collect::<Vec<_>>()
         });
-        new.iter().for_each(|group| self.forget_new(metadata, topic_id, group));
+        new.iter().for_each(|group| self.forget_new(metadata, partition_id, group));
     }
 
     /// When a group was last used, in milliseconds since 1970, as far as it is known here; 0 if it was not.

@@ -14,16 +14,16 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuar
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use walrus_common::platform::lock;
 use walrus_common::types::{Offset, SegmentUid};
-use walrus_metadata::state::{SegmentAt, TopicConfig, TopicInfo};
+use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::Segment;
 
 use self::cursors::Cursors;
 use self::producer_state::{Opened, Producers};
-use crate::error::Refusal;
+use crate::error::BrokerError;
 
 /// One segment of the chain.
 #[derive(Clone)]
-pub struct Link {
+pub struct SegmentEntry {
     /// Position in the chain.
     pub number: u64,
     /// The newest epoch that this node's metadata show.
@@ -36,7 +36,7 @@ pub struct Link {
     pub segment: Option<Segment>,
 }
 
-impl Link {
+impl SegmentEntry {
     /// First offset past the committed records that this node knows of.
     pub fn end_offset(&self) -> Offset {
         let open_end = || self.segment.as_ref().map_or(0, Segment::readable_end);
@@ -54,7 +54,7 @@ pub enum AppendState {
     /// That node leads: pass it on.
     Elsewhere(u64),
     /// Refused until the cause is gone (a full disk).
-    Refusing(Refusal),
+    Refusing(BrokerError),
     /// The topic was deleted.
     Deleted,
 }
@@ -76,7 +76,7 @@ pub enum Route {
 pub struct Chain {
     /// Never empty; all but the last are sealed. A link that begins past the end of the one before it
     /// has a gap before it: records were lost there.
-    pub links: VecDeque<Link>,
+    pub segments: VecDeque<SegmentEntry>,
     /// First offset that retention has left.
     pub first_offset: Offset,
     /// What an append meets.
@@ -90,9 +90,9 @@ pub struct Chain {
 
 impl Chain {
     /// The last link.
-    pub fn last(&self) -> &Link {
+    pub fn last(&self) -> &SegmentEntry {
         // A chain is built with one segment and only loses those before the last.
-        &self.links[self.links.len() - 1]
+        &self.segments[self.segments.len() - 1]
     }
 
     /// Where a reader gets who reads everything below `tail`, the first offset that is not committed. After a loss that is
@@ -101,34 +101,34 @@ impl Chain {
         if tail > self.last().base_offset {
             return tail;
         }
-        let before = self.links.len().checked_sub(2).map(|index| self.links[index].end_offset());
+        let before = self.segments.len().checked_sub(2).map(|index| self.segments[index].end_offset());
         before.unwrap_or(self.first_offset).max(self.first_offset).min(tail)
     }
 
     /// The last segment, for those who remember the one before.
     pub fn opened(&self) -> Opened {
-        self.opened_at(self.links.len() - 1)
+        self.opened_at(self.segments.len() - 1)
     }
 
     fn opened_at(&self, index: usize) -> Opened {
-        let link = &self.links[index];
-        let before = index.checked_sub(1).map(|before| self.links[before].end_offset());
+        let link = &self.segments[index];
+        let before = index.checked_sub(1).map(|before| self.segments[before].end_offset());
         let after_loss = before.is_some_and(|end| end < link.base_offset);
         Opened { number: link.number, base_offset: link.base_offset, after_loss }
     }
 
     /// The link with the first record at or after `offset`, and that record's offset: what was lost is
     /// skipped. For offsets at and past the tail it is the last link. `None`: retention has passed it.
-    pub fn locate(&self, offset: Offset) -> Option<(&Link, Offset)> {
+    pub fn locate(&self, offset: Offset) -> Option<(&SegmentEntry, Offset)> {
         if offset < self.first_offset {
             return None;
         }
-        let next = self.links.partition_point(|link| link.base_offset <= offset);
-        let over = next.checked_sub(1).map(|index| &self.links[index]).filter(|link| {
+        let next = self.segments.partition_point(|link| link.base_offset <= offset);
+        let over = next.checked_sub(1).map(|index| &self.segments[index]).filter(|link| {
             let ended = link.sealed_count.is_some() && link.end_offset() <= offset;
-            !ended || next == self.links.len()
+            !ended || next == self.segments.len()
         });
-        let link = over.unwrap_or_else(|| &self.links[next]);
+        let link = over.unwrap_or_else(|| &self.segments[next]);
         Some((link, offset.max(link.base_offset)))
     }
 
@@ -153,7 +153,7 @@ impl Chain {
 }
 
 /// A topic on this node. An idle one costs its chain and a few hundred bytes: no task, no timer.
-pub struct Topic {
+pub struct Partition {
     /// Id; a topic that is deleted and registered again has another one.
     pub id: u64,
     /// Name.
@@ -169,13 +169,18 @@ pub struct Topic {
     changed: Notify,
 }
 
-impl Topic {
+impl Partition {
     /// A topic that metadata have, without any segment handle yet.
-    pub fn new(name: &str, info: &TopicInfo) -> Self {
+    pub fn new(name: &str, info: &PartitionInfo) -> Self {
         let first = &info.segments[0];
-        let link =
-            Link { number: first.number, epoch: 0, base_offset: first.base_offset, sealed_count: None, segment: None };
-        Topic {
+        let link = SegmentEntry {
+            number: first.number,
+            epoch: 0,
+            base_offset: first.base_offset,
+            sealed_count: None,
+            segment: None,
+        };
+        Partition {
             id: info.id,
             name: name.into(),
             config: RwLock::new(Arc::new(info.config.clone())),
@@ -184,7 +189,7 @@ impl Topic {
             producers: Mutex::default(),
             learning: AsyncMutex::default(),
             chain: RwLock::new(Chain {
-                links: VecDeque::from([link]),
+                segments: VecDeque::from([link]),
                 first_offset: info.first_offset(),
                 writing: AppendState::RollingOver,
                 cursors_here: false,
@@ -263,7 +268,7 @@ impl Topic {
     pub fn resume_producers(&self, recent: Offset) -> Option<Offset> {
         let mut producers = self.producers();
         let chain = self.chain();
-        let next = (0..chain.links.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
+        let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
         drop(chain);
         let offset = next.map(|next| next.base_offset).filter(|offset| *offset >= recent);
         if offset.is_none() {
@@ -274,7 +279,7 @@ impl Topic {
     }
 
     /// This node becomes the leader: the positions start from what metadata have.
-    pub fn take_cursors(&self, info: &TopicInfo) {
+    pub fn take_cursors(&self, info: &PartitionInfo) {
         *lock::write(&self.cursors) = Arc::new(Cursors::new(&info.cursors));
     }
 
@@ -293,14 +298,14 @@ impl Topic {
         self.look_at(&self.chain())
     }
 
-    /// Completes once [`Topic::route_and_last`] is something else than `seen`, also if it is already.
+    /// Completes once [`Partition::route_and_last`] is something else than `seen`, also if it is already.
     pub async fn changed_since(&self, seen: (Route, SegmentAt)) {
         self.wait_for(|chain| (self.look_at(chain) != seen).then_some(())).await;
     }
 
     fn look_at(&self, chain: &Chain) -> (Route, SegmentAt) {
         let last = chain.last();
-        let at = SegmentAt { uid: SegmentUid { topic_id: self.id, number: last.number }, epoch: last.epoch };
+        let at = SegmentAt { uid: SegmentUid { partition_id: self.id, number: last.number }, epoch: last.epoch };
         (chain.route(), at)
     }
 
@@ -331,7 +336,7 @@ impl Topic {
 
     /// This node's copy of a segment of the chain.
     pub fn segment(&self, number: u64) -> Option<Segment> {
-        self.chain().links.iter().find(|link| link.number == number)?.segment.clone()
+        self.chain().segments.iter().find(|link| link.number == number)?.segment.clone()
     }
 
     fn chain_mut(&self) -> RwLockWriteGuard<'_, Chain> {
@@ -343,19 +348,19 @@ impl Topic {
 pub(crate) mod tests {
     use std::collections::BTreeMap;
 
-    use walrus_common::types::{AckPolicy, Rotation, Tier};
+    use walrus_common::types::{AckPolicy, Durability, Rotation};
     use walrus_metadata::state::{Phase, SegmentInfo};
 
     use super::*;
 
     /// Topic 1 with an open segment that no node leads yet.
-    pub fn topic_named(name: &str) -> Arc<Topic> {
+    pub fn partition_named(name: &str) -> Arc<Partition> {
         let config = TopicConfig {
             partitions: 1,
             rotation: Rotation::Always,
             compact: false,
             replicas: 3,
-            tier: Tier::PageCache,
+            durability: Durability::PageCache,
             acks: AckPolicy::default(),
             segment_entries: 10,
             segment_bytes: 1 << 20,
@@ -367,7 +372,7 @@ pub(crate) mod tests {
             base_offset: Offset::default(),
             epoch: 1,
             leader: 1,
-            leader_run: 1,
+            leader_incarnation: 1,
             replicas: Vec::new(),
             write_quorum: 2,
             phase: Phase::Open,
@@ -375,43 +380,43 @@ pub(crate) mod tests {
             ahead_ms: None,
             short: Vec::new(),
         };
-        let info = TopicInfo {
+        let info = PartitionInfo {
             id: 1,
             config,
             segments: vec![segment],
             cursors: BTreeMap::new(),
             first_generation: 0,
             configured: 0,
-            kept_from: Offset::default(),
+            log_start_offset: Offset::default(),
             lost: Vec::new(),
             losses: 0,
             changed: 0,
         };
-        Arc::new(Topic::new(name, &info))
+        Arc::new(Partition::new(name, &info))
     }
 
     #[test]
     fn behind_a_loss_the_records_end_where_a_reader_can_come() {
-        let topic = topic_named("t");
+        let topic = partition_named("t");
         let end = || {
             let chain = topic.chain();
             chain.end_of_records(chain.last().end_offset())
         };
         assert_eq!(end(), Offset(0));
-        let next = |number, base_offset, sealed_count| Link {
+        let next = |number, base_offset, sealed_count| SegmentEntry {
             number,
             epoch: 1,
             base_offset: Offset(base_offset),
             sealed_count,
             segment: None,
         };
-        topic.change(|chain| chain.links = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
+        topic.change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
         assert_eq!(end(), Offset(500));
-        topic.change(|chain| chain.links[1] = next(2, 1 << 31, None));
+        topic.change(|chain| chain.segments[1] = next(2, 1 << 31, None));
         assert_eq!(end(), Offset(500), "nobody would ever be at the tail");
-        topic.change(|chain| drop(chain.links.pop_front()));
+        topic.change(|chain| drop(chain.segments.pop_front()));
         assert_eq!(end(), Offset(0), "everything is lost");
-        topic.change(|chain| chain.links[0].sealed_count = Some(7));
+        topic.change(|chain| chain.segments[0].sealed_count = Some(7));
         assert_eq!(end(), Offset((1 << 31) + 7));
     }
 }

@@ -14,7 +14,7 @@ use walrus_common::platform::allocator::release_free_pages;
 use walrus_common::platform::lock::lock;
 
 use super::producer_state::{PRODUCER_BYTES, RETRY_WINDOW};
-use super::registry::Topics;
+use super::registry::PartitionRegistry;
 
 /// Smaller tables free too little memory to justify [`release_free_pages`] after each eviction.
 const RELEASE_PRODUCERS_MIN: usize = 10_000;
@@ -38,7 +38,7 @@ impl ProducerBudget {
 
     /// Accounts for producers that were added to a table, and evicts if needed. The caller must not hold a table's
     /// lock.
-    pub fn charge(&self, added: usize, topics: &Topics) {
+    pub fn charge(&self, added: usize, topics: &PartitionRegistry) {
         if added > 0 && self.charged.fetch_add(added, Ordering::Relaxed) + added > self.producers_max {
             self.evict(topics);
         }
@@ -50,7 +50,7 @@ impl ProducerBudget {
     }
 
     #[cold]
-    fn evict(&self, topics: &Topics) {
+    fn evict(&self, topics: &PartitionRegistry) {
         let _evicting = lock(&self.evicting);
         let charged = self.charged.load(Ordering::Relaxed);
         if charged <= self.producers_max {
@@ -77,6 +77,6 @@ impl ProducerBudget {
 }
 
 /// Returns the memory that the producer tables of all partitions use.
-pub fn used_bytes(topics: &Topics) -> usize {
+pub fn used_bytes(topics: &PartitionRegistry) -> usize {
     topics.all().iter().map(|topic| topic.producers().count()).sum::<usize>() * PRODUCER_BYTES
 }

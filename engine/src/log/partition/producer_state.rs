@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walrus_common::records::kafka::Stamp;
+use walrus_common::records::kafka::ProducerSequence;
 use walrus_common::types::Offset;
 
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 
 /// Batches that are recognised when they come again: as many as a producer may have in flight.
 const BATCHES_MAX: usize = 5;
@@ -141,15 +141,18 @@ impl Producers {
     }
 
     /// Where the batch with this stamp belongs, or why it cannot be taken.
-    pub fn place(&self, stamp: &Stamp) -> Result<Place, Refusal> {
+    pub fn place(&self, stamp: &ProducerSequence) -> Result<Place, BrokerError> {
         let gap = |due: i32| {
             let (id, first) = (stamp.producer_id, stamp.first);
             let text = format!("producer {id} sent number {first} where {due} was due");
-            Err(Refusal::new(ErrorKind::OutOfSequence, text))
+            Err(BrokerError::new(ErrorKind::OutOfOrderSequence, text))
         };
         let Some(producer) = self.by_id.get(&stamp.producer_id) else { return Ok(Place::New) };
         if stamp.epoch < producer.epoch {
-            return Err(Refusal::new(ErrorKind::OldProducer, "a newer instance of this producer has written"));
+            return Err(BrokerError::new(
+                ErrorKind::InvalidProducerEpoch,
+                "a newer instance of this producer has written",
+            ));
         }
         if stamp.epoch > producer.epoch {
             // The first batches of the newer instance may be among what was lost.
@@ -171,12 +174,12 @@ impl Producers {
     }
 
     /// Is it certain which number comes next from this instance of a producer?
-    pub fn knows(&self, stamp: &Stamp) -> bool {
+    pub fn knows(&self, stamp: &ProducerSequence) -> bool {
         self.by_id.get(&stamp.producer_id).is_some_and(|known| known.epoch == stamp.epoch && !known.may_skip)
     }
 
     /// Records that a batch of `count` records is stored at `offset`. Returns true if this added a producer.
-    pub fn note(&mut self, stamp: Stamp, offset: Offset, count: u64, written: Instant) -> bool {
+    pub fn note(&mut self, stamp: ProducerSequence, offset: Offset, count: u64, written: Instant) -> bool {
         let before = self.by_id.len();
         let new = || Producer::new(stamp.epoch, self.skipped_deleted && stamp.first != 0, written);
         let producer = self.by_id.entry(stamp.producer_id).or_insert_with(|| Box::new(new()));
@@ -222,11 +225,11 @@ impl Producers {
 mod tests {
     use super::*;
 
-    fn stamp(epoch: i16, first: i32, last: i32) -> Stamp {
-        Stamp { producer_id: 7, epoch, first, last }
+    fn stamp(epoch: i16, first: i32, last: i32) -> ProducerSequence {
+        ProducerSequence { producer_id: 7, epoch, first, last }
     }
 
-    fn kind(refused: Result<Place, Refusal>) -> ErrorKind {
+    fn kind(refused: Result<Place, BrokerError>) -> ErrorKind {
         refused.expect_err("it is refused").kind
     }
 
@@ -239,16 +242,20 @@ mod tests {
             producers.note(stamp, Offset(100 * number as u64), 10, Instant::now());
             assert_eq!(producers.place(&stamp), Ok(Place::Known(Offset(100 * number as u64))));
         }
-        assert_eq!(kind(producers.place(&stamp(0, 80, 89))), ErrorKind::OutOfSequence, "70 to 79 are missing");
+        assert_eq!(kind(producers.place(&stamp(0, 80, 89))), ErrorKind::OutOfOrderSequence, "70 to 79 are missing");
         assert_eq!(
             kind(producers.place(&stamp(0, 0, 9))),
-            ErrorKind::OutOfSequence,
+            ErrorKind::OutOfOrderSequence,
             "too old to be told where it lies"
         );
         assert_eq!(producers.place(&stamp(1, 0, 9)), Ok(Place::New), "a new instance begins anew");
         producers.note(stamp(1, 0, 9), Offset(900), 10, Instant::now());
-        assert_eq!(kind(producers.place(&stamp(0, 70, 79))), ErrorKind::OldProducer);
-        assert_eq!(producers.place(&Stamp { producer_id: 8, ..stamp(3, 50, 59) }), Ok(Place::New), "nobody knows it");
+        assert_eq!(kind(producers.place(&stamp(0, 70, 79))), ErrorKind::InvalidProducerEpoch);
+        assert_eq!(
+            producers.place(&ProducerSequence { producer_id: 8, ..stamp(3, 50, 59) }),
+            Ok(Place::New),
+            "nobody knows it"
+        );
     }
 
     #[test]
@@ -264,7 +271,7 @@ mod tests {
         assert_eq!(producers.place(&stamp(0, 30, 39)), Ok(Place::New), "10 to 29 were lost");
         assert_eq!(producers.place(&stamp(1, 30, 39)), Ok(Place::New), "so were all of its newer instance");
         producers.note(stamp(0, 30, 39), Offset(500), 10, Instant::now());
-        assert_eq!(kind(producers.place(&stamp(0, 50, 59))), ErrorKind::OutOfSequence, "40 to 49 are missing");
+        assert_eq!(kind(producers.place(&stamp(0, 50, 59))), ErrorKind::OutOfOrderSequence, "40 to 49 are missing");
     }
 
     #[test]
@@ -314,7 +321,7 @@ mod tests {
             producers.place(&stamp(0, 10, 19))
         };
         assert_eq!(retry_after(Producers::note_deletion), Ok(Place::Before(Offset(20))));
-        assert_eq!(kind(retry_after(Producers::note_loss)), ErrorKind::OutOfSequence);
+        assert_eq!(kind(retry_after(Producers::note_loss)), ErrorKind::OutOfOrderSequence);
     }
 
     /// Another leader had missed three batches, and stored the retry of the first one before it failed.

@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use walrus_common::platform::exec;
 use walrus_common::records::kafka::{Decoder, PayloadError, PayloadLimits};
-use walrus_common::records::{Form, kafka};
+use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_store::{ReadBatch, Segment, StoreError};
 
-use super::{Chain, Link, Route, Topic};
-use crate::error::{ErrorKind, Refusal};
+use super::{Chain, Partition, Route, SegmentEntry};
+use crate::error::{BrokerError, ErrorKind};
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
 /// Segments that one read goes through. Opening many small ones takes longer than filling the next, and a reader whose
@@ -73,34 +73,34 @@ pub enum ReadError {
         /// It is sealed.
         sealed: bool,
         /// The refusal if no other node can be asked.
-        refusal: Refusal,
+        rejection: BrokerError,
     },
     /// The offset lies past the tail as this node, which leads, knows it.
-    PastTail(Refusal),
+    PastTail(BrokerError),
     /// The records are larger than the reply may be, and are on another node or have to be decompressed.
     TooLarge {
         /// Bytes of the records.
         bytes: usize,
     },
     /// Refused; another node would say the same.
-    Refused(Refusal),
+    Refused(BrokerError),
 }
 
-impl From<ReadError> for Refusal {
+impl From<ReadError> for BrokerError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Elsewhere { refusal, .. } | ReadError::PastTail(refusal) | ReadError::Refused(refusal) => {
-                refusal
+            ReadError::Elsewhere { rejection, .. } | ReadError::PastTail(rejection) | ReadError::Refused(rejection) => {
+                rejection
             }
             ReadError::TooLarge { bytes } => {
-                Refusal::new(ErrorKind::Overloaded, format!("there is no room for a reply of {bytes} bytes"))
+                BrokerError::new(ErrorKind::Overloaded, format!("there is no room for a reply of {bytes} bytes"))
             }
         }
     }
 }
 
 /// Reads on a thread that may block, since the disk may be involved.
-pub async fn read(budget: &ReadBudget, topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
+pub async fn read(budget: &ReadBudget, topic: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
     let offset = limits.offset;
     wait_for_own_copy(topic, offset).await?;
     // At the tail there is nothing to read, and it is where most readers are.
@@ -116,7 +116,7 @@ pub async fn read(budget: &ReadBudget, topic: &Arc<Topic>, limits: Limits) -> Re
         let attempt = exec::spawn_blocking(move || (read_blocking(&topic, limits, permit.decoder()), permit)).await;
         let read;
         (read, permit) =
-            attempt.map_err(|_| ReadError::Refused(Refusal::new(ErrorKind::Internal, "a read was given up")))?;
+            attempt.map_err(|_| ReadError::Refused(BrokerError::new(ErrorKind::Internal, "a read was given up")))?;
         if read.is_ok() || !permit.needs_upgrade() {
             return read;
         }
@@ -128,18 +128,18 @@ pub async fn read(budget: &ReadBudget, topic: &Arc<Topic>, limits: Limits) -> Re
 
 /// Other copies can have a record before this node, which leads, has it on its own disk. It is acknowledged then, so a
 /// reader must not hear that there is nothing: it waits for this copy.
-async fn wait_for_own_copy(topic: &Topic, offset: Offset) -> Result<(), ReadError> {
+async fn wait_for_own_copy(topic: &Partition, offset: Offset) -> Result<(), ReadError> {
     let Some((segment, committed)) = lagging(&topic.chain(), offset) else { return Ok(()) };
     let _ = tokio::time::timeout(LAGGING_MAX, segment.readable(committed - 1)).await;
     if segment.readable_end() >= committed || lagging(&topic.chain(), offset).is_none() {
         return Ok(());
     }
     let text = "this node's disk does not have the record yet that others have stored; try again";
-    let refusal = Refusal::new(ErrorKind::NotReady, text);
+    let rejection = BrokerError::new(ErrorKind::NotReady, text);
     if topic.chain().route() == Route::Here {
-        return Err(ReadError::Refused(refusal));
+        return Err(ReadError::Refused(rejection));
     }
-    Err(ReadError::Elsewhere { number: segment.spec().uid.number, sealed: false, refusal })
+    Err(ReadError::Elsewhere { number: segment.spec().uid.number, sealed: false, rejection })
 }
 
 /// The open segment and its committed tail, if this node leads, or has led until a moment ago and still moves the cursors,
@@ -165,12 +165,12 @@ pub struct Limits {
     /// Most bytes of records that another node may send, or that one record may be decompressed to beyond `max_bytes`.
     pub reply_bytes_max: usize,
     /// How they are to be written.
-    pub form: Form,
+    pub form: RecordFormat,
 }
 
 /// Reads from an offset on: about `max_bytes`, at least one record if there is one. Damage at
 /// the offset is an error; damage further on ends the read before it, and so does a gap.
-fn read_blocking(topic: &Topic, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
+fn read_blocking(topic: &Partition, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
     let mut read = Read { next_offset: limits.offset, ..Read::default() };
     for _ in 0..SEGMENTS_MAX {
         if read.count >= limits.max_records {
@@ -190,14 +190,14 @@ fn read_blocking(topic: &Topic, limits: Limits, decoder: &mut Decoder) -> Result
         }
         match read_link(&link, &mut read, limits, decoder) {
             Ok(()) => {}
-            Err(ReadError::Refused(refusal)) if read.count == 0 => {
+            Err(ReadError::Refused(rejection)) if read.count == 0 => {
                 let (first, tail) = topic.bounds();
                 // Retention may have removed it just now.
                 let gone = first > next_offset;
                 return Err(if gone {
-                    ReadError::Refused(Refusal::out_of_range(first, tail))
+                    ReadError::Refused(BrokerError::out_of_range(first, tail))
                 } else {
-                    unsound(&link, refusal)
+                    unsound(&link, rejection)
                 });
             }
             Err(error) if read.count == 0 => return Err(error),
@@ -214,18 +214,18 @@ fn read_blocking(topic: &Topic, limits: Limits, decoder: &mut Decoder) -> Result
 }
 
 /// Another copy of a sealed segment may be sound where this one is damaged or short.
-fn unsound(link: &Link, refusal: Refusal) -> ReadError {
-    ReadError::Elsewhere { number: link.number, sealed: link.sealed_count.is_some(), refusal }
+fn unsound(link: &SegmentEntry, rejection: BrokerError) -> ReadError {
+    ReadError::Elsewhere { number: link.number, sealed: link.sealed_count.is_some(), rejection }
 }
 
-fn read_link(link: &Link, read: &mut Read, limits: Limits, decoder: &mut Decoder) -> Result<(), ReadError> {
+fn read_link(link: &SegmentEntry, read: &mut Read, limits: Limits, decoder: &mut Decoder) -> Result<(), ReadError> {
     let from = read.next_offset - link.base_offset;
     let number = link.number;
-    let corrupt = |text: String| ReadError::Refused(Refusal::new(ErrorKind::Corrupt, text));
+    let corrupt = |text: String| ReadError::Refused(BrokerError::new(ErrorKind::Corrupt, text));
     // A sealed copy may be short after a crash: repair fetches the rest, or finds that no node has it.
     let lacking = || {
         let text = format!("segment {number} lacks record {from} here, and other copies are being asked; try again");
-        ReadError::Refused(Refusal::new(ErrorKind::NotReady, text))
+        ReadError::Refused(BrokerError::new(ErrorKind::NotReady, text))
     };
     let segment = link.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = limits.max_bytes.saturating_sub(read.bytes());
@@ -270,10 +270,10 @@ impl Read {
     ) -> Result<bool, PayloadError> {
         let start = base_offset + batch.base_index;
         let records = match (batch.form, limits.form) {
-            (Form::Plain, Form::Kafka) => {
+            (RecordFormat::Plain, RecordFormat::Kafka) => {
                 kafka::from_payloads(&batch.records, batch.count, start, batch.time_ms).into()
             }
-            (Form::Kafka, Form::Plain) => return self.add_payloads(&batch, start, limits, decoder),
+            (RecordFormat::Kafka, RecordFormat::Plain) => return self.add_payloads(&batch, start, limits, decoder),
             _ => batch.records,
         };
         self.count += batch.count;
@@ -310,26 +310,26 @@ impl Read {
 
 /// The link to read from, on this node, and the offset of the first record that is there at or after
 /// `offset`.
-fn locate(chain: &Chain, offset: Offset) -> Result<(Link, Offset), ReadError> {
+fn locate(chain: &Chain, offset: Offset) -> Result<(SegmentEntry, Offset), ReadError> {
     let tail = chain.last().end_offset();
     let leads = chain.route() == Route::Here;
-    let refusal = Refusal::out_of_range(chain.first_offset, tail);
+    let rejection = BrokerError::out_of_range(chain.first_offset, tail);
     // What is not kept any more never comes back, so every node may say so.
-    let Some((link, offset)) = chain.locate(offset) else { return Err(ReadError::Refused(refusal)) };
+    let Some((link, offset)) = chain.locate(offset) else { return Err(ReadError::Refused(rejection)) };
     let sealed = link.sealed_count.is_some();
     if link.segment.is_none() {
-        let refusal = Refusal::new(ErrorKind::NotReady, "the records are on nodes that cannot be asked now");
-        return Err(ReadError::Elsewhere { number: link.number, sealed, refusal });
+        let rejection = BrokerError::new(ErrorKind::NotReady, "the records are on nodes that cannot be asked now");
+        return Err(ReadError::Elsewhere { number: link.number, sealed, rejection });
     }
     // How far the open segment reaches, only its leader knows.
     if !sealed && !leads && offset >= tail {
-        return Err(ReadError::Elsewhere { number: link.number, sealed, refusal });
+        return Err(ReadError::Elsewhere { number: link.number, sealed, rejection });
     }
-    if offset <= tail { Ok((link.clone(), offset)) } else { Err(ReadError::PastTail(refusal)) }
+    if offset <= tail { Ok((link.clone(), offset)) } else { Err(ReadError::PastTail(rejection)) }
 }
 
 /// Waits until there is a record at `offset`, which is the tail now, or the chain changes.
-pub async fn wait_past(topic: &Topic, offset: Offset) {
+pub async fn wait_past(topic: &Partition, offset: Offset) {
     let (segment, wanted, number) = {
         let chain = topic.chain();
         let last = chain.last();
@@ -363,12 +363,12 @@ pub async fn wait_past(topic: &Topic, offset: Offset) {
 
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
-    use walrus_common::types::{SegmentUid, Tier};
-    use walrus_store::{Batch, Observer, SegmentSpec, Store, StoreConfig, Take};
+    use walrus_common::types::{Durability, SegmentUid};
+    use walrus_store::{Batch, Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
     use super::*;
     use crate::log::partition::AppendState;
-    use crate::log::partition::tests::topic_named;
+    use crate::log::partition::tests::partition_named;
 
     /// Other nodes hold copies, and the test says what they have.
     #[derive(Debug)]
@@ -380,23 +380,29 @@ mod tests {
     }
 
     /// A topic that this node leads, and its open segment.
-    fn led(store: &Store) -> (Arc<Topic>, Segment) {
-        let (topic, uid) = (topic_named("t"), SegmentUid { topic_id: 1, number: 1 });
-        let spec = SegmentSpec { uid, epoch: 1, tier: Tier::PageCache, segment_entries: 1000, segment_bytes: 1 << 20 };
+    fn led(store: &Store) -> (Arc<Partition>, Segment) {
+        let (topic, uid) = (partition_named("t"), SegmentUid { partition_id: 1, number: 1 });
+        let spec = SegmentSpec {
+            uid,
+            epoch: 1,
+            durability: Durability::PageCache,
+            segment_entries: 1000,
+            segment_bytes: 1 << 20,
+        };
         let segment = store.create_observed(spec, Arc::new(Others));
         topic.change(|chain| {
-            chain.links[0].segment = Some(segment.clone());
+            chain.segments[0].segment = Some(segment.clone());
             chain.writing = AppendState::Open;
         });
         (topic, segment)
     }
 
-    async fn read(topic: &Arc<Topic>, limits: Limits) -> Result<Read, ReadError> {
+    async fn read(topic: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
         super::read(&ReadBudget::default(), topic, limits).await
     }
 
     fn ten_from(offset: u64) -> Limits {
-        let form = Form::Plain;
+        let form = RecordFormat::Plain;
         Limits { offset: Offset(offset), max_records: 10, max_bytes: 1000, reply_bytes_max: 1000, form }
     }
 
@@ -407,7 +413,7 @@ mod tests {
         let (topic, segment) = led(&store);
         segment.commit(5);
         let write = async {
-            segment.try_append(&[&b"x"[..]; 5], Take::AllOrNone).expect("appended");
+            segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).expect("appended");
             segment.write_pending();
         };
         // From the first on, and from the tail that a reader has heard of elsewhere.
@@ -422,8 +428,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
         let (topic, segment) = led(&store);
-        topic.change(|chain| chain.links[0].segment = None);
-        let open = async { topic.change(|chain| chain.links[0].segment = Some(segment)) };
+        topic.change(|chain| chain.segments[0].segment = None);
+        let open = async { topic.change(|chain| chain.segments[0].segment = Some(segment)) };
         let waited = async { tokio::join!(wait_past(&topic, Offset(0)), open) };
         tokio::time::timeout(Duration::from_secs(10), waited).await.expect("it looks again");
     }
@@ -434,7 +440,7 @@ mod tests {
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
         let (topic, segment) = led(&store);
         segment.commit(5);
-        let refusal = Refusal::from(read(&topic, ten_from(0)).await.expect_err("it has none of the five"));
-        assert_eq!(refusal.kind, ErrorKind::NotReady);
+        let rejection = BrokerError::from(read(&topic, ten_from(0)).await.expect_err("it has none of the five"));
+        assert_eq!(rejection.kind, ErrorKind::NotReady);
     }
 }

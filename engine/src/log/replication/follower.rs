@@ -19,7 +19,7 @@ use walrus_metadata::Metadata;
 use walrus_metadata::state::{Phase, SegmentAt, State};
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
-use super::local_replicas::{Copies, Copy, Outbox};
+use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
 use super::messages::{Message, Open, next_message};
 use super::sender::PING_AFTER;
 
@@ -32,7 +32,7 @@ const _: () = assert!(PING_AFTER.as_millis() < SILENCE_MAX.as_millis());
 
 /// One stream of one leader.
 struct ReplicaSession<'a> {
-    copies: &'a Arc<Copies>,
+    copies: &'a Arc<LocalReplicas>,
     metadata: &'a Metadata,
     following: HashMap<SegmentUid, Following>,
     outbox: Arc<Outbox>,
@@ -53,7 +53,7 @@ const FORGET_AT_MIN: usize = 256;
 
 /// A segment that this stream feeds.
 struct Following {
-    copy: Copy,
+    copy: LocalReplica,
     at: SegmentAt,
     /// The leader was told where to go on, and has not done so yet.
     told_position: bool,
@@ -73,7 +73,12 @@ enum Record {
 }
 
 /// Serves a stream until the leader's node goes away. `number`: rises from each accepted stream to the next.
-pub async fn serve(copies: &Arc<Copies>, metadata: &Metadata, mut stream: TcpStream, number: u64) -> io::Result<()> {
+pub async fn serve(
+    copies: &Arc<LocalReplicas>,
+    metadata: &Metadata,
+    mut stream: TcpStream,
+    number: u64,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut incoming = ReplicaSession {
         copies,
@@ -243,7 +248,7 @@ impl ReplicaSession<'_> {
             })
             .collect();
         let store = self.copies.store.clone();
-        let recorded = exec::spawn_blocking(move || store.record_copies(&new, Some(uid))).await;
+        let recorded = exec::spawn_blocking(move || store.record_replicas(&new, Some(uid))).await;
         let ahead = recorded.map_err(io::Error::other)?.map_err(io::Error::other)?;
         self.copies.record_ahead(ahead);
         Ok(())
@@ -259,7 +264,7 @@ impl ReplicaSession<'_> {
     fn note_whole(&mut self, at: SegmentAt, length: u64, token: u64) {
         let Some(following) = self.following.get(&at.uid).filter(|following| following.at == at) else { return };
         let segment = &following.copy.segment;
-        if token == self.metadata.run_id() && segment.watermark() >= length {
+        if token == self.metadata.incarnation_id() && segment.local_end() >= length {
             self.whole.push((segment.clone(), at.epoch));
         }
     }
@@ -270,15 +275,15 @@ impl ReplicaSession<'_> {
             return;
         }
         let (store, whole) = (self.copies.store.clone(), std::mem::take(&mut self.whole));
-        if let Ok(Err(error)) = exec::spawn_blocking(move || store.clear_doubt(&whole)).await {
+        if let Ok(Err(error)) = exec::spawn_blocking(move || store.clear_suspect(&whole)).await {
             tracing::warn!(%error, "copies stay in doubt");
         }
     }
 
     fn tell_position(&mut self, at: SegmentAt, segment: &Segment) {
-        let token = if self.copies.store.is_in_doubt(segment) { self.metadata.run_id() } else { 0 };
+        let token = if self.copies.store.is_suspect(segment) { self.metadata.incarnation_id() } else { 0 };
         Message::Position { at, next: segment.next_index(), token }.encode(&mut self.out);
-        Message::Stored { at, stored: segment.watermark() }.encode(&mut self.out);
+        Message::Stored { at, stored: segment.local_end() }.encode(&mut self.out);
     }
 
     fn drop_segment(&mut self, at: SegmentAt, promised: u64) {
@@ -300,9 +305,9 @@ impl ReplicaSession<'_> {
 /// Do the metadata show that nothing may be added to the segment any more? A copy that is shorter than a sealed segment
 /// still accepts batches below its end, which the store checks.
 fn is_over(state: &State, uid: SegmentUid) -> bool {
-    let Some((_, topic)) = state.topic_by_id(uid.topic_id) else {
+    let Some((_, topic)) = state.partition_by_id(uid.partition_id) else {
         // Ids rise: a larger one than was ever applied here is yet to come.
-        return uid.topic_id <= state.commands;
+        return uid.partition_id <= state.commands;
     };
     if uid.number > topic.last().number {
         return false;

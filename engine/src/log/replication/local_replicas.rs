@@ -14,19 +14,19 @@ use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
 
-use crate::log::partition::registry::Topics;
+use crate::log::partition::registry::PartitionRegistry;
 
 /// How long a copy must be unreadable before it counts as lost. What passes (a process or a system without
 /// descriptors, a device that is reset, a mount that comes late) has passed by then.
 pub const LOST_AFTER: Duration = Duration::from_secs(30);
 
 /// The copies by segment.
-pub struct Copies {
+pub struct LocalReplicas {
     /// Where their records are.
     pub store: Store,
     /// This node as the metadata name the holder of a copy.
     pub me: Replica,
-    topics: Arc<Topics>,
+    topics: Arc<PartitionRegistry>,
     by_uid: Mutex<HashMap<SegmentUid, Arc<Entry>>>,
     /// Those that could not be read at the last attempt, and since when.
     unreadable: Mutex<HashMap<SegmentUid, Instant>>,
@@ -41,23 +41,23 @@ pub struct Copies {
 }
 
 struct Entry {
-    opened: OnceLock<Result<Copy, StoreError>>,
+    opened: OnceLock<Result<LocalReplica, StoreError>>,
 }
 
 /// A copy that takes the batches of its leader.
 #[derive(Debug, Clone)]
-pub struct Copy {
+pub struct LocalReplica {
     /// The records.
     pub segment: Segment,
     /// Where it reports what it has stored.
     pub reports: Arc<Reports>,
 }
 
-impl Copies {
+impl LocalReplicas {
     /// None yet, of the topics given, on the disk that `me` names.
-    pub fn new(store: Store, topics: Arc<Topics>, me: Replica) -> Self {
+    pub fn new(store: Store, topics: Arc<PartitionRegistry>, me: Replica) -> Self {
         let (by_uid, unreadable, salvages, opener, offered, damaged) = Default::default();
-        Copies { store, me, topics, by_uid, unreadable, salvages, opener, offered, damaged }
+        LocalReplicas { store, me, topics, by_uid, unreadable, salvages, opener, offered, damaged }
     }
 
     /// Is this node, with this disk, among the holders of a copy?
@@ -65,8 +65,8 @@ impl Copies {
         replicas.contains(&self.me)
     }
 
-    /// As [`Copies::open`], and puts the copy into the chain of its topic.
-    pub fn open_in_chain(&self, spec: SegmentSpec) -> Result<Copy, StoreError> {
+    /// As [`LocalReplicas::open`], and puts the copy into the chain of its topic.
+    pub fn open_in_chain(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
         let copy = self.open(spec)?;
         self.topics.attach(&copy.segment);
         Ok(copy)
@@ -95,14 +95,14 @@ impl Copies {
     }
 
     /// The copy of a segment; what an earlier run left of it is recovered at the first call. May block.
-    pub fn open(&self, spec: SegmentSpec) -> Result<Copy, StoreError> {
+    pub fn open(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
         let entry = Arc::clone(
             lock(&self.by_uid).entry(spec.uid).or_insert_with(|| Arc::new(Entry { opened: OnceLock::new() })),
         );
         // Not under the lock: reading a large file must not keep all others waiting.
         let opened = entry.opened.get_or_init(|| {
             let reports = Arc::new(Reports::default());
-            let open = || self.store.open_copy(spec, Arc::<Reports>::clone(&reports));
+            let open = || self.store.open_replica(spec, Arc::<Reports>::clone(&reports));
             let (segment, recovered) = match open() {
                 Err(_) if self.is_salvage_due(spec.uid) => {
                     tracing::error!(segment = %spec.uid, "what cannot be read of this node's copy is given up, to save the rest");
@@ -115,7 +115,7 @@ impl Copies {
             for range in &recovered.damaged {
                 tracing::error!(segment = %spec.uid, ?range, "records of this copy are damaged");
             }
-            Ok(Copy { segment, reports })
+            Ok(LocalReplica { segment, reports })
         });
         if let Err(error) = opened {
             // The next caller tries again; one may have done so already.
@@ -178,14 +178,14 @@ impl Copies {
     }
 
     /// The copy of a segment, if it is open already.
-    pub fn get(&self, uid: SegmentUid) -> Option<Copy> {
+    pub fn get(&self, uid: SegmentUid) -> Option<LocalReplica> {
         lock(&self.by_uid).get(&uid)?.opened.get()?.clone().ok()
     }
 
     /// Adds the copy of a segment that this node is to lead: from now on a fence meets its handle. False:
     /// a recovery was first, and what it was promised binds another handle.
     pub fn insert(&self, segment: &Segment) -> bool {
-        let copy = Copy { segment: segment.clone(), reports: Arc::default() };
+        let copy = LocalReplica { segment: segment.clone(), reports: Arc::default() };
         let entry = Entry { opened: OnceLock::from(Ok(copy)) };
         match lock(&self.by_uid).entry(segment.spec().uid) {
             Slot::Occupied(_) => false,
@@ -197,12 +197,12 @@ impl Copies {
     }
 
     /// The segment is sealed, or gone.
-    pub fn remove(&self, uid: SegmentUid) -> Option<Copy> {
+    pub fn remove(&self, uid: SegmentUid) -> Option<LocalReplica> {
         lock(&self.unreadable).remove(&uid);
         self.close(uid)
     }
 
-    /// As [`Copies::close`], unless somebody else has done so for the same failure.
+    /// As [`LocalReplicas::close`], unless somebody else has done so for the same failure.
     pub fn close_failed(&self, uid: SegmentUid) {
         let mut by_uid = lock(&self.by_uid);
         let opened = by_uid.get(&uid).and_then(|entry| entry.opened.get()?.as_ref().ok());
@@ -212,7 +212,7 @@ impl Copies {
     }
 
     /// Whoever wants the copy next opens it anew.
-    pub fn close(&self, uid: SegmentUid) -> Option<Copy> {
+    pub fn close(&self, uid: SegmentUid) -> Option<LocalReplica> {
         lock(&self.by_uid).remove(&uid)?.opened.get()?.clone().ok()
     }
 }
@@ -252,7 +252,7 @@ impl Observer for Reports {
     fn progressed(&self, segment: &Segment) {
         // In this order: whatever was stored before the promise is in the answer to the recovery. What is stored later may
         // come from the recovery itself, and the old leader must not count it.
-        let (stored, promised) = (segment.watermark(), segment.promised());
+        let (stored, promised) = (segment.local_end(), segment.promised());
         if let Some(Reported { at, outbox, .. }) = &*lock(&self.to)
             && promised <= at.epoch
         {
@@ -290,16 +290,16 @@ impl Outbox {
 #[cfg(all(test, not(feature = "sim")))]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_common::types::Tier;
-    use walrus_store::{StoreConfig, Take};
+    use walrus_common::types::Durability;
+    use walrus_store::{SplitPolicy, StoreConfig};
 
     use super::*;
 
     fn spec(number: u64) -> SegmentSpec {
         SegmentSpec {
-            uid: SegmentUid { topic_id: 1, number },
+            uid: SegmentUid { partition_id: 1, number },
             epoch: 1,
-            tier: Tier::PageCache,
+            durability: Durability::PageCache,
             segment_entries: 10,
             segment_bytes: 1 << 20,
         }
@@ -310,17 +310,18 @@ mod tests {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [source, target] = dirs.each_ref().map(|dir| Store::open(StoreConfig::new(dir.path())).unwrap());
         let led = source.create(spec(1));
-        led.try_append(&[b"a", b"b"], Take::AllOrNone).unwrap();
+        led.try_append(&[b"a", b"b"], SplitPolicy::AllOrNone).unwrap();
         led.write_pending();
         // Perhaps by a thread of the store.
         let wait_written = |segment: &Segment| {
-            while segment.watermark() < 2 {
+            while segment.local_end() < 2 {
                 std::thread::yield_now();
             }
         };
         wait_written(&led);
         let batches = led.read_batches(0, 1 << 20).unwrap();
-        let copies = Copies::new(target.clone(), Arc::default(), Replica { node_id: 2, disk_id: "disk 2".into() });
+        let copies =
+            LocalReplicas::new(target.clone(), Arc::default(), Replica { node_id: 2, disk_id: "disk 2".into() });
         let (copy, outbox) = (copies.open(spec(1)).unwrap(), Arc::default());
         copy.reports.connect(SegmentAt { uid: spec(1).uid, epoch: 1 }, &outbox, 1);
         target.fence(&[(copy.segment.clone(), 2)]).unwrap();
@@ -335,12 +336,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let (segment, reports) = (store.create(spec(1)), Reports::default());
-        let (given_up, newest) = (Arc::default(), Arc::default());
+        let (declared_dead, newest) = (Arc::default(), Arc::default());
         let at = SegmentAt { uid: spec(1).uid, epoch: 1 };
         reports.connect(at, &newest, 2);
-        reports.connect(at, &given_up, 1);
+        reports.connect(at, &declared_dead, 1);
         reports.progressed(&segment);
-        assert_eq!((given_up.take().len(), newest.take().len()), (0, 1));
+        assert_eq!((declared_dead.take().len(), newest.take().len()), (0, 1));
     }
 
     #[test]
@@ -356,12 +357,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let me = Replica { node_id: 1, disk_id: "disk 1".into() };
-        let copies = Copies::new(store.clone(), Arc::default(), me);
+        let copies = LocalReplicas::new(store.clone(), Arc::default(), me);
         let led = store.create(spec(1));
         assert!(copies.insert(&led));
         let met = copies.open(spec(1)).unwrap().segment;
         store.fence(&[(met, 2)]).unwrap();
-        assert!(matches!(led.try_append(&[b"late"], Take::AllOrNone), Err(StoreError::Closed)));
+        assert!(matches!(led.try_append(&[b"late"], SplitPolicy::AllOrNone), Err(StoreError::Closed)));
         // The fence comes first.
         copies.open(spec(2)).unwrap();
         assert!(!copies.insert(&store.create(spec(2))));

@@ -20,7 +20,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::SegmentSpec;
 
@@ -73,22 +73,23 @@ pub struct Open {
 pub struct Spec {
     uid: SegmentUid,
     epoch: u64,
-    tier: Tier,
+    #[serde(rename = "tier")]
+    durability: Durability,
     segment_entries: u64,
     segment_bytes: u64,
 }
 
 impl From<SegmentSpec> for Spec {
     fn from(spec: SegmentSpec) -> Self {
-        let SegmentSpec { uid, epoch, tier, segment_entries, segment_bytes } = spec;
-        Spec { uid, epoch, tier, segment_entries, segment_bytes }
+        let SegmentSpec { uid, epoch, durability, segment_entries, segment_bytes } = spec;
+        Spec { uid, epoch, durability, segment_entries, segment_bytes }
     }
 }
 
 impl From<Spec> for SegmentSpec {
     fn from(spec: Spec) -> Self {
-        let Spec { uid, epoch, tier, segment_entries, segment_bytes } = spec;
-        SegmentSpec { uid, epoch, tier, segment_entries, segment_bytes }
+        let Spec { uid, epoch, durability, segment_entries, segment_bytes } = spec;
+        SegmentSpec { uid, epoch, durability, segment_entries, segment_bytes }
     }
 }
 
@@ -227,7 +228,7 @@ pub fn append_head(at: SegmentAt, committed: u64, batches_bytes: usize) -> [u8; 
 
 /// Writes what a message is about: segment and epoch.
 pub fn put_at(out: &mut impl BufMut, at: SegmentAt) {
-    out.put_u64_le(at.uid.topic_id);
+    out.put_u64_le(at.uid.partition_id);
     out.put_u64_le(at.uid.number);
     out.put_u64_le(at.epoch);
 }
@@ -235,7 +236,7 @@ pub fn put_at(out: &mut impl BufMut, at: SegmentAt) {
 /// What [`put_at`] wrote.
 pub fn take_at(body: &mut impl Buf) -> Option<SegmentAt> {
     let mut number = || body.try_get_u64_le().ok();
-    let uid = SegmentUid { topic_id: number()?, number: number()? };
+    let uid = SegmentUid { partition_id: number()?, number: number()? };
     Some(SegmentAt { uid, epoch: number()? })
 }
 
@@ -282,8 +283,8 @@ mod tests {
 
     use super::*;
 
-    fn at(topic_id: u64, number: u64, epoch: u64) -> SegmentAt {
-        SegmentAt { uid: SegmentUid { topic_id, number }, epoch }
+    fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
+        SegmentAt { uid: SegmentUid { partition_id, number }, epoch }
     }
 
     proptest! {
@@ -292,7 +293,7 @@ mod tests {
             a: u64, b: u64, c: u64, d: u64, e: u64, batches in proptest::collection::vec(any::<u8>(), 0..50), step in 1usize..40,
         ) {
             let at = at(a, b, c);
-            let spec = Spec { uid: at.uid, epoch: c, tier: Tier::Synced, segment_entries: d, segment_bytes: e };
+            let spec = Spec { uid: at.uid, epoch: c, durability: Durability::Synced, segment_entries: d, segment_bytes: e };
             let replicas = vec![Replica { node_id: d, disk_id: "disk".into() }];
             let messages = [
                 Message::Open(Open { spec, replicas, from: Some(e) }),

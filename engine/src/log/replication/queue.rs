@@ -274,8 +274,8 @@ impl ReplicaQueue {
 mod tests {
     use tokio::io::AsyncReadExt;
     use walrus_common::platform::net::{bind, connect};
-    use walrus_common::types::Tier;
-    use walrus_store::{Observer, SegmentSpec, Store, StoreConfig, Take};
+    use walrus_common::types::Durability;
+    use walrus_store::{Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
     use super::*;
     use crate::log::replication::messages::APPEND_HEAD_BYTES;
@@ -295,12 +295,18 @@ mod tests {
     fn batch() -> (tempfile::TempDir, Store, Segment, Arc<Batch>) {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let uid = SegmentUid { topic_id: 1, number: 1 };
-        let spec = SegmentSpec { uid, epoch: 1, tier: Tier::PageCache, segment_entries: 9, segment_bytes: 1 << 20 };
+        let uid = SegmentUid { partition_id: 1, number: 1 };
+        let spec = SegmentSpec {
+            uid,
+            epoch: 1,
+            durability: Durability::PageCache,
+            segment_entries: 9,
+            segment_bytes: 1 << 20,
+        };
         let keep = Arc::new(Keep::default());
         let segment = store.create_observed(spec, Arc::<Keep>::clone(&keep));
-        segment.try_append(&[b"x"], Take::AllOrNone).expect("there is room");
-        segment.wait_watermark_blocking(1).expect("written");
+        segment.try_append(&[b"x"], SplitPolicy::AllOrNone).expect("there is room");
+        segment.wait_local_end_blocking(1).expect("written");
         let batch = lock(&keep.0).take().expect("submitted");
         (dir, store, segment, batch)
     }

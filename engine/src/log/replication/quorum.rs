@@ -2,7 +2,7 @@
 
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_store::{Certainty, FencedCopy};
+use walrus_store::{Certainty, FencedReplica};
 
 /// First index that is not stored by `quorum` of the copies. The leader's copy is one like any other.
 ///
@@ -22,7 +22,7 @@ pub fn committed_tail(stored: impl IntoIterator<Item = u64>, quorum: usize) -> u
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     /// The very disk that the set names, with what it holds.
-    Holds(FencedCopy),
+    Holds(FencedReplica),
     /// Another disk, or one that cannot be read: it says nothing about what it once had.
     Unknown,
 }
@@ -68,12 +68,12 @@ mod tests {
 
     #[allow(clippy::unnecessary_wraps, reason = "an answer as it stands in the list")]
     fn exact(length: u64) -> Option<Answer> {
-        Some(Answer::Holds(FencedCopy { length, bytes: 0, certainty: Certainty::Exact }))
+        Some(Answer::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }))
     }
 
     #[allow(clippy::unnecessary_wraps, reason = "an answer as it stands in the list")]
     fn at_least(length: u64) -> Option<Answer> {
-        Some(Answer::Holds(FencedCopy { length, bytes: 0, certainty: Certainty::AtLeast }))
+        Some(Answer::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::AtLeast }))
     }
 
     #[test]

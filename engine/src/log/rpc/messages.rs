@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Offset, SegmentUid};
-use walrus_store::{Certainty, FencedCopy};
+use walrus_store::{Certainty, FencedReplica};
 
 use crate::log::partition::reader::Limits;
 use crate::log::replication::messages::{BadMessage, Spec, next_frame};
@@ -20,7 +20,7 @@ const CALL: u8 = 8;
 
 /// What a recovery or a repair asks of another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Call {
+pub enum ReplicaRequest {
     /// Are you there?
     Ping,
     /// Answer once your topics are in step with the metadata up to here.
@@ -43,14 +43,16 @@ pub enum Call {
         max_bytes: usize,
     },
     /// Store the batches that follow; the epoch of the spec is the recovery's.
-    Copy {
+    #[serde(rename = "Copy")]
+    WriteBatches {
         /// The segment.
         spec: Spec,
     },
     /// Records of a sealed segment, for a node that has no sound copy of it.
     Records {
         /// Id of the topic.
-        topic_id: u64,
+        #[serde(rename = "topic_id")]
+        partition_id: u64,
         /// Which records, and how many.
         limits: Limits,
         /// Metadata index that the sender acts on: catch up with it first.
@@ -73,7 +75,8 @@ pub enum Call {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The process that reports.
-    pub run_id: u64,
+    #[serde(rename = "run_id")]
+    pub incarnation_id: u64,
     /// Ids of the partitions in which the node lacks data.
     pub lagging: BTreeSet<u64>,
     /// The partitions that the node leads.
@@ -94,9 +97,9 @@ pub struct LedPartition {
 /// In the place of an epoch that was promised: this copy is still being read, and will be answered for.
 pub const NOT_OPEN_YET: u64 = u64::MAX - 1;
 
-/// What came of a [`Call`].
+/// What came of a [`ReplicaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CallReply {
+pub enum ReplicaResponse {
     /// Yes.
     Pong,
     /// One answer for each segment; `Err` names a newer epoch that was promised, 0, or [`NOT_OPEN_YET`].
@@ -131,7 +134,7 @@ pub enum CallReply {
     },
     /// So many records, from the first one on; none if it is another disk than the one that was meant.
     Held(u64),
-    /// The response to [`Call::Report`].
+    /// The response to [`ReplicaRequest::Report`].
     Report(NodeReport),
     /// It could not be done.
     Failed {
@@ -164,10 +167,10 @@ pub enum FenceReply {
 impl From<Answer> for FenceReply {
     fn from(answer: Answer) -> Self {
         match answer {
-            Answer::Holds(FencedCopy { length, bytes, certainty: Certainty::Exact }) => {
+            Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact }) => {
                 FenceReply::Exact { length, bytes }
             }
-            Answer::Holds(FencedCopy { length, bytes, certainty: Certainty::AtLeast }) => {
+            Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast }) => {
                 FenceReply::AtLeast { length, bytes }
             }
             Answer::Unknown => FenceReply::Unknown,
@@ -179,10 +182,10 @@ impl From<FenceReply> for Answer {
     fn from(reply: FenceReply) -> Self {
         match reply {
             FenceReply::Exact { length, bytes } => {
-                Answer::Holds(FencedCopy { length, bytes, certainty: Certainty::Exact })
+                Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact })
             }
             FenceReply::AtLeast { length, bytes } => {
-                Answer::Holds(FencedCopy { length, bytes, certainty: Certainty::AtLeast })
+                Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast })
             }
             FenceReply::Unknown => Answer::Unknown,
         }
@@ -219,9 +222,9 @@ mod tests {
 
     #[test]
     fn calls_carry_their_batches() {
-        let call = CallReply::Batches { base_index: 3, end_index: 9 };
+        let call = ReplicaResponse::Batches { base_index: 3, end_index: 9 };
         let mut input = BytesMut::from(&encode_call(&call, b"batches")[..]);
-        let (found, batches) = next_call::<CallReply>(&mut input).expect("sound").expect("whole");
+        let (found, batches) = next_call::<ReplicaResponse>(&mut input).expect("sound").expect("whole");
         assert_eq!((found, &batches[..]), (call, &b"batches"[..]));
     }
 }

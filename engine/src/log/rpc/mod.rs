@@ -13,20 +13,20 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::platform::net::TcpStream;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::{Phase, State};
 #[cfg(feature = "sim")]
 use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
-use self::messages::{Call, CallReply, FenceReply, NOT_OPEN_YET, encode_call, next_call};
+use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, encode_call, next_call};
 use super::in_sync;
 use super::partition::reader;
 use super::partition::reader::Limits;
 use super::replication::messages::{Purpose, Spec};
 use super::replication::quorum::Answer;
-use crate::error::Refusal;
+use crate::error::BrokerError;
 use crate::log::Log;
 
 /// Longest wait for a reply.
@@ -44,11 +44,16 @@ const OPEN_TIME: Duration = Duration::from_millis(200);
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// Asks a node, this one included, and waits for the reply.
-pub async fn call(log: &Arc<Log>, node_id: u64, call: Call, batches: &Bytes) -> io::Result<(CallReply, Bytes)> {
+pub async fn call(
+    log: &Arc<Log>,
+    node_id: u64,
+    call: ReplicaRequest,
+    batches: &Bytes,
+) -> io::Result<(ReplicaResponse, Bytes)> {
     if node_id == log.config.node_id {
         return Ok(answer(log, call, batches).await);
     }
-    let timeout = if matches!(call, Call::Records { .. }) { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
+    let timeout = if matches!(call, ReplicaRequest::Records { .. }) { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
     let asked = tokio::time::timeout(timeout, ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     log.silence.note(node_id, answer.is_ok());
@@ -56,15 +61,20 @@ pub async fn call(log: &Arc<Log>, node_id: u64, call: Call, batches: &Bytes) -> 
 }
 
 /// Nodes whose disks are lost, as an operator says, and that have not answered for long either. Whatever only they hold is lost.
-pub fn given_up(log: &Log) -> Vec<u64> {
+pub fn declared_dead(log: &Log) -> Vec<u64> {
     let mut silent = log.silence.long();
     if !silent.is_empty() {
-        log.metadata.view(|state| silent.retain(|node_id| state.given_up.contains(node_id)));
+        log.metadata.view(|state| silent.retain(|node_id| state.declared_dead.contains(node_id)));
     }
     silent
 }
 
-async fn ask(log: &Arc<Log>, node_id: u64, call: &Call, batches: &[u8]) -> io::Result<(CallReply, Bytes)> {
+async fn ask(
+    log: &Arc<Log>,
+    node_id: u64,
+    call: &ReplicaRequest,
+    batches: &[u8],
+) -> io::Result<(ReplicaResponse, Bytes)> {
     let request = encode_call(call, batches);
     let generation = log.peers.generation(node_id);
     // An older one may end at a process whose place was taken.
@@ -86,7 +96,7 @@ async fn ask(log: &Arc<Log>, node_id: u64, call: &Call, batches: &[u8]) -> io::R
     Ok(reply)
 }
 
-async fn exchange(stream: &mut TcpStream, request: &[u8]) -> io::Result<(CallReply, Bytes)> {
+async fn exchange(stream: &mut TcpStream, request: &[u8]) -> io::Result<(ReplicaResponse, Bytes)> {
     stream.write_all(request).await?;
     let mut input = BytesMut::new();
     loop {
@@ -105,7 +115,7 @@ pub async fn serve(log: &Arc<Log>, mut stream: TcpStream) -> io::Result<()> {
     let mut input = BytesMut::new();
     loop {
         while let Some((call, batches)) = next_call(&mut input).map_err(io::Error::other)? {
-            if matches!(call, Call::Ping) && log.lease.is_isolated() {
+            if matches!(call, ReplicaRequest::Ping) && log.lease.is_isolated() {
                 // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
                 return Ok(());
             }
@@ -118,32 +128,34 @@ pub async fn serve(log: &Arc<Log>, mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-async fn answer(log: &Arc<Log>, call: Call, batches: &Bytes) -> (CallReply, Bytes) {
+async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (ReplicaResponse, Bytes) {
     match call {
-        Call::Follow { index } => log.wait_applied(index).await,
-        Call::Records { .. } => return records(log, &call).await,
-        Call::Report => return (CallReply::Report(in_sync::report(log)), Bytes::new()),
+        ReplicaRequest::Follow { index } => log.wait_applied(index).await,
+        ReplicaRequest::Records { .. } => return records(log, &call).await,
+        ReplicaRequest::Report => return (ReplicaResponse::Report(in_sync::report(log)), Bytes::new()),
         // So that it can tell what is yet to come. If it cannot, what it promises and holds counts all the same.
-        Call::Fence { ref segments } => {
+        ReplicaRequest::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
-            let _ = tokio::time::timeout(OPEN_TIME, open_copies(log, segments)).await;
+            let _ = tokio::time::timeout(OPEN_TIME, open_replicas(log, segments)).await;
         }
         _ => {}
     }
     let (log, batches) = (Arc::clone(log), batches.clone());
     let answered = exec::spawn_blocking(move || match call {
-        Call::Follow { .. } | Call::Records { .. } | Call::Report => Ok((CallReply::Pong, Bytes::new())),
+        ReplicaRequest::Follow { .. } | ReplicaRequest::Records { .. } | ReplicaRequest::Report => {
+            Ok((ReplicaResponse::Pong, Bytes::new()))
+        }
         // The caller is looking for a node that can store records. The Raft leader names none without a lease.
-        Call::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
-        Call::Ping => {
-            log.store.health().refusal().map_or(Ok((CallReply::Pong, Bytes::new())), |error| Err(error.into()))
+        ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
+        ReplicaRequest::Ping => {
+            log.store.health().refusal().map_or(Ok((ReplicaResponse::Pong, Bytes::new())), |error| Err(error.into()))
         }
-        Call::Fence { segments } => {
-            fence(&log, &segments).map(|answers| (CallReply::Fenced(answers), Bytes::new())).map_err(BatchError::from)
-        }
-        Call::Read { spec, from, max_bytes } => read(&log, spec, from, max_bytes).map_err(BatchError::from),
-        Call::Copy { spec } => copy(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
-        Call::Held { spec, disk_id, count } => {
+        ReplicaRequest::Fence { segments } => fence(&log, &segments)
+            .map(|answers| (ReplicaResponse::Fenced(answers), Bytes::new()))
+            .map_err(BatchError::from),
+        ReplicaRequest::Read { spec, from, max_bytes } => read(&log, spec, from, max_bytes).map_err(BatchError::from),
+        ReplicaRequest::WriteBatches { spec } => copy(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
+        ReplicaRequest::Held { spec, disk_id, count } => {
             let held = if disk_id == log.disk_id() {
                 log.store.held(spec.into(), count)
             } else if is_current(&log) {
@@ -151,7 +163,7 @@ async fn answer(log: &Arc<Log>, call: Call, batches: &Bytes) -> (CallReply, Byte
             } else {
                 Err(StoreError::Closed)
             };
-            held.map(|held| (CallReply::Held(held), Bytes::new())).map_err(BatchError::from)
+            held.map(|held| (ReplicaResponse::Held(held), Bytes::new())).map_err(BatchError::from)
         }
     });
     match answered.await {
@@ -167,27 +179,29 @@ fn is_current(log: &Log) -> bool {
     log.lease.is_valid()
 }
 
-fn failed(reason: impl Into<String>) -> (CallReply, Bytes) {
-    (CallReply::Failed { reason: reason.into() }, Bytes::new())
+fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
+    (ReplicaResponse::Failed { reason: reason.into() }, Bytes::new())
 }
 
 /// Reads records for a node that has no sound copy of them.
-async fn records(log: &Log, call: &Call) -> (CallReply, Bytes) {
-    let Call::Records { topic_id, limits, index } = *call else { return failed("not a request for records") };
+async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
+    let ReplicaRequest::Records { partition_id, limits, index } = *call else {
+        return failed("not a request for records");
+    };
     // After a timeout this node answers from what it knows.
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
-    let Some(topic) = log.topics.by_id(topic_id) else { return failed("there is no such topic here") };
+    let Some(topic) = log.partitions.by_id(partition_id) else { return failed("there is no such topic here") };
     let reply_bytes_max = limits.reply_bytes_max;
     match reader::read(&log.read_budget, &topic, Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits })
         .await
     {
-        Ok(read) if read.bytes() > reply_bytes_max => (CallReply::TooLarge { bytes: read.bytes() }, Bytes::new()),
+        Ok(read) if read.bytes() > reply_bytes_max => (ReplicaResponse::TooLarge { bytes: read.bytes() }, Bytes::new()),
         Ok(read) => {
-            let reply = CallReply::Records { next_offset: read.next_offset, count: read.count };
+            let reply = ReplicaResponse::Records { next_offset: read.next_offset, count: read.count };
             (reply, read.chunks.concat().into())
         }
-        Err(reader::ReadError::TooLarge { bytes }) => (CallReply::TooLarge { bytes }, Bytes::new()),
-        Err(error) => failed(Refusal::from(error).text.to_string()),
+        Err(reader::ReadError::TooLarge { bytes }) => (ReplicaResponse::TooLarge { bytes }, Bytes::new()),
+        Err(error) => failed(BrokerError::from(error).text.to_string()),
     }
 }
 
@@ -202,7 +216,7 @@ fn keep_for_people(log: &Log, uid: SegmentUid) {
 
 /// Opens the copies that a fence is about, one after the other. Reading what a crash has left of one may take minutes: the
 /// others are answered for meanwhile.
-async fn open_copies(log: &Arc<Log>, segments: &[(Spec, String)]) {
+async fn open_replicas(log: &Arc<Log>, segments: &[(Spec, String)]) {
     let disk_id = log.disk_id();
     let here = segments.iter().filter(|(_, disk)| *disk == disk_id).map(|(spec, _)| SegmentSpec::from(*spec));
     let unopened: Vec<SegmentSpec> = here.filter(|spec| is_unopened(log, spec.uid)).collect();
@@ -282,7 +296,7 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
 /// These are the last segments of their topics, and being recovered. What was put on record for the next ones is older
 /// than they will be: after a crash of the machine it would call them short before they have had a record.
 fn withdraw_next(log: &Log, last: &[(Segment, u64)], _proof: CaughtUp) -> Result<(), StoreError> {
-    let last = last.iter().map(|(segment, _)| segment.spec()).filter(|spec| spec.tier == Tier::PageCache);
+    let last = last.iter().map(|(segment, _)| segment.spec()).filter(|spec| spec.durability == Durability::PageCache);
     log.store.withdraw(&last.map(|spec| spec.uid.next()).collect::<Vec<_>>())
 }
 
@@ -303,8 +317,8 @@ fn told(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceReply, u6
 
 /// Do the metadata show the segment sealed, or gone?
 fn is_closed(state: &State, uid: SegmentUid) -> bool {
-    match state.topic_by_id(uid.topic_id) {
-        None => uid.topic_id <= state.commands,
+    match state.partition_by_id(uid.partition_id) {
+        None => uid.partition_id <= state.commands,
         Some((_, topic)) => uid.number < topic.last().number,
     }
 }
@@ -312,26 +326,27 @@ fn is_closed(state: &State, uid: SegmentUid) -> bool {
 /// The copy of a segment, sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
     let is_sealed = log.metadata.view(|state| {
-        let segments = state.topic_by_id(spec.uid.topic_id).map(|(_, topic)| topic.segments.as_slice());
+        let segments = state.partition_by_id(spec.uid.partition_id).map(|(_, topic)| topic.segments.as_slice());
         let segment = segments.unwrap_or_default().iter().find(|segment| segment.number == spec.uid.number);
         segment.is_some_and(|segment| matches!(segment.phase, Phase::Sealed { .. }))
     });
     if is_sealed
-        && let Some(segment) = log.topics.by_id(spec.uid.topic_id).and_then(|topic| topic.segment(spec.uid.number))
+        && let Some(segment) =
+            log.partitions.by_id(spec.uid.partition_id).and_then(|topic| topic.segment(spec.uid.number))
     {
         return Ok(segment);
     }
     log.copies.open_in_chain(spec).map(|copy| copy.segment)
 }
 
-fn read(log: &Log, spec: Spec, from: u64, max_bytes: usize) -> Result<(CallReply, Bytes), StoreError> {
+fn read(log: &Log, spec: Spec, from: u64, max_bytes: usize) -> Result<(ReplicaResponse, Bytes), StoreError> {
     let raw = find(log, spec.into())?.read_batches(from, max_bytes.min(READ_BYTES_MAX))?;
-    Ok((CallReply::Batches { base_index: raw.base_index, end_index: raw.end_index }, raw.bytes))
+    Ok((ReplicaResponse::Batches { base_index: raw.base_index, end_index: raw.end_index }, raw.bytes))
 }
 
 /// Stores batches of a recovery, whose epoch is promised first; returns how far this copy reaches
 /// in the segment's tier.
-fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<CallReply, BatchError> {
+fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
     let spec = SegmentSpec::from(spec);
     let mut segment = log.copies.open_in_chain(spec)?.segment;
     if segment.failure().is_some() && log.store.health().refusal().is_none() {
@@ -344,7 +359,7 @@ fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<CallReply, BatchError>
         log.store.fence(&[(segment.clone(), spec.epoch)])?.pop().transpose()?;
     }
     #[cfg(feature = "sim")]
-    let from = segment.watermark();
+    let from = segment.local_end();
     loop {
         match segment.append_batches(spec.epoch, batches) {
             Err(BatchError::Store(StoreError::PoolEmpty)) => std::thread::sleep(Duration::from_millis(1)),
@@ -354,11 +369,11 @@ fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<CallReply, BatchError>
         }
     }
     segment.start_writing();
-    segment.wait_watermark_blocking(segment.next_index())?;
-    let stored = segment.watermark();
+    segment.wait_local_end_blocking(segment.next_index())?;
+    let stored = segment.local_end();
     #[cfg(feature = "sim")]
     segment.took(walrus_common::sim::steps::Step::Copied { epoch: spec.epoch, from });
-    Ok(CallReply::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
+    Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
 }
 
 #[cfg(all(test, not(feature = "sim")))]
@@ -376,16 +391,16 @@ mod tests {
         let node = Running::start(1, dir.path(), &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
         let log = node.log();
-        let last = log.topics.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
+        let last = log.partitions.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
         let spec = Spec::from(*last.spec());
-        let ask = |call: Call| node.runtime.block_on(answer(log, call, &Bytes::new())).0;
-        let held = || ask(Call::Held { spec, disk_id: "another".into(), count: 5 });
-        let fenced = || ask(Call::Fence { segments: vec![(spec, "another".into())] });
-        assert!(matches!(held(), CallReply::Held(0)));
-        assert!(matches!(fenced(), CallReply::Fenced(answers) if answers == [Ok(FenceReply::Unknown)]));
+        let ask = |call: ReplicaRequest| node.runtime.block_on(answer(log, call, &Bytes::new())).0;
+        let held = || ask(ReplicaRequest::Held { spec, disk_id: "another".into(), count: 5 });
+        let fenced = || ask(ReplicaRequest::Fence { segments: vec![(spec, "another".into())] });
+        assert!(matches!(held(), ReplicaResponse::Held(0)));
+        assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Ok(FenceReply::Unknown)]));
         log.lease.revoke();
-        assert!(matches!(held(), CallReply::Failed { .. }));
-        assert!(matches!(fenced(), CallReply::Fenced(answers) if answers == [Err(0)]));
+        assert!(matches!(held(), ReplicaResponse::Failed { .. }));
+        assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Err(0)]));
     }
 
     /// The power goes twice: at first while a topic is idle, and again when its next segment was opened, but before any
@@ -394,14 +409,14 @@ mod tests {
     fn a_segment_that_follows_a_recovered_one_is_not_in_doubt_from_its_first_moment_on() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
-        let settings = TopicSettings { tier: Some(Tier::PageCache), ..TopicSettings::default() };
+        let settings = TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
         node.client().register("t", settings).expect("is registered");
         let log = node.log();
-        let last = log.topics.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
+        let last = log.partitions.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
         let spec = SegmentSpec { epoch: last.spec().epoch + 1, ..*last.spec() };
-        let fence = Call::Fence { segments: vec![(spec.into(), log.disk_id())] };
+        let fence = ReplicaRequest::Fence { segments: vec![(spec.into(), log.disk_id())] };
         let (reply, _) = node.runtime.block_on(call(log, 1, fence, &Bytes::new())).expect("an answer");
-        assert!(matches!(reply, CallReply::Fenced(answers) if answers[0].is_ok()));
+        assert!(matches!(reply, ReplicaResponse::Fenced(answers) if answers[0].is_ok()));
         drop((last, node));
 
         // What the machine leaves behind when it goes down while a node runs.
@@ -415,8 +430,9 @@ mod tests {
 
         let store = Store::open(StoreConfig::new(dir.path())).expect("opens");
         let next = SegmentSpec { uid: spec.uid.next(), ..spec };
-        let (next, _) =
-            store.open_copy(next, Arc::<crate::log::replication::local_replicas::Reports>::default()).expect("opens");
+        let (next, _) = store
+            .open_replica(next, Arc::<crate::log::replication::local_replicas::Reports>::default())
+            .expect("opens");
         let standing = store.fence(&[(next, 9)]).expect("is fenced").remove(0).expect("is the newest");
         assert_eq!(standing.certainty, Certainty::Exact);
     }

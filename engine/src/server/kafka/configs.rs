@@ -159,7 +159,7 @@ impl Connection {
         for (kind, name, _) in &asked {
             all.push(match *kind {
                 TOPIC => {
-                    let topic = self.channel.settling(Box::pin(broker.log.topic(name))).await?;
+                    let topic = self.channel.settling(Box::pin(broker.log.partition(name))).await?;
                     topic.ok().map(|topic| of_topic(&broker, &topic.config()))
                 }
                 NODE => Some(of_node(&broker)),
@@ -255,9 +255,9 @@ async fn alter_one(broker: &Broker, (kind, name, changes): &Altered<'_>, only_ch
         meant.extend(change(broker, setting, value)?);
     }
     if only_check {
-        return broker.log.topic(name).await.map(drop).map_err(|refusal| refused(&refusal));
+        return broker.log.partition(name).await.map(drop).map_err(|rejection| refused(&rejection));
     }
-    topics::configure(broker, name, meant).await.map_err(|refusal| refused(&refusal))
+    topics::configure(broker, name, meant).await.map_err(|rejection| refused(&rejection))
 }
 
 impl Connection {

@@ -13,7 +13,7 @@ use super::validation::Validator;
 use super::versions::{Api, put_versions};
 use super::wire::{Malformed, Reader};
 use super::{frame_bytes, frame_bytes_max};
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::gate;
 use crate::server::input::Input;
@@ -39,14 +39,14 @@ impl<'a> Request<'a> {
         let mut body = Reader::new(bytes);
         let (key, version, correlation_id) = (body.i16()?, body.i16()?, body.i32()?);
         let (api, encoding) = Api::find(key, version).ok_or_else(|| {
-            Close::Refused(Refusal::new(
+            Close::Refused(BrokerError::new(
                 ErrorKind::BadRequest,
                 format!("request {key} is not served in version {version}"),
             ))
         })?;
         if api != Api::Produce && bytes.len() > PLAIN_BYTES_MAX {
             let text = format!("a request without records has at most {PLAIN_BYTES_MAX} bytes");
-            return Err(Close::Refused(Refusal::new(ErrorKind::FrameTooLarge, text)));
+            return Err(Close::Refused(BrokerError::new(ErrorKind::FrameTooLarge, text)));
         }
         let client_id = body.nullable_string()?;
         body.encoding = encoding;
@@ -57,7 +57,7 @@ impl<'a> Request<'a> {
 
 impl From<Malformed> for Close {
     fn from(malformed: Malformed) -> Self {
-        Close::Refused(Refusal::new(ErrorKind::BadRequest, malformed.to_string()))
+        Close::Refused(BrokerError::new(ErrorKind::BadRequest, malformed.to_string()))
     }
 }
 
@@ -100,9 +100,9 @@ impl Connection {
                 self.channel.reset();
                 Err(Close::Isolated)
             }
-            Err(Close::Refused(refusal)) => {
+            Err(Close::Refused(rejection)) => {
                 // The protocol has no reply for it: as with Kafka's broker, the end must do.
-                tracing::info!(%refusal, "a Kafka client is cut off");
+                tracing::info!(%rejection, "a Kafka client is cut off");
                 self.channel.farewell().await
             }
             Err(close) => Err(close),
@@ -165,7 +165,7 @@ impl Connection {
         let end = PREFIX_BYTES
             + frame_bytes(*prefix, most).ok_or_else(|| {
                 let text = format!("a request of {bytes_announced} bytes; --connection-bytes allows {most}");
-                Close::Refused(Refusal::new(ErrorKind::BadRequest, text))
+                Close::Refused(BrokerError::new(ErrorKind::BadRequest, text))
             })?;
         self.channel.missing = end.saturating_sub(bytes.len());
         Ok((end <= bytes.len()).then_some(end))
@@ -178,7 +178,7 @@ impl Connection {
         }
         let log = Arc::clone(&self.channel.broker.log);
         let has_lease = self.channel.settling(Box::pin(gate::wait_for_lease(&log))).await?;
-        self.channel.owed.restart_failure_window();
+        self.channel.pending_responses.restart_failure_window();
         if has_lease { Ok(()) } else { Err(Close::Isolated) }
     }
 

@@ -2,7 +2,7 @@
 
 use walrus_common::records::kafka::BadBatch;
 
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::GroupError;
 
 /// An error code of Kafka's protocol.
@@ -56,8 +56,8 @@ pub(super) enum Code {
 pub(super) type Refused = (Code, String);
 
 /// Why topics or settings stay as they are.
-pub(super) fn refused(refusal: &Refusal) -> Refused {
-    (of_change(refusal.kind), refusal.text.to_string())
+pub(super) fn refused(rejection: &BrokerError) -> Refused {
+    (of_change(rejection.kind), rejection.text.to_string())
 }
 
 /// The same without a text. While nobody leads the metadata, admin clients are to look for the controller and try again:
@@ -75,9 +75,9 @@ impl From<ErrorKind> for Code {
             ErrorKind::TopicExists => Code::TopicAlreadyExists,
             ErrorKind::OffsetOutOfRange { .. } => Code::OffsetOutOfRange,
             ErrorKind::NotReady => Code::NotLeaderOrFollower,
-            ErrorKind::OutOfSequence => Code::OutOfOrderSequenceNumber,
+            ErrorKind::OutOfOrderSequence => Code::OutOfOrderSequenceNumber,
             ErrorKind::DuplicateSequence => Code::DuplicateSequenceNumber,
-            ErrorKind::OldProducer => Code::InvalidProducerEpoch,
+            ErrorKind::InvalidProducerEpoch => Code::InvalidProducerEpoch,
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
             // Mostly a disk that cannot be read or written. Clients try again, while an unknown error ends a producer.
             ErrorKind::DiskFull | ErrorKind::Corrupt | ErrorKind::Internal => Code::StorageError,
@@ -91,9 +91,9 @@ impl From<&GroupError> for Code {
             GroupError::NotCoordinator => Code::NotCoordinator,
             GroupError::NoCoordinator => Code::CoordinatorNotAvailable,
             GroupError::UnknownMember => Code::UnknownMemberId,
-            GroupError::OldGeneration => Code::IllegalGeneration,
+            GroupError::IllegalGeneration => Code::IllegalGeneration,
             GroupError::Rebalancing => Code::RebalanceInProgress,
-            GroupError::TakeId(_) => Code::MemberIdRequired,
+            GroupError::MemberIdRequired(_) => Code::MemberIdRequired,
             GroupError::Fenced => Code::FencedInstanceId,
             GroupError::NoCommonProtocol => Code::InconsistentGroupProtocol,
             GroupError::NotEmpty => Code::NonEmptyGroup,

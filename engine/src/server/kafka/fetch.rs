@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use tokio::time::{Instant, timeout_at};
-use walrus_common::records::Form;
+use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
 
 use super::connection::{Connection, Request};
@@ -16,11 +16,11 @@ use super::errors::Code;
 use super::leader_wait::LeaderWait;
 use super::partition;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_string};
-use crate::broker::forward::messages::Ask;
-use crate::broker::{Answer, Asker, Broker, Origin, TRY_AGAIN};
+use crate::broker::forward::messages::BrokerRequest;
+use crate::broker::{Broker, BrokerResponse, Origin, RequestContext, TRY_AGAIN};
 use crate::error::ErrorKind;
 use crate::log::partition::reader::{Read, wait_past};
-use crate::log::partition::{Route, Topic};
+use crate::log::partition::{Partition, Route};
 use crate::server::connection::Close;
 use crate::server::reply_memory::ReplyMemory;
 use crate::server::stored_reply::{Part, Source};
@@ -58,7 +58,7 @@ struct Found {
     /// How to read `records` again.
     source: Option<Source>,
     /// There may be more later, from here on.
-    next: Option<(Arc<Topic>, Offset)>,
+    next: Option<(Arc<Partition>, Offset)>,
 }
 
 impl Found {
@@ -67,7 +67,7 @@ impl Found {
     }
 
     /// What was read from `offset` on.
-    fn read(topic: Arc<Topic>, offset: Offset, max_bytes: usize, read: Read) -> Self {
+    fn read(topic: Arc<Partition>, offset: Offset, max_bytes: usize, read: Read) -> Self {
         let (first, end) = {
             let chain = topic.chain();
             (chain.first_offset, chain.end_of_records(chain.last().end_offset()))
@@ -79,7 +79,7 @@ impl Found {
             offset,
             count: read.count,
             max_bytes,
-            form: Form::Kafka,
+            form: RecordFormat::Kafka,
         });
         let next = Some((topic, read.next_offset));
         Found { code: Code::None, tail: tail.0 as i64, first: first.0 as i64, records: read.chunks, source, next }
@@ -249,9 +249,9 @@ async fn read(broker: &Arc<Broker>, wanted: &Wanted<'_>, room: Option<usize>, pa
     let Some(name) = partition(wanted.topic, wanted.index) else {
         return Found::error(Code::UnknownTopicOrPartition);
     };
-    let topic = match broker.log.topic(&name).await {
+    let topic = match broker.log.partition(&name).await {
         Ok(topic) => topic,
-        Err(refusal) => return Found::error(code_of(refusal.kind)),
+        Err(rejection) => return Found::error(code_of(rejection.kind)),
     };
     if offset >= topic.tail() && (!broker.log.lease.is_valid() || !is_led_here(broker, &topic, patience).await) {
         // Another node may know more. Nobody waits for long: the other partitions may have records.
@@ -262,14 +262,15 @@ async fn read(broker: &Arc<Broker>, wanted: &Wanted<'_>, room: Option<usize>, pa
         return Found::read(topic, offset, 0, Read { next_offset: offset, count: 0, chunks: Vec::new() });
     };
     let (max_records, max_bytes) = (u64::MAX, wanted.max_bytes.min(bytes_left));
-    let ask = Ask::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: Form::Kafka };
+    let ask =
+        BrokerRequest::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: RecordFormat::Kafka };
     // From another node they come in Kafka's form, in which short records of text take more.
     let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
-    let asker = Asker { origin: Origin::Client, reply_bytes_max, patience: None };
-    let read = match broker.ask(ask, asker).await {
-        Ok(Answer::Records(read)) => read,
+    let context = RequestContext { origin: Origin::Client, reply_bytes_max, patience: None };
+    let read = match broker.ask(ask, context).await {
+        Ok(BrokerResponse::Records(read)) => read,
         Ok(_) => return Found::error(Code::NotLeaderOrFollower),
-        Err(refusal) => return Found::error(code_of(refusal.kind)),
+        Err(rejection) => return Found::error(code_of(rejection.kind)),
     };
     if read.count == 0 && matches!(topic.chain().route(), Route::Node(_)) {
         // Whoever waits for records does so at the leader.
@@ -288,7 +289,7 @@ fn code_of(kind: ErrorKind) -> Code {
 
 /// Does this node lead the partition? If nobody does, there is a little time for it. Another leader could be asked from here,
 /// but the client would never learn of it, nor how far behind it is.
-async fn is_led_here(broker: &Broker, topic: &Topic, patience: LeaderWait) -> bool {
+async fn is_led_here(broker: &Broker, topic: &Partition, patience: LeaderWait) -> bool {
     if topic.chain().route() == Route::Wait && patience.is_over(&broker.log, topic) {
         return false;
     }
@@ -298,7 +299,7 @@ async fn is_led_here(broker: &Broker, topic: &Topic, patience: LeaderWait) -> bo
 
 /// Returns once there may be more in one of the partitions. If there is `some`, but not as much as the client wants, it
 /// comes in larger pieces: what there is was read in vain.
-async fn wait_for_data(broker: &Broker, next: Vec<(Arc<Topic>, Offset)>, some: bool, deadline: Instant) {
+async fn wait_for_data(broker: &Broker, next: Vec<(Arc<Partition>, Offset)>, some: bool, deadline: Instant) {
     let mut more: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> = Vec::with_capacity(next.len());
     for (topic, offset) in next {
         more.push(Box::pin(async move { wait_past(&topic, offset).await }));
@@ -344,7 +345,7 @@ mod tests {
         let mut client = nodes[0].client();
         client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
         client.put("t", b"x").expect("is stored");
-        let topic = |node: &Running| eventually("it knows the topic", || node.log().topics.get("t"));
+        let topic = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
         let leader = eventually("a node leads", || nodes.iter().position(|node| topic(node).is_led_here()));
         let code_of = |node: &Running| {
             let wanted = Wanted { topic: "t", index: 0, offset: 0, max_bytes: 1000 };

@@ -16,7 +16,7 @@ use super::wire::{
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
-use crate::groups::kafka::{Description, GroupError, Joined, Joining};
+use crate::groups::kafka::{Description, GroupError, JoinRequest, Joined};
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
@@ -71,7 +71,7 @@ impl Connection {
         let rebalance_ms = if version >= 1 { body.i32()? } else { session_ms };
         let member_id = body.string()?.to_owned();
         let instance_id = if version >= 5 { body.nullable_string()?.map(str::to_owned) } else { None };
-        let joining = Joining {
+        let joining = JoinRequest {
             member_id,
             instance_id,
             client_id: client_id.unwrap_or("consumer").to_owned(),
@@ -97,7 +97,7 @@ impl Connection {
             generation: -1,
             protocol: String::new(),
             leader: String::new(),
-            member_id: if let GroupError::TakeId(id) = error { id } else { joining.member_id },
+            member_id: if let GroupError::MemberIdRequired(id) = error { id } else { joining.member_id },
             members: Vec::new(),
         });
         out.put_i32(joined.generation);
@@ -332,7 +332,7 @@ fn put_group(out: &mut Vec<u8>, name: &str, described: &Result<Description, Grou
 async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
     if broker.consumers.partition_of(group).is_err() {
         let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings()).await;
-        if made.is_err_and(|refusal| refusal.kind != ErrorKind::TopicExists) {
+        if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::log::Log;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// The wait of one read request, shared by its partitions.
 #[derive(Clone, Copy)]
@@ -25,7 +25,7 @@ impl LeaderWait {
     }
 
     /// Returns true if the request must not wait for this partition any longer.
-    pub(super) fn is_over(self, log: &Log, topic: &Topic) -> bool {
+    pub(super) fn is_over(self, log: &Log, topic: &Partition) -> bool {
         Instant::now() >= self.deadline || self.has_other_partitions && log.is_recovering(topic)
     }
 }

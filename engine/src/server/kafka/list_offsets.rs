@@ -11,8 +11,8 @@ use super::leader_wait::LeaderWait;
 use super::partition;
 use super::wire::{begin_reply, end_reply, put_count, put_string};
 use crate::broker::{Broker, TRY_AGAIN};
-use crate::error::Refusal;
-use crate::log::partition::{Route, Topic};
+use crate::error::BrokerError;
+use crate::log::partition::{Partition, Route};
 use crate::log::read::first_since;
 use crate::server::connection::Close;
 
@@ -86,8 +86,8 @@ async fn find_all(broker: &Arc<Broker>, asked: &[(&str, Vec<(i32, i64)>)]) -> Ve
 
 /// The first record at or after a time: its time and its offset, both −1 if there is none.
 async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWait) -> Found {
-    let code = |refusal: Refusal| Code::from(refusal.kind);
-    let topic = broker.log.topic(name).await.map_err(code)?;
+    let code = |rejection: BrokerError| Code::from(rejection.kind);
+    let topic = broker.log.partition(name).await.map_err(code)?;
     match time_ms {
         EARLIEST => return Ok((-1, topic.bounds().0.0 as i64)),
         LATEST => return tail(broker, &topic, deadline).await.map(|tail| (-1, tail)),
@@ -102,7 +102,7 @@ async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWa
     Ok(found.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.max(first).0 as i64)))
 }
 
-async fn tail(broker: &Broker, topic: &Topic, deadline: LeaderWait) -> Result<i64, Code> {
+async fn tail(broker: &Broker, topic: &Partition, deadline: LeaderWait) -> Result<i64, Code> {
     loop {
         if let Some((_, tail)) = broker.offsets(topic) {
             return Ok(topic.chain().end_of_records(tail).0 as i64);

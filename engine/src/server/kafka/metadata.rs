@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 use walrus_common::types::{Rotation, TopicSettings, partition_name};
-use walrus_metadata::state::{State, TopicInfo};
+use walrus_metadata::state::{PartitionInfo, State};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -27,10 +27,10 @@ const TOPIC_ID_VERSION: i16 = 10;
 struct Described {
     name: String,
     code: Code,
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionMetadata>,
 }
 
-struct Partition {
+struct PartitionMetadata {
     /// Node id of its leader; 0 if there is none now.
     leader: i32,
     /// Nodes with copies.
@@ -127,13 +127,13 @@ async fn describe_all(
             described.push(Described { name: name.to_owned(), code: Code::InvalidTopic, partitions: Vec::new() });
             continue;
         }
-        let found = match broker.log.topic(name).await {
-            Err(refusal)
-                if refusal.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
+        let found = match broker.log.partition(name).await {
+            Err(rejection)
+                if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
             {
                 create(broker, name).await
             }
-            found => found.map(drop).map_err(|refusal| code_of(refusal.kind)),
+            found => found.map(drop).map_err(|rejection| code_of(rejection.kind)),
         };
         described.push(match found {
             Ok(()) => describe(broker, name, silent, &states),
@@ -149,8 +149,8 @@ async fn create(broker: &Broker, name: &str) -> Result<(), Code> {
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
     match topics::register(broker, name, settings).await {
         // Somebody else was first, with other settings.
-        Err(refusal) if refusal.kind == ErrorKind::TopicExists => Ok(()),
-        created => created.map_err(|refusal| code_of(refusal.kind)),
+        Err(rejection) if rejection.kind == ErrorKind::TopicExists => Ok(()),
+        created => created.map_err(|rejection| code_of(rejection.kind)),
     }
 }
 
@@ -164,8 +164,8 @@ fn code_of(kind: ErrorKind) -> Code {
 }
 
 fn describe(broker: &Broker, name: &str, silent: &BTreeSet<u64>, states: &ReplicaStates) -> Described {
-    let mut partitions: Vec<Partition> = broker.log.metadata.view(|state| {
-        let describe = |(_, info): (String, &TopicInfo)| {
+    let mut partitions: Vec<PartitionMetadata> = broker.log.metadata.view(|state| {
+        let describe = |(_, info): (String, &PartitionInfo)| {
             let last = info.last();
             let mut replicas: Vec<i32> = last.replicas.iter().map(|replica| replica.node_id as i32).collect();
             // Copies that are lacking until a node is back are told as not in sync.
@@ -176,12 +176,12 @@ fn describe(broker: &Broker, name: &str, silent: &BTreeSet<u64>, states: &Replic
             let reachable = states.in_sync(state, info).into_iter().filter(|id| !silent.contains(id));
             let in_sync = reachable.map(|id| id as i32).collect();
             let offline = replicas.iter().copied().filter(|id| silent.contains(&(*id as u64))).collect();
-            Partition { leader: last.leader as i32, replicas, in_sync, offline }
+            PartitionMetadata { leader: last.leader as i32, replicas, in_sync, offline }
         };
         state.partitions(name).map(describe).collect()
     });
     for (number, partition) in partitions.iter_mut().enumerate() {
-        let route = broker.log.topics.get(&partition_name(name, number as u32)).map(|topic| topic.chain().route());
+        let route = broker.log.partitions.get(&partition_name(name, number as u32)).map(|topic| topic.chain().route());
         match route {
             Some(Route::Here) => partition.leader = broker.log.config.node_id as i32,
             Some(Route::Node(node_id)) => partition.leader = node_id as i32,
@@ -221,7 +221,7 @@ fn put_nodes(out: &mut Vec<u8>, nodes: &[i32], encoding: Encoding) {
     nodes.iter().for_each(|node_id| out.put_i32(*node_id));
 }
 
-fn put_partition(out: &mut Vec<u8>, index: i32, partition: &Partition, version: i16, encoding: Encoding) {
+fn put_partition(out: &mut Vec<u8>, index: i32, partition: &PartitionMetadata, version: i16, encoding: Encoding) {
     let has_leader = partition.leader > 0;
     out.put_i16(if has_leader { Code::None } else { Code::LeaderNotAvailable } as i16);
     out.put_i32(index);

@@ -168,14 +168,14 @@ impl Connection {
 
     /// The id by which the log knows a partition.
     fn partition_id(&self, topic: &str, index: i32) -> Option<u64> {
-        self.channel.broker.log.topics.get(&partition(topic, index)?).map(|found| found.id)
+        self.channel.broker.log.partitions.get(&partition(topic, index)?).map(|found| found.id)
     }
 
     /// Topics and partitions in which the group has positions.
     fn partitions_in(&self, offsets: &HashMap<u64, Committed>) -> Vec<(String, Vec<i32>)> {
         let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         for id in offsets.keys() {
-            if let Some(found) = self.channel.broker.log.topics.by_id(*id) {
+            if let Some(found) = self.channel.broker.log.partitions.by_id(*id) {
                 let (topic, number) = split_partition(&found.name);
                 by_topic.entry(topic.to_owned()).or_default().push(number as i32);
             }

@@ -80,12 +80,12 @@ impl Connection {
         let asked = body.nullable_list(|body| Ok((body.string()?, body.list(Reader::i32)?)))?;
         let broker = Arc::clone(&self.channel.broker);
         let mut sizes: BTreeMap<String, Vec<(i32, u64)>> = BTreeMap::new();
-        for topic in broker.log.topics.all() {
+        for topic in broker.log.partitions.all() {
             let (name, number) = split_partition(&topic.name);
             let is_asked =
                 |(asked, partitions): &(&str, Vec<i32>)| *asked == name && partitions.contains(&(number as i32));
             if asked.as_ref().is_none_or(|asked| asked.iter().any(is_asked)) {
-                let copies = topic.chain().links.iter().filter_map(|link| link.segment.clone()).collect::<Vec<_>>();
+                let copies = topic.chain().segments.iter().filter_map(|link| link.segment.clone()).collect::<Vec<_>>();
                 if copies.is_empty() {
                     continue;
                 }
@@ -119,16 +119,16 @@ impl Connection {
 async fn delete_before(broker: &Broker, topic: &str, index: i32, upto: i64) -> Result<Offset, Code> {
     let name = partition(topic, index).ok_or(Code::UnknownTopicOrPartition)?;
     let upto = if upto == ALL { None } else { Some(Offset(u64::try_from(upto).map_err(|_| Code::OffsetOutOfRange)?)) };
-    topics::delete_records(broker, &name, upto).await.map_err(|refusal| refusal.kind.into())
+    topics::delete_records(broker, &name, upto).await.map_err(|rejection| rejection.kind.into())
 }
 
 async fn add_partitions(broker: &Broker, topic: &str, count: i32, only_check: bool) -> Result<(), Code> {
-    let has = broker.log.topic(topic).await.map_err(|refusal| of_change(refusal.kind))?.partitions();
+    let has = broker.log.partition(topic).await.map_err(|rejection| of_change(rejection.kind))?.partitions();
     let count = u32::try_from(count).ok().filter(|count| *count > has).ok_or(Code::InvalidPartitions)?;
     if only_check {
         return topics::check_partition_limit(broker, topic, count - has)
             .await
-            .map_err(|refusal| of_change(refusal.kind));
+            .map_err(|rejection| of_change(rejection.kind));
     }
-    topics::add_partitions(broker, topic, count).await.map_err(|refusal| of_change(refusal.kind))
+    topics::add_partitions(broker, topic, count).await.map_err(|rejection| of_change(rejection.kind))
 }

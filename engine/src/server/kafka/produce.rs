@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BufMut;
 use tokio::time::{Instant, timeout};
 use walrus_common::platform::clock::now_ms;
-use walrus_common::records::kafka::{RecordBatch, Stamp, TIME_AHEAD_MS_MAX};
+use walrus_common::records::kafka::{ProducerSequence, RecordBatch, TIME_AHEAD_MS_MAX};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -16,12 +16,12 @@ use super::leader_wait::ProducedPartitions;
 use super::partition;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_no_string, put_string};
 use crate::broker::TRY_AGAIN;
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
 use crate::log::Log;
-use crate::log::append::{Accepted, Blocked, Taken, try_append_batch};
-use crate::log::partition::Topic;
-use crate::server::connection::{Close, Owed};
+use crate::log::append::{Accepted, AppendResult, Blocked, try_append_batch};
+use crate::log::partition::Partition;
+use crate::server::connection::{Close, PendingResponses};
 
 /// Most requests that one connection may have unanswered.
 const REQUESTS_MAX: usize = 1024;
@@ -52,31 +52,31 @@ struct Reply {
     is_silent: bool,
     /// Names as they came, each with its number of partitions.
     topics: Vec<(Box<str>, usize)>,
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionAppend>,
     /// Partitions before this one are settled.
     settled: usize,
 }
 
 /// What became of one partition's batch.
-struct Partition {
+struct PartitionAppend {
     index: i32,
     /// While it is not settled.
-    accepted: Option<(Arc<Topic>, Accepted)>,
+    accepted: Option<(Arc<Partition>, Accepted)>,
     code: Code,
     /// Offset of the first record; −1 if it was refused.
     base_offset: i64,
 }
 
-impl Partition {
+impl PartitionAppend {
     fn refused(index: i32, code: Code) -> Self {
-        Partition { index, accepted: None, code, base_offset: -1 }
+        PartitionAppend { index, accepted: None, code, base_offset: -1 }
     }
 
     fn poll_settled(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
         let Some((topic, accepted)) = &self.accepted else { return Poll::Ready(()) };
         accepted.poll_settled(cx, log, topic).map(|settled| {
-            if let Some(refusal) = settled.refusal {
-                (self.code, self.base_offset) = (refusal.kind.into(), -1);
+            if let Some(rejection) = settled.rejection {
+                (self.code, self.base_offset) = (rejection.kind.into(), -1);
             }
             self.accepted = None;
         })
@@ -99,7 +99,7 @@ impl Connection {
         let now = Instant::now();
         self.patience.begin_request(now);
         self.awaited.begin_request(now);
-        self.channel.owed.failed_at.take_if(|failed| now >= *failed + SENT_BEHIND);
+        self.channel.pending_responses.failed_at.take_if(|failed| now >= *failed + SENT_BEHIND);
         for (name, batches) in &sent {
             batches.iter().for_each(|(index, _)| self.produced_to.add(name, *index));
         }
@@ -109,7 +109,7 @@ impl Connection {
                 let partition = if (-1..=1).contains(&acks) {
                     self.append(name, *index, batch, version).await?
                 } else {
-                    Partition::refused(*index, Code::InvalidRequiredAcks)
+                    PartitionAppend::refused(*index, Code::InvalidRequiredAcks)
                 };
                 partitions.push(partition);
             }
@@ -119,13 +119,20 @@ impl Connection {
             return Err(Malformed.into());
         }
         let topics = sent.iter().map(|(name, batches)| ((*name).into(), batches.len())).collect();
-        self.channel.owed.push(Reply { version, correlation_id, is_silent: acks == 0, topics, partitions, settled: 0 });
+        self.channel.pending_responses.push(Reply {
+            version,
+            correlation_id,
+            is_silent: acks == 0,
+            topics,
+            partitions,
+            settled: 0,
+        });
         Ok(())
     }
 
     /// Appends one batch, or says why not.
-    async fn append(&mut self, name: &str, index: i32, batch: &[u8], version: i16) -> Result<Partition, Close> {
-        let refused = |code| Ok(Partition::refused(index, code));
+    async fn append(&mut self, name: &str, index: i32, batch: &[u8], version: i16) -> Result<PartitionAppend, Close> {
+        let refused = |code| Ok(PartitionAppend::refused(index, code));
         if version < VERSION_MIN {
             return refused(Code::UnsupportedVersion);
         }
@@ -169,30 +176,40 @@ impl Connection {
         index: i32,
         batch: RecordBatch<'_>,
         is_behind: bool,
-    ) -> Result<Partition, Close> {
-        let refused = |code| Ok(Partition::refused(index, code));
+    ) -> Result<PartitionAppend, Close> {
+        let refused = |code| Ok(PartitionAppend::refused(index, code));
         let limit = Duration::from_millis(self.channel.broker.log.config.write_wait_ms);
         loop {
-            if batch.stamp.is_some() && self.channel.owed.failed_at.is_some() {
+            if batch.stamp.is_some() && self.channel.pending_responses.failed_at.is_some() {
                 return refused(Code::NotLeaderOrFollower);
             }
             let log = Arc::clone(&self.channel.broker.log);
-            let topic = match log.topics.get(name) {
+            let topic = match log.partitions.get(name) {
                 Some(topic) => topic,
                 None if self.patience.is_over(Instant::now(), limit) => return refused(Code::NotLeaderOrFollower),
-                None => match self.channel.settling(Box::pin(log.topic(name))).await? {
+                None => match self.channel.settling(Box::pin(log.partition(name))).await? {
                     Ok(topic) => topic,
-                    Err(refusal) => return Ok(self.refuse(name, index, &refusal)),
+                    Err(rejection) => return Ok(self.refuse(name, index, &rejection)),
                 },
             };
             match try_append_batch(&log, &topic, batch, is_behind) {
-                Ok(Taken::Accepted(accepted)) => {
+                Ok(AppendResult::Accepted(accepted)) => {
                     self.channel.broker.counters.add_records(accepted.count);
                     let base_offset = accepted.first_offset().0 as i64;
-                    return Ok(Partition { index, accepted: Some((topic, accepted)), code: Code::None, base_offset });
+                    return Ok(PartitionAppend {
+                        index,
+                        accepted: Some((topic, accepted)),
+                        code: Code::None,
+                        base_offset,
+                    });
                 }
-                Ok(Taken::Stored(offset)) => {
-                    return Ok(Partition { index, accepted: None, code: Code::None, base_offset: offset.0 as i64 });
+                Ok(AppendResult::Stored(offset)) => {
+                    return Ok(PartitionAppend {
+                        index,
+                        accepted: None,
+                        code: Code::None,
+                        base_offset: offset.0 as i64,
+                    });
                 }
                 // The client looks for the leader, and sends it there.
                 Err(Blocked::Elsewhere(_)) => return refused(Code::NotLeaderOrFollower),
@@ -211,25 +228,25 @@ impl Connection {
                     // In short steps, because a rollover that cannot finish turns into a recovery.
                     let _ = self.channel.settling(Box::pin(timeout(TRY_AGAIN, topic.wait_writable()))).await?;
                 }
-                Err(Blocked::Refused(refusal)) if is_behind && refusal.kind == ErrorKind::NotReady => {
+                Err(Blocked::Refused(rejection)) if is_behind && rejection.kind == ErrorKind::NotReady => {
                     return refused(Code::NotLeaderOrFollower);
                 }
                 Err(Blocked::Deleted) => {}
                 Err(blocked) => {
-                    if let Err(refusal) = self.channel.unblock(&topic, blocked).await? {
-                        return Ok(self.refuse(name, index, &refusal));
+                    if let Err(rejection) = self.channel.unblock(&topic, blocked).await? {
+                        return Ok(self.refuse(name, index, &rejection));
                     }
                 }
             }
         }
     }
 
-    fn refuse(&mut self, topic: &str, index: i32, refusal: &Refusal) -> Partition {
-        if refusal.kind == ErrorKind::NotReady {
+    fn refuse(&mut self, topic: &str, index: i32, rejection: &BrokerError) -> PartitionAppend {
+        if rejection.kind == ErrorKind::NotReady {
             self.patience.give_up(Instant::now());
         }
-        tracing::debug!(topic, %refusal, "a record batch is refused");
-        Partition::refused(index, refusal.kind.into())
+        tracing::debug!(topic, %rejection, "a record batch is refused");
+        PartitionAppend::refused(index, rejection.kind.into())
     }
 }
 
@@ -270,7 +287,7 @@ impl Patience {
 #[derive(Default)]
 pub(super) struct Awaited {
     /// With the time of the refusal.
-    refused: HashMap<Box<str>, (Stamp, Instant)>,
+    refused: HashMap<Box<str>, (ProducerSequence, Instant)>,
 }
 
 impl Awaited {
@@ -279,7 +296,7 @@ impl Awaited {
     }
 
     /// Has the same producer to send another batch before this one?
-    fn is_before(&self, partition: &str, stamp: Stamp) -> bool {
+    fn is_before(&self, partition: &str, stamp: ProducerSequence) -> bool {
         let Some((first, _)) = self.refused.get(partition) else { return false };
         // After the largest number comes zero.
         let behind = stamp.first.wrapping_sub(first.first) & i32::MAX;
@@ -287,7 +304,7 @@ impl Awaited {
     }
 
     /// Remembers a batch that was refused and will come again, and forgets one that was stored or refused for good.
-    fn note(&mut self, partition: &str, stamp: Stamp, code: Code) {
+    fn note(&mut self, partition: &str, stamp: ProducerSequence, code: Code) {
         if matches!(code, Code::NotLeaderOrFollower | Code::RequestTimedOut | Code::StorageError) {
             self.refused.insert(partition.into(), (stamp, Instant::now()));
         } else if !self.refused.is_empty() {
@@ -306,7 +323,7 @@ impl Produced {
     fn push(&mut self, reply: Reply) {
         // They are waited for one after the other, but are to be on their way to other nodes at once.
         for (_, accepted) in reply.partitions.iter().filter_map(|partition| partition.accepted.as_ref()) {
-            if accepted.segment.has_other_copies() {
+            if accepted.segment.has_other_replicas() {
                 accepted.segment.start_writing();
             }
         }
@@ -314,7 +331,7 @@ impl Produced {
     }
 }
 
-impl Owed for Produced {
+impl PendingResponses for Produced {
     fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
@@ -350,7 +367,7 @@ impl Owed for Produced {
     }
 }
 
-impl Drop for Partition {
+impl Drop for PartitionAppend {
     /// Nobody waits for its records any more; they are written all the same.
     fn drop(&mut self) {
         if let Some((_, accepted)) = &self.accepted {
@@ -376,7 +393,7 @@ impl Reply {
         end_reply(out, start, 0);
     }
 
-    fn put_partition(&self, out: &mut Vec<u8>, partition: &Partition) {
+    fn put_partition(&self, out: &mut Vec<u8>, partition: &PartitionAppend) {
         out.put_i32(partition.index);
         out.put_i16(partition.code as i16);
         out.put_i64(partition.base_offset);
@@ -420,7 +437,7 @@ mod tests {
 
     #[test]
     fn a_refused_batch_is_awaited_until_it_is_stored_or_given_up() {
-        let stamp = |epoch, first| Stamp { producer_id: 1, epoch, first, last: first };
+        let stamp = |epoch, first| ProducerSequence { producer_id: 1, epoch, first, last: first };
         let mut awaited = Awaited::default();
         awaited.note("t", stamp(0, 5), Code::StorageError);
         let is_before = |awaited: &Awaited, epoch, first| awaited.is_before("t", stamp(epoch, first));

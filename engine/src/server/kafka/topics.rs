@@ -169,19 +169,19 @@ async fn create(broker: &Broker, wanted: &Wanted<'_>, only_check: bool) -> Resul
     check_name(wanted.name)?;
     let settings = wanted.settings(broker)?;
     // Unlike `REGISTER`, this is refused if the topic exists, whatever its settings.
-    broker.log.catch_up().await.map_err(|refusal| refused(&refusal))?;
-    if broker.log.topics.get(wanted.name).is_some() {
+    broker.log.catch_up().await.map_err(|rejection| refused(&rejection))?;
+    if broker.log.partitions.get(wanted.name).is_some() {
         return Err((Code::TopicAlreadyExists, format!("the topic {} exists", wanted.name)));
     }
     let config = topics::config_of(broker, settings);
     if only_check {
         let checked = topics::check_partition_limit(broker, wanted.name, config.partitions).await;
-        checked.map_err(|refusal| refused(&refusal))?;
+        checked.map_err(|rejection| refused(&rejection))?;
         return Ok(config);
     }
-    topics::register(broker, wanted.name, settings).await.map_err(|refusal| refused(&refusal))?;
+    topics::register(broker, wanted.name, settings).await.map_err(|rejection| refused(&rejection))?;
     // The groups' topic has settings of its own, whatever was asked for. Another one may be deleted again by now.
-    Ok(broker.log.topics.get(wanted.name).map_or(config, |topic| Arc::unwrap_or_clone(topic.config())))
+    Ok(broker.log.partitions.get(wanted.name).map_or(config, |topic| Arc::unwrap_or_clone(topic.config())))
 }
 
 /// Refuses what can be no topic.
@@ -194,5 +194,5 @@ pub(super) fn check_name(name: &str) -> Result<(), Refused> {
 
 async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), Code> {
     check_name(name).map_err(|_| Code::UnknownTopicOrPartition)?;
-    topics::delete(broker, name).await.map_err(|refusal| of_change(refusal.kind))
+    topics::delete(broker, name).await.map_err(|rejection| of_change(rejection.kind))
 }

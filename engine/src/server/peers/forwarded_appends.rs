@@ -13,12 +13,12 @@ use walrus_common::types::Offset;
 use crate::broker::forward::REPLY_TIMEOUT;
 use crate::broker::forward::generations::Sender;
 use crate::broker::forward::messages::{
-    Ask, Group, Rest, STOPPING, WRITE, Written, put_answer, put_written, read_frame, take_group,
+    BrokerRequest, Group, Remainder, STOPPING, WRITE, Written, put_answer, put_written, read_frame, take_group,
 };
-use crate::broker::{Asker, Broker, Origin};
-use crate::error::{ErrorKind, Refusal};
+use crate::broker::{Broker, Origin, RequestContext};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked, try_append_in};
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// How long this node may take to catch up with the metadata that a sender acts on.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,12 +71,13 @@ async fn say_stopping(mut stream: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Carries out an [`Ask`]. `None`: the request is malformed.
+/// Carries out an [`BrokerRequest`]. `None`: the request is malformed.
 async fn answer(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u8>) -> Option<()> {
-    let asker = Asker { origin: Origin::Node, reply_bytes_max: body.try_get_u32_le().ok()? as usize, patience: None };
-    let answer = match serde_json::from_slice::<Ask<'_>>(&body) {
-        Ok(ask) => broker.ask(ask, asker).await,
-        Err(error) => Err(Refusal::new(ErrorKind::BadRequest, error.to_string())),
+    let context =
+        RequestContext { origin: Origin::Node, reply_bytes_max: body.try_get_u32_le().ok()? as usize, patience: None };
+    let answer = match serde_json::from_slice::<BrokerRequest<'_>>(&body) {
+        Ok(ask) => broker.ask(ask, context).await,
+        Err(error) => Err(BrokerError::new(ErrorKind::BadRequest, error.to_string())),
     };
     put_answer(reply, &answer);
     Some(())
@@ -84,8 +85,8 @@ async fn answer(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u8>) -> O
 
 /// One group of a write that this node has taken as far as it could.
 struct Appended {
-    accepted: Vec<(Arc<Topic>, Accepted)>,
-    rest: Rest,
+    accepted: Vec<(Arc<Partition>, Accepted)>,
+    rest: Remainder,
 }
 
 /// Stores the groups of a write, waits until they are committed, and writes their outcomes. `None`: the request is
@@ -107,12 +108,12 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
 
 /// Appends as much as this node takes now; it never waits for another leader.
 async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &Group<'_>) -> Appended {
-    let mut appended = Appended { accepted: Vec::new(), rest: Rest::Nothing };
+    let mut appended = Appended { accepted: Vec::new(), rest: Remainder::Nothing };
     let mut left = &group.records[..];
     while !left.is_empty() {
-        let Some(topic) = broker.log.topics.get(group.topic) else {
+        let Some(topic) = broker.log.partitions.get(group.topic) else {
             // This node may not have heard of it yet, or the sender not of its end: that one looks again.
-            appended.rest = Rest::NotLeader;
+            appended.rest = Remainder::NotLeader;
             break;
         };
         let taken = {
@@ -128,12 +129,12 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
                 appended.accepted.push((topic, accepted));
             }
             Err(Blocked::Pool) => broker.log.store.pool_available().await,
-            Err(Blocked::Refused(refusal)) => {
-                appended.rest = Rest::Refused(refusal);
+            Err(Blocked::Refused(rejection)) => {
+                appended.rest = Remainder::Refused(rejection);
                 break;
             }
             Err(_) => {
-                appended.rest = Rest::NotLeader;
+                appended.rest = Remainder::NotLeader;
                 break;
             }
         }
@@ -150,10 +151,10 @@ async fn settle(broker: &Arc<Broker>, group: Appended) -> Written {
     while let Some((topic, part)) = accepted.next() {
         let settled = part.settled(&broker.log, &topic).await;
         written.stored += settled.stored as u32;
-        if let Some(refusal) = settled.refusal {
+        if let Some(rejection) = settled.rejection {
             // About records in a later segment the failure says nothing.
             let is_last = accepted.len() == 0;
-            written.rest = Rest::Refused(if is_last { refusal } else { Refusal::append_outcome_unknown() });
+            written.rest = Remainder::Refused(if is_last { rejection } else { BrokerError::append_outcome_unknown() });
             break;
         }
     }

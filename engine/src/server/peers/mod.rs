@@ -53,7 +53,7 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
     let Ok(Ok(byte)) = byte else { return };
     let ended = match Purpose::from_byte(byte) {
         Some(Purpose::Forward) => {
-            let sender = broker.senders.get(node, connection.run_id);
+            let sender = broker.senders.get(node, connection.incarnation_id);
             forwarded_appends::serve(&broker, &sender, connection.stream).await
         }
         Some(purpose) => tokio::select! {

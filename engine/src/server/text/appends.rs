@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use walrus_common::records::Records;
-use walrus_store::Take;
+use walrus_store::SplitPolicy;
 
 use super::connection::Connection;
 use super::pending_acks::Batch;
-use crate::broker::route_appends::Scattered;
+use crate::broker::route_appends::AppendRouter;
 use crate::broker::topics::find_or_create;
 use crate::log::append::{Blocked, try_append, try_append_list};
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 use crate::server::connection::Close;
 
 /// Where the records of a group went.
@@ -29,7 +29,7 @@ impl Connection {
     pub(super) async fn store_writes(&mut self, bytes: &[u8]) -> Result<(), Close> {
         let records = self.writes.len();
         let slices = self.writes.slices(bytes);
-        let mut batch = self.channel.owed.puts(records);
+        let mut batch = self.channel.pending_responses.puts(records);
         self.gathered.appends += self.writes.groups();
         for group in 0..self.writes.groups() {
             let stored = self.store_group(group, &slices[self.writes.range(group)], &mut batch).await?;
@@ -42,7 +42,7 @@ impl Connection {
             batch.set_order(self.writes.order(), self.writes.counts());
         }
         self.channel.broker.counters.add_records(batch.stored_here());
-        self.channel.owed.push(batch);
+        self.channel.pending_responses.push(batch);
         self.writes.finish(slices);
         Ok(())
     }
@@ -54,24 +54,24 @@ impl Connection {
                 Ok(topic) => Arc::clone(topic),
                 Err(name) => {
                     let found = Box::pin(find_or_create(&self.channel.broker, name)).await;
-                    if let Err(refusal) = found {
-                        batch.refused(rest.len() as u32, refusal);
+                    if let Err(rejection) = found {
+                        batch.refused(rest.len() as u32, rejection);
                         return Ok(Stored::Here);
                     }
-                    self.writes.look_up_again(&self.channel.broker.log.topics, group);
+                    self.writes.look_up_again(&self.channel.broker.log.partitions, group);
                     continue;
                 }
             };
-            match try_append(&self.channel.broker.log, &topic, rest, Take::UpToLimit) {
+            match try_append(&self.channel.broker.log, &topic, rest, SplitPolicy::UpToLimit) {
                 Ok(accepted) => {
                     rest = &rest[accepted.count as usize..];
                     batch.accepted(&topic, accepted);
                 }
-                Err(Blocked::Deleted) => self.writes.look_up_again(&self.channel.broker.log.topics, group),
+                Err(Blocked::Deleted) => self.writes.look_up_again(&self.channel.broker.log.partitions, group),
                 Err(Blocked::Elsewhere(_)) => return Ok(Stored::Elsewhere { taken: records.len() - rest.len() }),
                 Err(blocked) => {
-                    if let Err(refusal) = self.channel.unblock(&topic, blocked).await? {
-                        batch.refused(rest.len() as u32, refusal);
+                    if let Err(rejection) = self.channel.unblock(&topic, blocked).await? {
+                        batch.refused(rest.len() as u32, rejection);
                         return Ok(Stored::Here);
                     }
                 }
@@ -89,15 +89,15 @@ impl Connection {
         slices: &[&[u8]],
         batch: &mut Batch,
     ) -> Result<(), Close> {
-        let mut scattered = Scattered::new(Duration::from_millis(self.channel.broker.log.config.write_wait_ms));
+        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.write_wait_ms));
         for index in group..self.writes.groups() {
             let records = &slices[self.writes.range(index)];
             let records = if index == group { &records[taken..] } else { records };
-            scattered.add(self.writes.topic(index).map(Arc::clone).map_err(str::to_owned), records);
+            router.add(self.writes.topic(index).map(Arc::clone).map_err(str::to_owned), records);
         }
         let broker = Arc::clone(&self.channel.broker);
-        self.channel.settling(Box::pin(scattered.store(&broker))).await?;
-        batch.add_parts(scattered.into_parts());
+        self.channel.settling(Box::pin(router.store(&broker))).await?;
+        batch.add_parts(router.into_parts());
         Ok(())
     }
 
@@ -105,11 +105,11 @@ impl Connection {
     pub(super) async fn append(&mut self, name: &str, records: Records<'_>) -> Result<(), Close> {
         self.gathered.appends += 1;
         loop {
-            let Some(topic) = self.writes.pick(&self.channel.broker.log.topics, name) else {
+            let Some(topic) = self.writes.pick(&self.channel.broker.log.partitions, name) else {
                 match find_or_create(&self.channel.broker, name).await {
                     Ok(()) => continue,
-                    Err(refusal) => {
-                        self.channel.owed.push_refusal(refusal);
+                    Err(rejection) => {
+                        self.channel.pending_responses.push_rejection(rejection);
                         return Ok(());
                     }
                 }
@@ -117,13 +117,13 @@ impl Connection {
             match try_append_list(&self.channel.broker.log, &topic, records) {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
-                    self.channel.owed.push_append(&topic, accepted);
+                    self.channel.pending_responses.push_append(&topic, accepted);
                     return Ok(());
                 }
                 Err(Blocked::Elsewhere(_)) => return Box::pin(self.append_elsewhere(&topic, records)).await,
                 Err(blocked) => {
-                    if let Err(refusal) = self.channel.unblock(&topic, blocked).await? {
-                        self.channel.owed.push_refusal(refusal);
+                    if let Err(rejection) = self.channel.unblock(&topic, blocked).await? {
+                        self.channel.pending_responses.push_rejection(rejection);
                         return Ok(());
                     }
                 }
@@ -132,14 +132,14 @@ impl Connection {
     }
 
     /// An `APPEND` that another node stores, all or none.
-    async fn append_elsewhere(&mut self, topic: &Arc<Topic>, records: Records<'_>) -> Result<(), Close> {
+    async fn append_elsewhere(&mut self, topic: &Arc<Partition>, records: Records<'_>) -> Result<(), Close> {
         let slices: Vec<&[u8]> = records.iter().collect();
-        let mut scattered = Scattered::new(Duration::from_millis(self.channel.broker.log.config.write_wait_ms));
-        scattered.add_whole(topic, &slices);
+        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.write_wait_ms));
+        router.add_whole(topic, &slices);
         let broker = Arc::clone(&self.channel.broker);
-        self.channel.settling(Box::pin(scattered.store(&broker))).await?;
-        self.channel.broker.counters.add_records(scattered.stored_here());
-        self.channel.owed.push_settled_append(scattered.into_parts().next());
+        self.channel.settling(Box::pin(router.store(&broker))).await?;
+        self.channel.broker.counters.add_records(router.stored_here());
+        self.channel.pending_responses.push_settled_append(router.into_parts().next());
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use walrus_client::protocol::{FrameError, Frames, Request, reply};
 
 use super::pending_acks::Acks;
 use super::put_batch::{Gathered, Writes};
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::input::Input;
@@ -21,8 +21,8 @@ enum Next<'a> {
         missing: usize,
     },
     Request(Request<'a>),
-    BadRequest(Refusal),
-    BadFrame(Refusal),
+    BadRequest(BrokerError),
+    BadFrame(BrokerError),
 }
 
 /// One connection. Its task is the only one that touches it.
@@ -42,8 +42,8 @@ impl Connection {
     pub(in crate::server) async fn run(mut self) -> Result<(), Close> {
         match self.serve().await {
             Ok(end) => self.channel.end(end).await,
-            Err(Close::Refused(refusal)) => {
-                self.channel.owed.push_refusal(refusal);
+            Err(Close::Refused(rejection)) => {
+                self.channel.pending_responses.push_rejection(rejection);
                 Box::pin(self.channel.farewell()).await
             }
             Err(close) => Err(close),
@@ -113,8 +113,8 @@ impl Connection {
                     }
                 }
                 Next::Request(request) => self.handle_request(request).await?,
-                Next::BadRequest(refusal) => self.channel.owed.push_refusal(refusal),
-                Next::BadFrame(refusal) => return Err(Close::Refused(refusal)),
+                Next::BadRequest(rejection) => self.channel.pending_responses.push_rejection(rejection),
+                Next::BadFrame(rejection) => return Err(Close::Refused(rejection)),
             }
             input.consume(consumed);
             self.channel.make_room().await?;
@@ -133,12 +133,12 @@ impl Connection {
                 Ok(Request::Put { topic, payload }) => {
                     // The payload is the end of the frame.
                     let end = frames.consumed();
-                    self.writes.add(&self.channel.broker.log.topics, topic, end - payload.len()..end);
+                    self.writes.add(&self.channel.broker.log.partitions, topic, end - payload.len()..end);
                 }
                 Ok(request) => return (frames.consumed(), Next::Request(request)),
                 Err(error) => {
-                    let refusal = Refusal::new(ErrorKind::BadRequest, error.to_string());
-                    return (frames.consumed(), Next::BadRequest(refusal));
+                    let rejection = BrokerError::new(ErrorKind::BadRequest, error.to_string());
+                    return (frames.consumed(), Next::BadRequest(rejection));
                 }
             }
         }
@@ -148,7 +148,7 @@ impl Connection {
     async fn handle_request(&mut self, request: Request<'_>) -> Result<(), Close> {
         match request {
             Request::Ping => {
-                self.channel.owed.push_ok();
+                self.channel.pending_responses.push_ok();
                 Ok(())
             }
             Request::Append { topic, records } => Box::pin(self.append(topic, records)).await,
@@ -174,10 +174,10 @@ impl Connection {
     }
 }
 
-fn bad_frame(error: &FrameError) -> Refusal {
+fn bad_frame(error: &FrameError) -> BrokerError {
     let code = match error {
         FrameError::Empty => ErrorKind::BadRequest,
         FrameError::TooLarge { .. } => ErrorKind::FrameTooLarge,
     };
-    Refusal::new(code, error.to_string())
+    BrokerError::new(code, error.to_string())
 }

@@ -2,19 +2,20 @@
 
 use walrus_client::protocol::{ErrorCode, reply};
 
-use crate::error::{ErrorKind, Refusal};
+use crate::error::{BrokerError, ErrorKind};
 
 /// Writes the `ERR` reply for a refusal.
-pub(super) fn put_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
-    reply::put_err(out, code(refusal.kind), &refusal.text);
+pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
+    reply::put_err(out, code(rejection.kind), &rejection.text);
 }
 
 fn code(kind: ErrorKind) -> ErrorCode {
     match kind {
         // Batches are numbered by Kafka's clients only.
-        ErrorKind::BadRequest | ErrorKind::OutOfSequence | ErrorKind::DuplicateSequence | ErrorKind::OldProducer => {
-            ErrorCode::BadRequest
-        }
+        ErrorKind::BadRequest
+        | ErrorKind::OutOfOrderSequence
+        | ErrorKind::DuplicateSequence
+        | ErrorKind::InvalidProducerEpoch => ErrorCode::BadRequest,
         ErrorKind::FrameTooLarge => ErrorCode::FrameTooLarge,
         ErrorKind::UnknownTopic => ErrorCode::UnknownTopic,
         ErrorKind::TopicExists => ErrorCode::TopicExists,

@@ -18,13 +18,13 @@ use std::task::{Context, Poll};
 use walrus_client::protocol::reply;
 use walrus_common::types::Offset;
 
-use super::errors::put_refusal;
+use super::errors::put_error;
 use crate::broker::route_appends;
-use crate::error::Refusal;
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::append::Accepted;
-use crate::log::partition::Topic;
-use crate::server::connection::Owed;
+use crate::log::partition::Partition;
+use crate::server::connection::PendingResponses;
 
 /// Most batches that one connection may have unanswered.
 const BATCHES_MAX: usize = 1024;
@@ -51,13 +51,13 @@ const fn ok_frames() -> [u8; 6 * OKS_AT_ONCE] {
 /// Consecutive records of one segment, or records that were refused together.
 struct Part {
     /// Where this node has appended them.
-    accepted: Option<(Arc<Topic>, Accepted)>,
+    accepted: Option<(Arc<Partition>, Accepted)>,
     /// Records in it.
     count: u32,
     /// Of these, from the front, durable: known once it is settled.
     acked: u32,
     /// What the others are told.
-    refusal: Option<Refusal>,
+    rejection: Option<BrokerError>,
 }
 
 /// The form of a batch's replies.
@@ -88,12 +88,12 @@ pub struct Batch {
 
 impl Batch {
     /// Adds records that were taken.
-    pub fn accepted(&mut self, topic: &Arc<Topic>, accepted: Accepted) -> u32 {
+    pub fn accepted(&mut self, topic: &Arc<Partition>, accepted: Accepted) -> u32 {
         self.add(Part {
             count: accepted.count as u32,
             accepted: Some((Arc::clone(topic), accepted)),
             acked: 0,
-            refusal: None,
+            rejection: None,
         })
     }
 
@@ -102,19 +102,21 @@ impl Batch {
         for part in parts {
             match part {
                 route_appends::Part::Here(topic, accepted) => self.accepted(&topic, accepted),
-                route_appends::Part::Elsewhere { count, stored, refusal, .. } => self.answered(count, stored, refusal),
+                route_appends::Part::Elsewhere { count, stored, rejection, .. } => {
+                    self.answered(count, stored, rejection)
+                }
             };
         }
     }
 
     /// Adds records that another node has answered for: of `count`, the first `acked` are stored.
-    pub fn answered(&mut self, count: u32, acked: u32, refusal: Option<Refusal>) -> u32 {
-        self.add(Part { accepted: None, count, acked, refusal })
+    pub fn answered(&mut self, count: u32, acked: u32, rejection: Option<BrokerError>) -> u32 {
+        self.add(Part { accepted: None, count, acked, rejection })
     }
 
     /// Adds records that were refused.
-    pub fn refused(&mut self, count: u32, refusal: Refusal) -> u32 {
-        self.add(Part { accepted: None, count, acked: 0, refusal: Some(refusal) })
+    pub fn refused(&mut self, count: u32, rejection: BrokerError) -> u32 {
+        self.add(Part { accepted: None, count, acked: 0, rejection: Some(rejection) })
     }
 
     /// Records in it that this node has taken.
@@ -166,7 +168,7 @@ impl Batch {
     /// way to all of them at once.
     fn start_copying(&self) {
         for (_, accepted) in self.parts.iter().filter_map(|part| part.accepted.as_ref()) {
-            if accepted.segment.has_other_copies() {
+            if accepted.segment.has_other_replicas() {
                 accepted.segment.start_writing();
             }
         }
@@ -193,7 +195,7 @@ impl Batch {
         match self.form {
             Form::Ping => put_oks(out, 1),
             Form::Append { first_offset } => self.answer_append(first_offset, out),
-            Form::Puts if self.parts.iter().all(|part| part.refusal.is_none()) => put_oks(out, self.requests),
+            Form::Puts if self.parts.iter().all(|part| part.rejection.is_none()) => put_oks(out, self.requests),
             Form::Puts => self.answer_puts(out),
         }
     }
@@ -201,9 +203,9 @@ impl Batch {
     /// All or none: an `APPEND` is one batch, so its watermark passes all of it or nothing.
     fn answer_append(&self, first_offset: Offset, out: &mut Vec<u8>) {
         let part = &self.parts[0];
-        match &part.refusal {
+        match &part.rejection {
             None => reply::put_appended(out, first_offset.0, u64::from(part.count)),
-            Some(refusal) => put_refusal(out, refusal),
+            Some(rejection) => put_error(out, rejection),
         }
     }
 
@@ -212,8 +214,8 @@ impl Batch {
         let order = std::mem::take(&mut self.order);
         for request in 0..self.requests as usize {
             let part = &mut self.parts[order.get(request).map_or(0, |&part| part as usize)];
-            match &part.refusal {
-                Some(refusal) if part.acked == 0 => put_refusal(out, refusal),
+            match &part.rejection {
+                Some(rejection) if part.acked == 0 => put_error(out, rejection),
                 _ => {
                     part.acked -= 1;
                     put_oks(out, 1);
@@ -229,7 +231,7 @@ impl Part {
         let Some((topic, accepted)) = &self.accepted else { return Poll::Ready(()) };
         accepted.poll_settled(cx, log, topic).map(|settled| {
             self.acked = settled.stored as u32;
-            self.refusal = settled.refusal;
+            self.rejection = settled.rejection;
         })
     }
 }
@@ -260,7 +262,7 @@ impl Acks {
     }
 
     /// Owes the reply to one `APPEND`.
-    pub fn push_append(&mut self, topic: &Arc<Topic>, accepted: Accepted) {
+    pub fn push_append(&mut self, topic: &Arc<Partition>, accepted: Accepted) {
         let first_offset = accepted.first_offset();
         let mut batch = self.batch(1, Form::Append { first_offset });
         batch.accepted(topic, accepted);
@@ -271,11 +273,11 @@ impl Acks {
     pub fn push_settled_append(&mut self, part: Option<route_appends::Part>) {
         match part {
             Some(route_appends::Part::Here(topic, accepted)) => self.push_append(&topic, accepted),
-            Some(route_appends::Part::Elsewhere { refusal: Some(refusal), .. }) => self.push_refusal(refusal),
+            Some(route_appends::Part::Elsewhere { rejection: Some(rejection), .. }) => self.push_rejection(rejection),
             Some(route_appends::Part::Elsewhere { first_offset, count, .. }) => {
                 self.push_answered_append(first_offset, u64::from(count));
             }
-            None => self.push_refusal(Refusal::no_leader_for_append()),
+            None => self.push_rejection(BrokerError::no_leader_for_append()),
         }
     }
 
@@ -286,9 +288,9 @@ impl Acks {
     }
 
     /// Owes a refusal, after everything before it.
-    pub fn push_refusal(&mut self, refusal: Refusal) {
+    pub fn push_rejection(&mut self, rejection: BrokerError) {
         let mut batch = self.puts(1);
-        batch.refused(1, refusal);
+        batch.refused(1, rejection);
         self.push(batch);
     }
 
@@ -331,7 +333,7 @@ impl Acks {
     }
 }
 
-impl Owed for Acks {
+impl PendingResponses for Acks {
     fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }

@@ -12,8 +12,8 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use crate::groups::kafka;
-use crate::log::partition::registry::Topics;
-use crate::log::partition::{Route, Topic};
+use crate::log::partition::registry::PartitionRegistry;
+use crate::log::partition::{Partition, Route};
 
 /// Bytes that are read before replies are looked at again, if they are for many topics.
 const GATHER_BYTES_MAX: usize = 4 << 20;
@@ -48,7 +48,7 @@ const KNOWN_IDLE_MAX: usize = 1024;
 /// A topic that this connection wrote to; or, for the time of a read, a name that nobody registered.
 struct Known {
     name: Arc<str>,
-    topic: Option<Arc<Topic>>,
+    topic: Option<Arc<Partition>>,
     /// Its group in the current read, if `read` is the current read.
     group: u32,
     read: u64,
@@ -76,7 +76,7 @@ pub struct Writes {
     /// Whose turn this connection is, in topics with several partitions.
     pub turn: usize,
     /// In topics with several partitions, the one that this connection writes to.
-    chosen: HashMap<Arc<str>, Weak<Topic>>,
+    chosen: HashMap<Arc<str>, Weak<Partition>>,
     known: Vec<Known>,
     by_name: HashMap<Arc<str>, usize>,
     /// With so many known topics it is time to look for deleted ones.
@@ -111,7 +111,7 @@ impl Writes {
 
     /// The topic, or one of its partitions: always the same one, whoever leads it, so that the records of this connection
     /// keep their order. Returns `None` for unknown and internal topics; `find_or_create` has the error for those.
-    pub fn pick(&mut self, topics: &Topics, name: &str) -> Option<Arc<Topic>> {
+    pub fn pick(&mut self, topics: &PartitionRegistry, name: &str) -> Option<Arc<Partition>> {
         if let Some(chosen) = self.chosen.get(name).and_then(Weak::upgrade)
             && chosen.chain().route() != Route::Deleted
         {
@@ -129,7 +129,7 @@ impl Writes {
     }
 
     /// Adds one record, which lies at `payload` in the read buffer.
-    pub fn add(&mut self, topics: &Topics, topic: &str, payload: Range<usize>) {
+    pub fn add(&mut self, topics: &PartitionRegistry, topic: &str, payload: Range<usize>) {
         let known = self.find(topics, topic);
         let group = self.group_of(known);
         self.groups[group as usize].count += 1;
@@ -137,13 +137,13 @@ impl Writes {
     }
 
     /// The topic of a group, or the name that nobody registered.
-    pub fn topic(&self, group: usize) -> Result<&Arc<Topic>, &str> {
+    pub fn topic(&self, group: usize) -> Result<&Arc<Partition>, &str> {
         let known = &self.known[self.groups[group].known];
         known.topic.as_ref().ok_or(&known.name)
     }
 
     /// Looks a group's topic up again: it was deleted, or created just now.
-    pub fn look_up_again(&mut self, topics: &Topics, group: usize) {
+    pub fn look_up_again(&mut self, topics: &PartitionRegistry, group: usize) {
         let known = self.groups[group].known;
         let name = Arc::clone(&self.known[known].name);
         self.known[known].topic = self.pick(topics, &name);
@@ -231,7 +231,7 @@ impl Writes {
         }
     }
 
-    fn find(&mut self, topics: &Topics, name: &str) -> usize {
+    fn find(&mut self, topics: &PartitionRegistry, name: &str) -> usize {
         // Producers tend to stay with one topic.
         if self.known.get(self.last).is_some_and(|known| &*known.name == name && known.topic.is_some()) {
             return self.last;
@@ -277,11 +277,11 @@ fn recycle<'b>(mut slices: Vec<&[u8]>) -> Vec<&'b [u8]> {
 mod tests {
     use super::*;
     use crate::log::partition::AppendState;
-    use crate::log::partition::tests::topic_named;
+    use crate::log::partition::tests::partition_named;
 
     #[test]
     fn records_are_grouped_by_topic_in_the_order_of_the_requests() {
-        let topics = Topics::default();
+        let topics = PartitionRegistry::default();
         let mut writes = Writes::default();
         let buffer = b"a1b1a2c1a3";
         for _ in 0..2 {
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn names_that_nobody_registered_are_forgotten() {
-        let topics = Topics::default();
+        let topics = PartitionRegistry::default();
         let mut writes = Writes::default();
         writes.add(&topics, "invented", 0..1);
         let slices = writes.slices(b"x");
@@ -315,10 +315,10 @@ mod tests {
 
     #[test]
     fn deleted_topics_are_forgotten() {
-        let topics = Topics::default();
+        let topics = PartitionRegistry::default();
         let mut writes = Writes::default();
         for number in 0..1000 {
-            let topic = topic_named(&format!("t{number}"));
+            let topic = partition_named(&format!("t{number}"));
             topics.insert(&topic);
             writes.add(&topics, &topic.name, 0..1);
             let slices = writes.slices(b"x");

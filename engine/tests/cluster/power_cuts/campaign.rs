@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_faults::long_runs::LongRun;
 
 use super::plan::Plan;
@@ -17,7 +17,7 @@ const SHOWN: usize = 5;
 pub struct Options {
     cuts: u64,
     first_seed: u64,
-    tier: Option<Tier>,
+    durability: Option<Durability>,
 }
 
 impl Options {
@@ -25,7 +25,7 @@ impl Options {
         Options {
             cuts: from_env("CUTS").unwrap_or(20),
             first_seed: from_env("SEED").unwrap_or(1),
-            tier: from_env("TIER"),
+            durability: from_env("TIER"),
         }
     }
 }
@@ -36,7 +36,7 @@ pub fn run(options: &Options) {
     let mut total = Found::default();
     let mut failed = Vec::new();
     let mut last_seed = options.first_seed;
-    let fits = |plan: &Plan| options.tier.is_none_or(|tier| tier == plan.tier);
+    let fits = |plan: &Plan| options.durability.is_none_or(|durability| durability == plan.durability);
     for plan in (options.first_seed..).map(Plan::draw).filter(fits) {
         last_seed = plan.seed;
         println!("\n{plan}");
@@ -65,9 +65,9 @@ pub fn run(options: &Options) {
         result += &format!(", promises broken with seeds {failed:?}");
     }
     println!("\n{result}");
-    let tier = options.tier.map_or(String::new(), |tier| format!(" TIER={tier}"));
+    let durability = options.durability.map_or(String::new(), |durability| format!(" TIER={durability}"));
     let run = LongRun {
-        command: format!("make power-cuts{tier}"),
+        command: format!("make power-cuts{durability}"),
         seeds: format!("{}-{last_seed}", options.first_seed),
         duration: started.elapsed(),
         result,

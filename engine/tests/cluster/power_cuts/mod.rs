@@ -9,7 +9,7 @@ mod plan;
 mod run;
 
 use plan::{Cut, Moment, Plan, Who};
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
 
 /// One node whose small synced batches share the journal, and two cuts.
@@ -18,7 +18,7 @@ fn two_cuts() -> Plan {
     Plan {
         seed: 0,
         nodes: 1,
-        tier: Tier::Synced,
+        durability: Durability::Synced,
         segment_entries: 300,
         more_topics: 3,
         flush_interval_ms: 3_600_000,
@@ -55,7 +55,7 @@ fn cuts_soon_after_starts(nodes: u64) -> Plan {
     Plan {
         seed: 0,
         nodes,
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         segment_entries: 300,
         more_topics: 3,
         flush_interval_ms: 100,

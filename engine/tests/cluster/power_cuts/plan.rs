@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
 
 use crate::support::dice::Dice;
@@ -12,7 +12,7 @@ use crate::support::dice::Dice;
 pub struct Plan {
     pub seed: u64,
     pub nodes: u64,
-    pub tier: Tier,
+    pub durability: Durability,
     pub segment_entries: u64,
     /// Topics beside the one that is read all the time.
     pub more_topics: u64,
@@ -57,7 +57,7 @@ impl Plan {
         Plan {
             seed,
             nodes,
-            tier: dice.one_of(&[Tier::Synced, Tier::PageCache]),
+            durability: dice.one_of(&[Durability::Synced, Durability::PageCache]),
             segment_entries: dice.one_of(&[20, 300, 3_000, 1_000_000]),
             // Beyond 64 a start replays the journal in another way.
             more_topics: dice.one_of(&[0, 5, 100]),
@@ -83,8 +83,12 @@ impl Cut {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Plan { seed, nodes, tier, segment_entries, more_topics, flush_interval_ms, cuts } = self;
-        write!(f, "seed {seed}: nodes {nodes}, {tier}, segments of {segment_entries}, topics {}", more_topics + 1)?;
+        let Plan { seed, nodes, durability, segment_entries, more_topics, flush_interval_ms, cuts } = self;
+        write!(
+            f,
+            "seed {seed}: nodes {nodes}, {durability}, segments of {segment_entries}, topics {}",
+            more_topics + 1
+        )?;
         write!(f, ", flushed every {flush_interval_ms} ms, cuts")?;
         cuts.iter().try_for_each(|cut| {
             let (who, cache) = (cut.who, if cut.cache == DiskCache::Lost { "" } else { ", half written" });

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 
 use super::plan::{Cut, Moment, Plan, Who};
@@ -59,7 +59,7 @@ pub fn run(plan: &Plan) -> Option<Found> {
     }
     cluster.start_all_fresh();
     let more_topics: Vec<String> = (0..plan.more_topics).map(|number| format!("topic-{number}")).collect();
-    let settings = [format!("tier={}", plan.tier), format!("segment_entries={}", plan.segment_entries)];
+    let settings = [format!("tier={}", plan.durability), format!("segment_entries={}", plan.segment_entries)];
     let settings = settings.each_ref().map(String::as_str);
     [BUSY, IDLE, EMPTY].into_iter().for_each(|topic| cluster.register(topic, &settings));
     more_topics.iter().for_each(|topic| cluster.register(topic, &settings));
@@ -68,7 +68,7 @@ pub fn run(plan: &Plan) -> Option<Found> {
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
-    let flushed_often = plan.tier == Tier::PageCache && plan.flush_interval_ms < OFTEN_MS;
+    let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < OFTEN_MS;
     if flushed_often {
         std::thread::sleep(SURELY_FLUSHED.saturating_sub(idle_since.elapsed()));
     }
@@ -84,11 +84,11 @@ pub fn run(plan: &Plan) -> Option<Found> {
     histories.extend(others.into_iter().flat_map(Load::finish_each));
     for (topic, history) in histories {
         judge(&cluster, &topic, history, &mut found);
-        if plan.tier == Tier::Synced || (topic == IDLE && flushed_often) {
+        if plan.durability == Durability::Synced || (topic == IDLE && flushed_often) {
             found.false_reports.extend(cluster.reported_loss(&topic));
         }
     }
-    if plan.tier == Tier::Synced || flushed_often {
+    if plan.durability == Durability::Synced || flushed_often {
         found.false_reports.extend(cluster.reported_loss(EMPTY));
     }
     Some(found)

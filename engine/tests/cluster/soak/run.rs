@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 use walrus_faults::long_runs::LongRun;
 
@@ -46,14 +46,14 @@ const SHOWN: usize = 5;
 pub struct Options {
     duration: Duration,
     seed: u64,
-    tier: Option<Tier>,
+    durability: Option<Durability>,
 }
 
 impl Options {
     pub fn from_env() -> Self {
         let minutes: f64 = from_env("MINUTES").unwrap_or(20.0);
         let duration = Duration::from_secs_f64(minutes * 60.0);
-        Options { duration, seed: from_env("SEED").unwrap_or(1), tier: from_env("TIER") }
+        Options { duration, seed: from_env("SEED").unwrap_or(1), durability: from_env("TIER") }
     }
 }
 
@@ -84,9 +84,9 @@ pub fn run(options: &Options) {
     }
     let result = found.summary();
     println!("\n{result}");
-    let tier = options.tier.map_or(String::new(), |tier| format!(" TIER={tier}"));
+    let durability = options.durability.map_or(String::new(), |durability| format!(" TIER={durability}"));
     let run = LongRun {
-        command: format!("make soak{tier}"),
+        command: format!("make soak{durability}"),
         seeds: options.seed.to_string(),
         duration: started.elapsed(),
         result,
@@ -104,7 +104,7 @@ fn soak(options: &Options, network: &Network, started: Instant, found: &mut Foun
     // A disk has lost copies: until they are there again, the next fault may take the quorum of a segment.
     let mut refilling = false;
     for number in 1.. {
-        let topics = Topics::start(&cluster, number, &mut dice, options.tier);
+        let topics = Topics::start(&cluster, number, &mut dice, options.durability);
         let (since, mut bad, mut may_lose) = (Instant::now(), Vec::new(), false);
         while since.elapsed() < TOPICS_LAST {
             let (calm, trouble) = plan.draw();
@@ -116,7 +116,7 @@ fn soak(options: &Options, network: &Network, started: Instant, found: &mut Foun
             }
             refilling = refilling && cluster.node(cluster.running()[0]).under_replicated() != Some(0);
             let quorum = trouble.leaves_quorum() && !refilling;
-            may_lose |= topics.tier == Tier::PageCache && trouble.lossy() > 1;
+            may_lose |= topics.durability == Durability::PageCache && trouble.lossy() > 1;
             print!("{:>5} s  {trouble}", started.elapsed().as_secs());
             let begin = now();
             trouble::happens(&trouble, &mut cluster, network);

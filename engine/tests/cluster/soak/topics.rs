@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 
 use crate::support::cluster::Cluster;
 use crate::support::dice::Dice;
@@ -22,7 +22,7 @@ const RETENTION: &str = "retention_ms=86400000";
 
 /// Topics under load.
 pub struct Topics {
-    pub tier: Tier,
+    pub durability: Durability,
     busy: String,
     /// Producers, readers by offset and by cursor, who go to another node when theirs does not answer; and one
     /// impatient producer that stays at each node, so that writes come in everywhere.
@@ -41,15 +41,15 @@ pub struct Bad {
 
 impl Topics {
     /// Creates new ones. The dice decide about them where the caller does not.
-    pub fn start(cluster: &Cluster, number: u64, dice: &mut Dice, tier: Option<Tier>) -> Self {
-        let drawn = dice.one_of(&[Tier::Synced, Tier::PageCache]);
-        let tier = tier.unwrap_or(drawn);
+    pub fn start(cluster: &Cluster, number: u64, dice: &mut Dice, durability: Option<Durability>) -> Self {
+        let drawn = dice.one_of(&[Durability::Synced, Durability::PageCache]);
+        let durability = durability.unwrap_or(drawn);
         let segments = format!("segment_entries={}", dice.one_of(&[300, 3_000, 100_000]));
-        let settings = [&*format!("tier={tier}"), &*segments, RETENTION];
+        let settings = [&*format!("tier={durability}"), &*segments, RETENTION];
         let busy = format!("busy-{number}");
         let others: Vec<String> = (0..OTHER_TOPICS).map(|which| format!("other-{number}-{which}")).collect();
         others.iter().chain([&busy]).for_each(|topic| cluster.register(topic, &settings));
-        println!("new topics: {tier}, {segments}");
+        println!("new topics: {durability}, {segments}");
 
         let nodes = cluster.addresses();
         let mut on_busy = vec![Load::start_as(GENTLE, nodes.clone(), &busy)];
@@ -58,7 +58,7 @@ impl Topics {
         };
         on_busy.extend(at_each(std::slice::from_ref(&busy)));
         let on_others = at_each(&others);
-        Topics { tier, busy, on_busy, on_others }
+        Topics { durability, busy, on_busy, on_others }
     }
 
     /// Records acknowledged so far.

@@ -190,7 +190,7 @@ impl Shared {
 impl History {
     fn error(&mut self, error: &ClientError) {
         let name = match error {
-            ClientError::Refusal { code, text } => format!("{}: {text}", code.name()),
+            ClientError::BrokerError { code, text } => format!("{}: {text}", code.name()),
             ClientError::Refused { .. } | ClientError::Connect { .. } => "(connection refused)".to_owned(),
             ClientError::TimedOut { .. } => "(no reply)".to_owned(),
             ClientError::Closed { .. } | ClientError::Io { .. } => "(connection lost)".to_owned(),
@@ -289,7 +289,7 @@ impl<'a> Putting<'a> {
                 }
                 walrus_client::Outcome::Err { code, text } => {
                     settle(1, outcome_of(code));
-                    errors.push(ClientError::Refusal { code, text: text.to_owned() });
+                    errors.push(ClientError::BrokerError { code, text: text.to_owned() });
                 }
             })?;
             refused |= !errors.is_empty();

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use walrus_common::records::{PREFIX_BYTES, put_record};
-use walrus_common::types::{AckPolicy, Rotation, Tier};
+use walrus_common::types::{AckPolicy, Durability, Rotation};
 
 use super::command::{DEFAULT_FETCH_BYTES, put_payload};
 use super::frame::put_frame;
@@ -20,17 +20,17 @@ fn any_bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn settings() -> impl Strategy<Value = TopicSettings> {
-    let tier = prop_oneof![Just(Tier::PageCache), Just(Tier::Synced)];
+    let durability = prop_oneof![Just(Durability::PageCache), Just(Durability::Synced)];
     let acks = prop_oneof![Just(AckPolicy::Quorum), Just(AckPolicy::All)];
     let number = || prop::option::of(1..=u64::MAX);
-    let words = (prop::option::of(1..=u32::MAX), prop::option::of(tier), prop::option::of(acks));
+    let words = (prop::option::of(1..=u32::MAX), prop::option::of(durability), prop::option::of(acks));
     (words, number(), number(), number(), number()).prop_map(
-        |((replicas, tier, acks), segment_entries, segment_bytes, retention_bytes, retention_ms)| TopicSettings {
+        |((replicas, durability, acks), segment_entries, segment_bytes, retention_bytes, retention_ms)| TopicSettings {
             partitions: replicas,
             rotation: acks.map(|_| Rotation::Balance),
             compact: None,
             replicas,
-            tier,
+            durability,
             acks,
             segment_entries,
             segment_bytes,

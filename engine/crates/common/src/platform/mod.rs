@@ -18,16 +18,16 @@ use self::disk::{Disk, RealDisk};
 
 /// What a node has of the machine under it, beside the network. Tests put twins in their places.
 #[derive(Clone)]
-pub struct Machine {
+pub struct Platform {
     /// What leases are measured by.
     pub clock: Arc<dyn Clock>,
     /// Where records and promises are kept.
     pub disk: Arc<dyn Disk>,
 }
 
-impl Default for Machine {
+impl Default for Platform {
     /// The real one.
     fn default() -> Self {
-        Machine { clock: BootClock::shared(), disk: Arc::new(RealDisk) }
+        Platform { clock: BootClock::shared(), disk: Arc::new(RealDisk) }
     }
 }

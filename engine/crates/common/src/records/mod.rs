@@ -9,7 +9,7 @@ pub use self::plain::{BadRecords, PREFIX_BYTES, RecordIter, Records, put_prefix,
 
 /// How consecutive records are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Form {
+pub enum RecordFormat {
     /// Their payloads, each `[u32 little-endian: length][bytes]`.
     #[default]
     Plain,

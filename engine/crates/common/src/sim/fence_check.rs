@@ -61,7 +61,7 @@ pub(crate) fn decided(uid: SegmentUid, epoch: u64, count: u64) {
 /// Topics of which this disk takes part in a recovery that has not ended.
 pub fn in_recovery(disk: usize) -> Vec<u64> {
     PROMISES.with_borrow(|promises| {
-        promises.told.keys().filter(|(address, _)| *address == disk).map(|(_, uid)| uid.topic_id).collect()
+        promises.told.keys().filter(|(address, _)| *address == disk).map(|(_, uid)| uid.partition_id).collect()
     })
 }
 

@@ -218,7 +218,7 @@ pub fn node(node: u64, step: Step<'_>) {
 
 /// A step of a node with one segment.
 pub(crate) fn segment(node: u64, uid: SegmentUid, step: Step<'_>) {
-    write(&Line { node, topic: Some(uid.topic_id), segment: Some(uid.number), step });
+    write(&Line { node, topic: Some(uid.partition_id), segment: Some(uid.number), step });
 }
 
 /// A step of the copy on this disk.

@@ -13,7 +13,7 @@ use walrus_peer::handshake::Purpose;
 use walrus_peer::{Peers, REPLACED, control};
 
 use crate::MetadataError;
-use crate::raft::Agent;
+use crate::raft::RaftNode;
 use crate::raft::types::{NodeId, node_of, raft_id};
 use crate::rpc::{Joined, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
@@ -77,7 +77,7 @@ async fn ask_to_join(
 
 /// Tells the nodes at `addresses` where this one listens, and learns who they are, until it has a
 /// lease: all addresses may have changed since the last run.
-pub(crate) async fn introduce(agent: Arc<Agent>, addresses: Vec<String>) {
+pub(crate) async fn introduce(agent: Arc<RaftNode>, addresses: Vec<String>) {
     while !agent.lease.is_valid() {
         for address in &addresses {
             if let Ok((_, answer)) = agent.peers.connect_to(address, 0, Purpose::Control).await
@@ -91,7 +91,7 @@ pub(crate) async fn introduce(agent: Arc<Agent>, addresses: Vec<String>) {
 }
 
 /// Registers this run, and again whenever the metadata say otherwise.
-pub(crate) async fn register(agent: Arc<Agent>) {
+pub(crate) async fn register(agent: Arc<RaftNode>) {
     let mut applied = agent.view.index();
     let mut complained = false;
     loop {
@@ -134,7 +134,7 @@ pub(crate) async fn register(agent: Arc<Agent>) {
 }
 
 /// As the Raft leader: makes the voters what the registered nodes are.
-pub(crate) async fn reconcile(agent: Arc<Agent>) {
+pub(crate) async fn reconcile(agent: Arc<RaftNode>) {
     let mut metrics = agent.raft.metrics();
     loop {
         if agent.leads()
@@ -168,7 +168,7 @@ pub(crate) async fn reconcile(agent: Arc<Agent>) {
 type Change = ChangeMembers<NodeId, BasicNode>;
 
 /// The next step from the members that there are to those that there should be.
-fn next_change(agent: &Agent) -> Option<Change> {
+fn next_change(agent: &RaftNode) -> Option<Change> {
     let live = agent.granter().live(agent.clock.now());
     let metrics = agent.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
@@ -232,9 +232,9 @@ fn plan(
 
 /// Two nodes that are left can tie in elections for ever, because each draws one timeout for its
 /// whole life: without a leader for too long, this one tries at a time that is drawn anew.
-pub(crate) async fn watch_elections(agent: Arc<Agent>, patience: Duration) {
+pub(crate) async fn watch_elections(agent: Arc<RaftNode>, patience: Duration) {
     let mut metrics = agent.raft.server_metrics();
-    let leaderless = |agent: &Agent| {
+    let leaderless = |agent: &RaftNode| {
         let metrics = agent.raft.server_metrics();
         let metrics = metrics.borrow();
         metrics.current_leader.is_none()
@@ -266,7 +266,7 @@ pub(crate) async fn watch_elections(agent: Arc<Agent>, patience: Duration) {
 }
 
 /// Snapshots and purges, by the size of the log.
-pub(crate) async fn compact(agent: Arc<Agent>) {
+pub(crate) async fn compact(agent: Arc<RaftNode>) {
     loop {
         // Whichever comes first.
         let _ = timeout(COMPACT, agent.log.grown()).await;

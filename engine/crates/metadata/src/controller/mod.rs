@@ -16,10 +16,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use walrus_common::types::SegmentUid;
 
 use self::placement::{Led, Live};
-use crate::raft::Agent;
+use crate::raft::RaftNode;
 use crate::raft::types::{Batch, NodeId, TypeConfig, raft_id};
 use crate::rpc::Refused;
-use crate::state::{Command, Outcome, Phase, Run, SegmentAt, State};
+use crate::state::{Command, Incarnation, Outcome, Phase, SegmentAt, State};
 
 /// Commands in one entry at most.
 const GROUP_COMMANDS_MAX: usize = 256;
@@ -62,7 +62,7 @@ impl Queued {
 }
 
 /// Takes what has queued up, and makes one entry of it.
-pub(crate) async fn run_queue(agent: Arc<Agent>, mut queue: mpsc::Receiver<Queued>) {
+pub(crate) async fn run_queue(agent: Arc<RaftNode>, mut queue: mpsc::Receiver<Queued>) {
     let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT));
     while let Some(first) = queue.recv().await {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
@@ -95,7 +95,7 @@ struct Group {
 
 impl Group {
     /// Fills a command in and takes it, or refuses it.
-    fn add(&mut self, agent: &Agent, mut queued: Queued) {
+    fn add(&mut self, agent: &RaftNode, mut queued: Queued) {
         if queued.reply.is_closed() {
             return;
         }
@@ -109,7 +109,7 @@ impl Group {
         }
     }
 
-    async fn commit(self, agent: &Agent) {
+    async fn commit(self, agent: &RaftNode) {
         let commands = self.queued.iter().map(|queued| queued.command.clone()).collect();
         match write(agent, None, commands).await {
             Ok((index, outcomes)) => {
@@ -127,7 +127,7 @@ impl Group {
 }
 
 /// Fills in what only the leader knows. Returns the size of the command in bytes.
-fn fill_in(agent: &Agent, command: &mut Command, turn: u64, led: &mut Option<Led>) -> Result<usize, Refused> {
+fn fill_in(agent: &RaftNode, command: &mut Command, turn: u64, led: &mut Option<Led>) -> Result<usize, Refused> {
     if agent.log.is_full() {
         agent.log.look_again();
         return Err(Refused::Full);
@@ -139,14 +139,16 @@ fn fill_in(agent: &Agent, command: &mut Command, turn: u64, led: &mut Option<Led
     };
     agent.view.read(|state| {
         // A node that has just restarted has registered its new run, but not renewed its lease.
-        live.retain(|node_id, run_id| state.nodes.get(node_id).is_some_and(|node| node.run_id == *run_id));
+        live.retain(|node_id, incarnation_id| {
+            state.nodes.get(node_id).is_some_and(|node| node.incarnation_id == *incarnation_id)
+        });
         if let Command::RegisterNode { node_id, info } = command
             && info.generation == state.next_generation(*node_id)
         {
             // Another process may be running under this id: only its lease tells.
             let mut granter = agent.granter();
             let is_free = !state.nodes.contains_key(node_id) || granter.is_lost(*node_id, now);
-            if !is_free || !granter.admit(*node_id, info.run_id, now) {
+            if !is_free || !granter.admit(*node_id, info.incarnation_id, now) {
                 return Err(Refused::NodeIdInUse(*node_id));
             }
         }
@@ -158,7 +160,7 @@ fn fill_in(agent: &Agent, command: &mut Command, turn: u64, led: &mut Option<Led
 }
 
 /// Writes an entry; returns its index and outcomes once it is applied on this node.
-async fn write(agent: &Agent, term: Option<u64>, commands: Vec<Command>) -> Result<(u64, Vec<Outcome>), Refused> {
+async fn write(agent: &RaftNode, term: Option<u64>, commands: Vec<Command>) -> Result<(u64, Vec<Outcome>), Refused> {
     let batch = Batch { term, commands, number: agent.next_batch() };
     let number = batch.number;
     let Some(written) = written(agent, batch).await else { return Err(Refused::Unknown) };
@@ -178,7 +180,7 @@ type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<NodeId, ClientW
 
 /// What became of an entry. `None`: this node leads no more and nobody says. (openraft 0.9 never answers
 /// for entries that the snapshot of the next leader has covered.)
-async fn written(agent: &Agent, batch: Batch) -> Option<Written> {
+async fn written(agent: &RaftNode, batch: Batch) -> Option<Written> {
     let mut metrics = agent.raft.server_metrics();
     let write = agent.raft.client_write(batch);
     tokio::pin!(write);
@@ -192,7 +194,7 @@ async fn written(agent: &Agent, batch: Batch) -> Option<Written> {
 
 /// Notices when this node becomes the Raft leader and when it is no more. A restarted process can
 /// be leader at once, without an election: its granter is new, so that is an entry as well.
-pub(crate) async fn watch_leadership(agent: Arc<Agent>) {
+pub(crate) async fn watch_leadership(agent: Arc<RaftNode>) {
     let mut metrics = agent.raft.server_metrics();
     loop {
         let (leads, term) = {
@@ -213,17 +215,17 @@ pub(crate) async fn watch_leadership(agent: Arc<Agent>) {
     }
 }
 
-impl Agent {
+impl RaftNode {
     /// Grants a lease to a run of a node, whose disk may be `full`. Returns the index that it has to apply
     /// first.
-    pub(crate) async fn grant(&self, node_id: u64, run_id: u64, full: bool) -> Result<u64, Refused> {
-        if self.view.read(|state| state.nodes.get(&node_id).is_none_or(|node| node.run_id != run_id)) {
+    pub(crate) async fn grant(&self, node_id: u64, incarnation_id: u64, full: bool) -> Result<u64, Refused> {
+        if self.view.read(|state| state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)) {
             return Err(Refused::NotRegistered);
         }
         self.rounds.confirm().await?;
         let mut granter = self.granter();
         granter.note_disk(node_id, full);
-        if !granter.grant(node_id, run_id, self.clock.now()) {
+        if !granter.grant(node_id, incarnation_id, self.clock.now()) {
             return Err(Refused::NotLeader);
         }
         drop(granter);
@@ -234,7 +236,7 @@ impl Agent {
 
 /// Proposes `BeginSeal` for whatever hangs on a node that is lost, or on an earlier run of one. A
 /// node with a full disk is made to lose its lease first.
-pub(crate) async fn seal_lost(agent: Arc<Agent>) {
+pub(crate) async fn seal_lost(agent: Arc<RaftNode>) {
     let mut ticks = interval(LOOK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut looked = Instant::now();
@@ -261,7 +263,7 @@ pub(crate) async fn seal_lost(agent: Arc<Agent>) {
 }
 
 /// One look. `seen`: index up to which nothing hung on an earlier run. Returns the new one.
-async fn look(agent: &Agent, seen: u64) -> u64 {
+async fn look(agent: &RaftNode, seen: u64) -> u64 {
     let applied = *agent.view.index().borrow();
     let now = agent.clock.now();
     let (term, live, lost, full) = {
@@ -301,14 +303,14 @@ async fn look(agent: &Agent, seen: u64) -> u64 {
 }
 
 /// A quorum answers again, so whatever was proposed before is in the log.
-async fn written_by_now(agent: &Agent) -> bool {
+async fn written_by_now(agent: &RaftNode) -> bool {
     agent.rounds.confirm().await.is_ok()
 }
 
 /// Lets nodes go that are to leave: removes a node once nothing names it. (Their open segments roll over,
 /// what has too few copies is copied, and their names are taken off sealed segments, by those who lead and
 /// hold them.)
-pub(crate) async fn see_off(agent: Arc<Agent>) {
+pub(crate) async fn see_off(agent: Arc<RaftNode>) {
     let mut applied = agent.view.index();
     loop {
         applied.borrow_and_update();
@@ -329,7 +331,7 @@ pub(crate) async fn see_off(agent: Arc<Agent>) {
 
 /// Removes departing nodes that no longer hold a copy (see `log/lifecycle/decommission.rs`) and no longer vote. An
 /// operator may stop a node as soon as it has left.
-fn farewells(agent: &Agent) -> Vec<Command> {
+fn farewells(agent: &RaftNode) -> Vec<Command> {
     agent.view.read(|state| {
         let free = state
             .nodes
@@ -356,9 +358,9 @@ fn overburdened(state: &State, live: &Live, full: &BTreeSet<u64>) -> BTreeSet<u6
 }
 
 /// Segments that are not sealed and hang on a lost node or an earlier run, with who recovers them.
-fn orphans(state: &State, live: &Live, lost: &BTreeSet<u64>) -> (Vec<SegmentAt>, Vec<Run>) {
-    let gone = |node_id: u64, run_id: u64| {
-        lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.run_id != run_id)
+fn orphans(state: &State, live: &Live, lost: &BTreeSet<u64>) -> (Vec<SegmentAt>, Vec<Incarnation>) {
+    let gone = |node_id: u64, incarnation_id: u64| {
+        lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)
     };
     state
         .topics
@@ -366,11 +368,11 @@ fn orphans(state: &State, live: &Live, lost: &BTreeSet<u64>) -> (Vec<SegmentAt>,
         .filter_map(|topic| {
             let last = topic.last();
             let hangs = match last.phase {
-                Phase::Open => gone(last.leader, last.leader_run),
-                Phase::Sealing { recoverer, recoverer_run } => gone(recoverer, recoverer_run),
+                Phase::Open => gone(last.leader, last.leader_incarnation),
+                Phase::Sealing { recoverer, recoverer_incarnation } => gone(recoverer, recoverer_incarnation),
                 Phase::Sealed { .. } => false,
             };
-            let uid = SegmentUid { topic_id: topic.id, number: last.number };
+            let uid = SegmentUid { partition_id: topic.id, number: last.number };
             let at = SegmentAt { uid, epoch: last.epoch };
             // Nobody can recover it while all nodes of its set are away.
             hangs.then(|| Some((at, placement::recoverer(state, live, at)?))).flatten()

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use walrus_common::types::Rotation;
 
 use crate::rpc::Refused;
-use crate::state::{Command, Phase, Placement, Replica, Run, SegmentAt, State, TopicInfo};
+use crate::state::{Command, Incarnation, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
 /// Nodes whose lease runs, with the run that holds it.
 pub(crate) type Live = BTreeMap<u64, u64>;
@@ -127,11 +127,11 @@ fn another(led: &mut Led, leaders: &BTreeSet<u64>, leader: u64) -> Option<u64> {
 }
 
 /// The topic of a segment. `None`: it is gone, which makes the command stale, so nothing needs to be filled in.
-fn topic(state: &State, at: SegmentAt) -> Result<Option<&TopicInfo>, Refused> {
-    match state.topic_by_id(at.uid.topic_id) {
+fn topic(state: &State, at: SegmentAt) -> Result<Option<&PartitionInfo>, Refused> {
+    match state.partition_by_id(at.uid.partition_id) {
         Some((_, topic)) => Ok(Some(topic)),
         // Its id is the number of the command that creates it.
-        None if at.uid.topic_id > state.commands => Err(Refused::NotLeader),
+        None if at.uid.partition_id > state.commands => Err(Refused::NotLeader),
         None => Ok(None),
     }
 }
@@ -186,35 +186,43 @@ fn place(state: &State, live: &Live, asked: u32, leader: u64) -> Result<Placemen
         .take(copies)
         .collect();
     match live.get(&leader) {
-        Some(leader_run) if replicas.len() >= write_quorum => {
-            Ok(Placement { leader, leader_run: *leader_run, replicas, write_quorum: write_quorum as u32 })
-        }
+        Some(leader_incarnation) if replicas.len() >= write_quorum => Ok(Placement {
+            leader,
+            leader_incarnation: *leader_incarnation,
+            replicas,
+            write_quorum: write_quorum as u32,
+        }),
         _ => Err(Refused::TooFewNodes { needed: write_quorum, live: replicas.len() }),
     }
 }
 
 /// A live node of the segment's set, not its leader if another one lives. `None`: no node of the
 /// set lives, and one may come back. A segment that is not there any more makes the command stale, whoever is named.
-pub(crate) fn recoverer(state: &State, live: &Live, at: SegmentAt) -> Option<Run> {
-    let Some((_, topic)) = state.topic_by_id(at.uid.topic_id) else { return Some(Run::default()) };
+pub(crate) fn recoverer(state: &State, live: &Live, at: SegmentAt) -> Option<Incarnation> {
+    let Some((_, topic)) = state.partition_by_id(at.uid.partition_id) else { return Some(Incarnation::default()) };
     let segment = topic.last();
-    let alive = |node_id: u64| live.get(&node_id).map(|run_id| Run { node_id, run_id: *run_id });
-    let others: Vec<Run> = segment
+    let alive = |node_id: u64| {
+        live.get(&node_id).map(|incarnation_id| Incarnation { node_id, incarnation_id: *incarnation_id })
+    };
+    let others: Vec<Incarnation> = segment
         .replicas
         .iter()
         .filter(|replica| replica.node_id != segment.leader)
         .filter_map(|replica| alive(replica.node_id))
         .collect();
-    let chosen = others.get(at.uid.topic_id as usize % others.len().max(1)).copied();
-    let is_lost = |replica: &Replica| state.given_up.contains(&replica.node_id);
-    let anybody = || live.first_key_value().map(|(node_id, run_id)| Run { node_id: *node_id, run_id: *run_id });
+    let chosen = others.get(at.uid.partition_id as usize % others.len().max(1)).copied();
+    let is_lost = |replica: &Replica| state.declared_dead.contains(&replica.node_id);
+    let anybody = || {
+        live.first_key_value()
+            .map(|(node_id, incarnation_id)| Incarnation { node_id: *node_id, incarnation_id: *incarnation_id })
+    };
     // Of a set that is lost for good nobody can answer. Any node may find that out, and close the segment.
     chosen.or_else(|| alive(segment.leader)).or_else(|| anybody().filter(|_| segment.replicas.iter().all(is_lost)))
 }
 
 #[cfg(test)]
 mod tests {
-    use walrus_common::types::{AckPolicy, SegmentUid, Tier};
+    use walrus_common::types::{AckPolicy, Durability, SegmentUid};
 
     use super::*;
     use crate::state::{Closing, NodeInfo, TopicConfig};
@@ -236,7 +244,7 @@ mod tests {
             let info = NodeInfo {
                 generation: 0,
                 disk_id: format!("disk {node_id}"),
-                run_id: 10 * node_id,
+                incarnation_id: 10 * node_id,
                 peer_address: String::new(),
                 client_address: String::new(),
             };
@@ -255,7 +263,7 @@ mod tests {
             rotation: Rotation::Always,
             compact: false,
             replicas,
-            tier: Tier::PageCache,
+            durability: Durability::PageCache,
             acks: AckPolicy::Quorum,
             segment_entries: 10,
             segment_bytes: 1000,
@@ -309,7 +317,7 @@ mod tests {
     #[test]
     fn the_set_is_as_large_as_asked_but_no_larger_than_the_cluster() {
         let one = created(1, &[1], 3, 0).expect("is placed");
-        assert_eq!((nodes_of(&one), one.write_quorum, one.leader_run), (vec![1], 1, 10));
+        assert_eq!((nodes_of(&one), one.write_quorum, one.leader_incarnation), (vec![1], 1, 10));
         let three = created(5, &[1, 2, 3, 4, 5], 3, 3).expect("is placed");
         assert_eq!((three.leader, nodes_of(&three), three.write_quorum), (4, vec![4, 5, 1], 2));
     }
@@ -357,10 +365,10 @@ mod tests {
     #[test]
     fn anybody_recovers_a_segment_whose_disks_are_all_lost() {
         let (mut state, at) = with_topic(0);
-        state.given_up.extend([1, 2]);
+        state.declared_dead.extend([1, 2]);
         assert_eq!(recoverer(&state, &live(&[4]), at), None, "node 3 may come back");
-        state.given_up.insert(3);
-        assert_eq!(recoverer(&state, &live(&[4]), at), Some(Run { node_id: 4, run_id: 40 }));
+        state.declared_dead.insert(3);
+        assert_eq!(recoverer(&state, &live(&[4]), at), Some(Incarnation { node_id: 4, incarnation_id: 40 }));
     }
 
     fn closing(segment: SegmentAt) -> Closing {
@@ -378,8 +386,8 @@ mod tests {
         }
     }
 
-    fn first_of(topic_id: u64) -> SegmentAt {
-        SegmentAt { uid: SegmentUid { topic_id, number: 1 }, epoch: 1 }
+    fn first_of(partition_id: u64) -> SegmentAt {
+        SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 }
     }
 
     /// Who leads after these closings, which share a command.
@@ -411,8 +419,8 @@ mod tests {
         state.apply(&create);
         let led = |state: &State| state.topics.values().map(|topic| topic.last().leader).collect::<Vec<_>>();
         assert_eq!(led(&state), [2, 3, 1, 2, 3, 1, 2]);
-        let next = |state: &State, topic_id: u64, alive: &[u64], hands_over: bool| {
-            next_leaders(state, vec![Closing { hands_over, ..closing(first_of(topic_id)) }], alive, &mut None)[0]
+        let next = |state: &State, partition_id: u64, alive: &[u64], hands_over: bool| {
+            next_leaders(state, vec![Closing { hands_over, ..closing(first_of(partition_id)) }], alive, &mut None)[0]
         };
         assert_eq!(next(&state, 4, &[1, 2, 3], false), 2, "three partitions against two");
         assert_eq!(next(&state, 4, &[1, 2, 3], true), 3, "it wants to stop");
@@ -479,7 +487,7 @@ mod tests {
         let filled = |state: &State| fill_in(&mut begin_seal(), state, &live(&[1, 2, 3]), &BTreeSet::new(), 0);
         assert_eq!(filled(&state(3)), Err(Refused::NotLeader));
         assert_eq!(filled(&known), Ok(()));
-        known.apply(&Command::DeleteTopic { name: "t".into(), id: segment.uid.topic_id });
+        known.apply(&Command::DeleteTopic { name: "t".into(), id: segment.uid.partition_id });
         assert_eq!(filled(&known), Ok(()), "it is gone, and the command will be stale");
     }
 
@@ -487,8 +495,8 @@ mod tests {
     fn a_recoverer_is_alive_and_not_the_one_that_was_lost() {
         let (state, at) = with_topic(0);
         assert_eq!(recoverer(&state, &live(&[2, 3]), at).map(|run| run.node_id), Some(2));
-        assert_eq!(recoverer(&state, &live(&[1, 3]), at), Some(Run { node_id: 3, run_id: 30 }));
-        assert_eq!(recoverer(&state, &live(&[1]), at), Some(Run { node_id: 1, run_id: 10 }));
+        assert_eq!(recoverer(&state, &live(&[1, 3]), at), Some(Incarnation { node_id: 3, incarnation_id: 30 }));
+        assert_eq!(recoverer(&state, &live(&[1]), at), Some(Incarnation { node_id: 1, incarnation_id: 10 }));
         assert_eq!(recoverer(&state, &live(&[]), at), None);
     }
 }

@@ -70,7 +70,7 @@ struct Leading {
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Granted {
-    run_id: u64,
+    incarnation_id: u64,
     /// Nothing of the node is given away before this.
     not_before: Instant,
     /// Its segments are being given away; the entry may not be in the log yet.
@@ -105,13 +105,13 @@ impl Granter {
 
     /// Grants a lease, after a round that began when the request was here already. The last index
     /// of the log must be read *after* this. `false`: no grant.
-    pub(crate) fn grant(&mut self, node_id: u64, run_id: u64, now: Instant) -> bool {
+    pub(crate) fn grant(&mut self, node_id: u64, incarnation_id: u64, now: Instant) -> bool {
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.confirmed) else { return false };
         let granted = leading.nodes.entry(node_id).or_default();
         if granted.giving_away || leading.withheld.contains(&node_id) {
             return false;
         }
-        *granted = Granted { run_id, not_before: granted.not_before.max(now.plus(WAITED)), giving_away: false };
+        *granted = Granted { incarnation_id, not_before: granted.not_before.max(now.plus(WAITED)), giving_away: false };
         true
     }
 
@@ -123,12 +123,12 @@ impl Granter {
     }
 
     /// Lets a run in under a node id. `false`: another run was let in under it just now, and has had no time to get a lease.
-    pub(crate) fn admit(&mut self, node_id: u64, run_id: u64, now: Instant) -> bool {
+    pub(crate) fn admit(&mut self, node_id: u64, incarnation_id: u64, now: Instant) -> bool {
         let Some(leading) = &mut self.leading else { return true };
-        if leading.admitted.get(&node_id).is_some_and(|(run, until)| *run != run_id && now < *until) {
+        if leading.admitted.get(&node_id).is_some_and(|(run, until)| *run != incarnation_id && now < *until) {
             return false;
         }
-        leading.admitted.insert(node_id, (run_id, now.plus(FIRST_LEASE_TIMEOUT)));
+        leading.admitted.insert(node_id, (incarnation_id, now.plus(FIRST_LEASE_TIMEOUT)));
         true
     }
 
@@ -177,7 +177,10 @@ impl Granter {
     /// Nodes that hold a lease of this leader.
     pub(crate) fn live(&self, now: Instant) -> Live {
         let nodes = self.leading.iter().flat_map(|leading| &leading.nodes);
-        nodes.filter(|(_, granted)| now < granted.not_before).map(|(id, granted)| (*id, granted.run_id)).collect()
+        nodes
+            .filter(|(_, granted)| now < granted.not_before)
+            .map(|(id, granted)| (*id, granted.incarnation_id))
+            .collect()
     }
 }
 

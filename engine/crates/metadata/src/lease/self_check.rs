@@ -22,13 +22,13 @@ use walrus_common::platform::lock::lock;
 use walrus_store::Health;
 
 use crate::lease;
-use crate::raft::Agent;
+use crate::raft::RaftNode;
 
 /// How often the disk is looked at.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// What is known of this node's ability.
-pub(crate) struct Fitness {
+pub(crate) struct SelfCheck {
     /// The disk of the records.
     pub(crate) store: Arc<Health>,
     disk_hangs: AtomicBool,
@@ -36,9 +36,9 @@ pub(crate) struct Fitness {
     owed: Mutex<Option<(u64, Instant)>>,
 }
 
-impl Fitness {
+impl SelfCheck {
     pub(crate) fn new(store: Arc<Health>) -> Self {
-        Fitness { store, disk_hangs: AtomicBool::new(false), owed: Mutex::default() }
+        SelfCheck { store, disk_hangs: AtomicBool::new(false), owed: Mutex::default() }
     }
 
     /// A grant counts once `index` is applied.
@@ -62,12 +62,12 @@ impl Fitness {
     }
 }
 
-impl Agent {
+impl RaftNode {
     /// May this node ask for a lease?
     pub(crate) fn is_fit(&self) -> bool {
-        let behind = self.fitness.is_behind(self.reached(), self.clock.now());
+        let behind = self.self_check.is_behind(self.reached(), self.clock.now());
         let stopped = self.raft.metrics().borrow().running_state.is_err();
-        self.is_alone() || !(self.fitness.disk_hangs.load(Ordering::Acquire) || behind || stopped)
+        self.is_alone() || !(self.self_check.disk_hangs.load(Ordering::Acquire) || behind || stopped)
     }
 
     /// Waits until what a grant has named is applied here; and, if there was no lease until now, until the
@@ -76,7 +76,7 @@ impl Agent {
         if injected_bugs::is_on(Bug::TailByLeaseAlone) {
             return;
         }
-        self.fitness.owe(index, self.reached(), self.clock.now());
+        self.self_check.owe(index, self.reached(), self.clock.now());
         self.wait_applied(index).await;
         let is_old = !self.lease.is_valid();
         if let Some(followed) = self.followed.get().filter(|_| is_old) {
@@ -98,14 +98,14 @@ impl Agent {
 }
 
 /// Checks the disk, and steps aside as the Raft leader while it is stalled or has no space for a snapshot.
-pub(crate) async fn watch_disk(agent: Arc<Agent>) {
+pub(crate) async fn watch_disk(agent: Arc<RaftNode>) {
     loop {
         sleep(LOOK).await;
         let now = agent.clock.now();
         // Both, since each counts from its last look.
-        let (records, metadata) = (agent.fitness.store.hangs(now), agent.log.hangs(now));
+        let (records, metadata) = (agent.self_check.store.hangs(now), agent.log.hangs(now));
         let hangs = records || metadata;
-        if agent.fitness.disk_hangs.swap(hangs, Ordering::AcqRel) != hangs && !agent.is_alone() {
+        if agent.self_check.disk_hangs.swap(hangs, Ordering::AcqRel) != hangs && !agent.is_alone() {
             if hangs {
                 tracing::error!("the disk hangs: this node lets go of what it leads until the disk answers");
             } else {
@@ -134,28 +134,28 @@ mod tests {
 
     #[test]
     fn a_node_that_does_not_apply_what_grants_name_is_behind_until_it_does() {
-        let fitness = Fitness::new(Arc::default());
-        fitness.owe(10, 9, at(0));
-        fitness.owe(20, 9, at(900));
-        assert!(!fitness.is_behind(9, at(999)));
-        assert!(fitness.is_behind(9, at(1000)), "the first grant has run out");
-        assert!(!fitness.is_behind(10, at(1000)));
+        let self_check = SelfCheck::new(Arc::default());
+        self_check.owe(10, 9, at(0));
+        self_check.owe(20, 9, at(900));
+        assert!(!self_check.is_behind(9, at(999)));
+        assert!(self_check.is_behind(9, at(1000)), "the first grant has run out");
+        assert!(!self_check.is_behind(10, at(1000)));
         // It lags a little all the time, and that does not add up.
-        fitness.owe(30, 10, at(1000));
-        fitness.owe(40, 30, at(1900));
-        assert!(!fitness.is_behind(30, at(2800)));
-        assert!(fitness.is_behind(30, at(2900)));
+        self_check.owe(30, 10, at(1000));
+        self_check.owe(40, 30, at(1900));
+        assert!(!self_check.is_behind(30, at(2800)));
+        assert!(self_check.is_behind(30, at(2900)));
     }
 
     /// The leader had not sent the last entries to anybody, and the next one has never heard of them.
     #[test]
     fn what_a_lost_leader_has_named_is_not_owed() {
-        let fitness = Fitness::new(Arc::default());
-        fitness.owe(100, 96, at(0));
-        fitness.owe(97, 96, at(500));
-        assert!(!fitness.is_behind(97, at(5000)));
-        fitness.owe(200, 97, at(5000));
-        fitness.forgive();
-        assert!(!fitness.is_behind(97, at(9000)));
+        let self_check = SelfCheck::new(Arc::default());
+        self_check.owe(100, 96, at(0));
+        self_check.owe(97, 96, at(500));
+        assert!(!self_check.is_behind(97, at(5000)));
+        self_check.owe(200, 97, at(5000));
+        self_check.forgive();
+        assert!(!self_check.is_behind(97, at(9000)));
     }
 }

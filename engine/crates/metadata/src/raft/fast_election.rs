@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Agent;
+use super::RaftNode;
 use super::types::{NodeId, node_of};
 
 /// More than voters wait, for clocks and ticks.
@@ -25,7 +25,7 @@ const MARGIN: Duration = Duration::from_millis(20);
 const APART: Duration = Duration::from_millis(50);
 
 /// Watches the connection to whoever leads.
-pub(crate) async fn stand(agent: Arc<Agent>) {
+pub(crate) async fn stand(agent: Arc<RaftNode>) {
     let mut metrics = agent.raft.server_metrics();
     loop {
         let leader = metrics.borrow_and_update().current_leader.filter(|leader| *leader != agent.raft_id);
@@ -54,7 +54,7 @@ pub(crate) async fn stand(agent: Arc<Agent>) {
 }
 
 /// This node's place among the voters that are left; `None`: it does not vote.
-fn turn(agent: &Agent, leader: NodeId) -> Option<u32> {
+fn turn(agent: &RaftNode, leader: NodeId) -> Option<u32> {
     let metrics = agent.raft.server_metrics();
     let metrics = metrics.borrow();
     let mut voters: Vec<NodeId> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();

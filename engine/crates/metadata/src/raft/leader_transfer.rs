@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::Agent;
+use super::RaftNode;
 use super::types::{NodeId, node_of};
 use crate::rpc;
 use crate::rpc::Request;
@@ -20,7 +20,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 /// More than followers wait, for clocks and ticks.
 const MARGIN: Duration = Duration::from_millis(20);
 
-impl Agent {
+impl RaftNode {
     /// Gives the leadership away for good, if this node has it.
     pub(crate) async fn resign(&self) {
         self.stopping.store(true, Ordering::Release);
@@ -40,7 +40,7 @@ impl Agent {
         }
     }
 
-    /// Gives the leadership away, if this node has it, until [`Agent::step_back`]. Its own part of Raft may
+    /// Gives the leadership away, if this node has it, until [`RaftNode::step_back`]. Its own part of Raft may
     /// wait for a disk that hangs, and then it does not hear who was elected: so only the best follower is
     /// asked to stand, and if that comes to nothing the others do so by themselves.
     pub(crate) async fn step_aside(&self) {

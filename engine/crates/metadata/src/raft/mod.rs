@@ -29,12 +29,12 @@ use walrus_peer::handshake::{Hello, Purpose};
 
 use self::log::RaftLog;
 use self::network::Nodes;
-use self::read_index::Rounds;
+use self::read_index::ReadIndexBatcher;
 use self::state_machine::View;
 use self::types::{NodeId, Raft, node_of};
 use crate::controller::Queued;
 use crate::lease::renewal::{Event, Renewal};
-use crate::lease::self_check::Fitness;
+use crate::lease::self_check::SelfCheck;
 use crate::lease::{Granter, Lease};
 use crate::rpc::{Joined, Refused, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
@@ -56,7 +56,7 @@ const LAST_ANSWERS: Duration = Duration::from_millis(100);
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
 /// Everything that the tasks of the Raft thread share.
-pub(crate) struct Agent {
+pub(crate) struct RaftNode {
     pub(crate) raft: Raft,
     pub(crate) raft_id: NodeId,
     pub(crate) node_id: u64,
@@ -82,10 +82,10 @@ pub(crate) struct Agent {
     pub(crate) resigned: AtomicBool,
     /// And it never will again.
     pub(crate) stopping: AtomicBool,
-    pub(crate) fitness: Fitness,
+    pub(crate) self_check: SelfCheck,
     /// Voters refuse everyone for so long after they heard from a leader: the longest election timeout.
     pub(crate) loyalty: Duration,
-    pub(crate) rounds: Rounds,
+    pub(crate) rounds: ReadIndexBatcher,
     /// Proposals for this node as the Raft leader.
     pub(crate) queue: mpsc::Sender<Queued>,
     /// Number of the last batch that this process proposed.
@@ -95,7 +95,7 @@ pub(crate) struct Agent {
     pub(crate) catch_up_wanted: Notify,
 }
 
-impl Agent {
+impl RaftNode {
     /// The Raft leader's node, as far as this node knows.
     pub(crate) fn leader(&self) -> Option<u64> {
         self.raft.server_metrics().borrow().current_leader.map(node_of)
@@ -181,7 +181,7 @@ impl Agent {
     async fn lead(&self, command: Command) -> Result<(u64, Outcome), Refused> {
         if let Some(address) = self.new_address_of(&command)
             && let Command::RegisterNode { node_id, info } = &command
-            && !self.peers.is_at(&address, *node_id, info.run_id).await
+            && !self.peers.is_at(&address, *node_id, info.incarnation_id).await
         {
             return Err(Refused::OutOfReach(address));
         }
@@ -288,7 +288,7 @@ impl Agent {
                 },
                 // A new leader does not know of the lease yet.
                 _ = metrics.changed(), if metrics.has_changed().is_ok() => {
-                    self.fitness.forgive();
+                    self.self_check.forgive();
                     sleep(Duration::from_millis(1)).await;
                     renewal.hurry();
                 }
@@ -300,11 +300,11 @@ impl Agent {
 
     /// Asks for a lease once. The grant counts only once this node has caught up with what it names.
     async fn ask_lease(&self) -> Result<(), Refused> {
-        let full = self.fitness.store.refusal().is_some() || self.view.snapshot_failed();
+        let full = self.self_check.store.refusal().is_some() || self.view.snapshot_failed();
         let index = match self.leader() {
-            Some(leader) if leader == self.node_id => self.grant(self.node_id, self.info.run_id, full).await,
+            Some(leader) if leader == self.node_id => self.grant(self.node_id, self.info.incarnation_id, full).await,
             Some(leader) => {
-                let request = Request::Lease { node_id: self.node_id, run_id: self.info.run_id, full };
+                let request = Request::Lease { node_id: self.node_id, incarnation_id: self.info.incarnation_id, full };
                 match rpc::call(&self.nodes.control(leader), request).await {
                     Ok(Reply::Lease(result)) => result,
                     _ => Err(Refused::NotLeader),
@@ -353,7 +353,9 @@ impl Agent {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Refused::NotLeader) })
             }
             Request::ReadIndex => Reply::ReadIndex(self.rounds.confirm().await),
-            Request::Lease { node_id, run_id, full } => Reply::Lease(self.grant(node_id, run_id, full).await),
+            Request::Lease { node_id, incarnation_id, full } => {
+                Reply::Lease(self.grant(node_id, incarnation_id, full).await)
+            }
             Request::Elect { target } if meant(target) => {
                 // It fails only if Raft has stopped.
                 let _ = self.raft.trigger().elect().await;
@@ -373,7 +375,7 @@ impl Agent {
             let known = state.nodes.get(&node_id).filter(|_| injected_bugs::is_on(Bug::OldVoterReturns));
             known.map_or_else(|| state.generation_to_join(node_id, &info), |known| known.generation)
         });
-        if !self.peers.is_waiting_at(&info.peer_address, node_id, info.run_id).await {
+        if !self.peers.is_waiting_at(&info.peer_address, node_id, info.incarnation_id).await {
             return Err(Refused::OutOfReach(info.peer_address));
         }
         let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };

@@ -9,7 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use walrus_common::platform::lock::lock;
 
-use super::Agent;
+use super::RaftNode;
 use crate::rpc::Refused;
 
 /// Longest wait for a quorum.
@@ -19,12 +19,12 @@ type Waiting = oneshot::Sender<Result<u64, Refused>>;
 
 /// The queue for the next round.
 #[derive(Default)]
-pub(crate) struct Rounds {
+pub(crate) struct ReadIndexBatcher {
     waiting: Mutex<Vec<Waiting>>,
     wanted: Notify,
 }
 
-impl Rounds {
+impl ReadIndexBatcher {
     /// Returns the read index once a round that begins after this call has found that this node
     /// leads and that an entry of its own term is applied.
     pub(crate) async fn confirm(&self) -> Result<u64, Refused> {
@@ -40,7 +40,7 @@ impl Rounds {
 }
 
 /// Holds the rounds, one after the other, as they are wanted.
-pub(crate) async fn run(agent: Arc<Agent>) {
+pub(crate) async fn run(agent: Arc<RaftNode>) {
     loop {
         agent.rounds.wanted.notified().await;
         let waiting = agent.rounds.take();

@@ -86,12 +86,12 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
 }
 
 fn leader(state: &State, uid: SegmentUid) -> Option<u64> {
-    let (_, topic) = state.topic_by_id(uid.topic_id)?;
+    let (_, topic) = state.partition_by_id(uid.partition_id)?;
     topic.segments.iter().find(|info| info.number == uid.number).map(|info| info.leader)
 }
 
 fn renamed(state: &State, uid: SegmentUid, from: &[Replica]) -> Option<Renamed> {
-    let (_, topic) = state.topic_by_id(uid.topic_id)?;
+    let (_, topic) = state.partition_by_id(uid.partition_id)?;
     let info = topic.segments.iter().find(|info| info.number == uid.number)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let new = info.replicas.iter().find(|replica| !from.contains(replica)).map(|replica| replica.node_id);
@@ -103,7 +103,9 @@ fn renamed(state: &State, uid: SegmentUid, from: &[Replica]) -> Option<Renamed> 
 fn named(state: &State) -> HashMap<SegmentUid, Vec<Replica>> {
     let segments = state.topics.values().flat_map(|topic| topic.segments.iter().map(move |info| (topic.id, info)));
     let sealed = segments.filter(|(_, info)| matches!(info.phase, Phase::Sealed { .. }));
-    sealed.map(|(topic_id, info)| (SegmentUid { topic_id, number: info.number }, info.replicas.clone())).collect()
+    sealed
+        .map(|(partition_id, info)| (SegmentUid { partition_id, number: info.number }, info.replicas.clone()))
+        .collect()
 }
 
 /// A node removes its copy of a segment.

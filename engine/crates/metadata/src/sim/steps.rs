@@ -1,7 +1,7 @@
 //! The steps of the replication protocol that are changes of the metadata, for [`walrus_common::sim::steps`].
 
 use walrus_common::sim::steps::{Holder, Step, leads_to_news, node, segment};
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 
 use crate::state::{Command, Outcome, State};
 
@@ -19,7 +19,7 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
         }
         (Command::BeginSeal { segments, recoverers }, Outcome::Applied(done)) => {
             for ((at, to), _) in segments.iter().zip(recoverers).zip(done).filter(|(_, done)| **done) {
-                let step = Step::BeginSeal { epoch: at.epoch + 1, recoverer: to.node_id, run: to.run_id };
+                let step = Step::BeginSeal { epoch: at.epoch + 1, recoverer: to.node_id, run: to.incarnation_id };
                 segment(0, at.uid, step);
             }
         }
@@ -27,7 +27,7 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
             for (closing, _) in closings.iter().zip(done).filter(|(_, done)| **done) {
                 let (at, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
                 segment(0, at.uid, Step::Sealed { epoch: at.epoch, count, possible_loss });
-                opened(state, at.uid.topic_id);
+                opened(state, at.uid.partition_id);
             }
         }
         (Command::RecordLoss { uid, left, .. }, Outcome::Applied(_)) => segment(0, *uid, Step::Lost { left: *left }),
@@ -35,17 +35,17 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
     }
 }
 
-fn opened(state: &State, topic_id: u64) {
-    let Some((_, topic)) = state.topic_by_id(topic_id) else { return };
+fn opened(state: &State, partition_id: u64) {
+    let Some((_, topic)) = state.partition_by_id(partition_id) else { return };
     let last = topic.last();
     let holders = last.replicas.iter().map(|replica| Holder { node_id: replica.node_id, disk_id: &replica.disk_id });
     let step = Step::Open {
-        run: last.leader_run,
+        run: last.leader_incarnation,
         epoch: last.epoch,
         base: last.base_offset.0,
         replicas: holders.collect(),
         write_quorum: last.write_quorum,
-        synced: topic.config.tier == Tier::Synced,
+        synced: topic.config.durability == Durability::Synced,
     };
-    segment(last.leader, SegmentUid { topic_id, number: last.number }, step);
+    segment(last.leader, SegmentUid { partition_id, number: last.number }, step);
 }

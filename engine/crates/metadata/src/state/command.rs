@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Offset, SegmentUid};
 
-use super::{CursorInfo, NodeInfo, Replica, Run, TopicConfig};
+use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
 /// Names one segment as the caller believes it to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -23,7 +23,8 @@ pub struct Placement {
     /// The node that appends.
     pub leader: u64,
     /// The run of that node.
-    pub leader_run: u64,
+    #[serde(rename = "leader_run")]
+    pub leader_incarnation: u64,
     /// The copies, leader included.
     pub replicas: Vec<Replica>,
     /// Copies needed for an acknowledgement.
@@ -108,7 +109,7 @@ pub enum Command {
         node_id: u64,
         /// Generation that the caller means.
         generation: u64,
-        /// Its disk is lost: see [`State::given_up`](crate::state::State::given_up).
+        /// Its disk is lost: see [`State::declared_dead`](crate::state::State::given_up).
         #[serde(default)]
         lost: bool,
     },
@@ -162,7 +163,8 @@ pub enum Command {
     /// Forgets the records of a partition before an offset, which its leader has checked.
     DeleteRecords {
         /// Id of the partition.
-        topic_id: u64,
+        #[serde(rename = "topic_id")]
+        partition_id: u64,
         /// First offset to keep.
         upto: Offset,
     },
@@ -178,7 +180,7 @@ pub enum Command {
         /// The segments.
         segments: Vec<SegmentAt>,
         /// Who recovers each of them. Proposers leave it empty, the Raft leader fills it in.
-        recoverers: Vec<Run>,
+        recoverers: Vec<Incarnation>,
     },
     /// Closes N at its count and opens N+1 at epoch+1 in one step.
     SealAndOpen {
@@ -191,7 +193,8 @@ pub enum Command {
     SetReplicas {
         /// The run that asks. Refused once its node has started anew: the next run may have removed by then what
         /// this one had fetched.
-        run_id: u64,
+        #[serde(rename = "run_id")]
+        incarnation_id: u64,
         /// The segment.
         uid: SegmentUid,
         /// The copies that the caller knows.
@@ -213,7 +216,8 @@ pub enum Command {
     /// Forgets sealed segments that end at or below an offset.
     Trim {
         /// Topic id.
-        topic_id: u64,
+        #[serde(rename = "topic_id")]
+        partition_id: u64,
         /// First offset to keep (rounded down to a segment's start).
         upto: Offset,
         /// Number of the command that last changed the settings by which the segments are to go: newer ones may keep

@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 use walrus_common::types::Offset;
 
-use super::{Phase, TopicConfig, TopicInfo};
+use super::{PartitionInfo, Phase, TopicConfig};
 
 /// Records of one append at most: a frame has less than 4 GiB, and each record takes 4 bytes of it.
 const APPEND_RECORDS_MAX: u64 = 1 << 30;
@@ -37,11 +37,11 @@ impl TopicConfig {
     }
 }
 
-impl TopicInfo {
+impl PartitionInfo {
     /// First offset that retention has left. Records that were lost do not move it.
     pub fn first_offset(&self) -> Offset {
         let first = self.segments[0].base_offset;
-        self.lost.first().map_or(first, |loss| loss.from.min(first)).max(self.kept_from)
+        self.lost.first().map_or(first, |loss| loss.from.min(first)).max(self.log_start_offset)
     }
 
     /// Records from `position` up to `tail`. Offsets in a gap are none.

@@ -22,7 +22,7 @@ mod topics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{AckPolicy, Offset, Rotation, SegmentUid, Tier};
+use walrus_common::types::{AckPolicy, Durability, Offset, Rotation, SegmentUid};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
@@ -42,7 +42,8 @@ pub struct TopicConfig {
     /// Copies asked for; an opening takes at most as many as there are nodes.
     pub replicas: u32,
     /// What an acknowledgement promises.
-    pub tier: Tier,
+    #[serde(rename = "tier")]
+    pub durability: Durability,
     /// How many copies it waits for.
     #[serde(default)]
     pub acks: AckPolicy,
@@ -63,11 +64,12 @@ fn one() -> u32 {
 /// One run of one node's process. A process draws its run id when it starts, so what an earlier
 /// run led or was recovering does not belong to a later one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Run {
+pub struct Incarnation {
     /// Node id; 0 while nobody is chosen.
     pub node_id: u64,
     /// Random id of the run.
-    pub run_id: u64,
+    #[serde(rename = "run_id")]
+    pub incarnation_id: u64,
 }
 
 /// A node as the cluster knows it.
@@ -79,7 +81,8 @@ pub struct NodeInfo {
     /// Disk id of its data directory, in hexadecimal.
     pub disk_id: String,
     /// Run id of its last start.
-    pub run_id: u64,
+    #[serde(rename = "run_id")]
+    pub incarnation_id: u64,
     /// `host:port` for other nodes.
     pub peer_address: String,
     /// `host:port` for clients.
@@ -105,7 +108,8 @@ pub enum Phase {
         /// Node that recovers it.
         recoverer: u64,
         /// Run of that node which may do so.
-        recoverer_run: u64,
+        #[serde(rename = "recoverer_run")]
+        recoverer_incarnation: u64,
     },
     /// Ends for ever after `count` records.
     Sealed {
@@ -130,7 +134,8 @@ pub struct SegmentInfo {
     /// The one node that appends.
     pub leader: u64,
     /// The one run of that node which may do so.
-    pub leader_run: u64,
+    #[serde(rename = "leader_run")]
+    pub leader_incarnation: u64,
     /// The copies, leader included.
     pub replicas: Vec<Replica>,
     /// Copies that must store a record before it is acknowledged (with [`AckPolicy::All`] the others
@@ -164,7 +169,7 @@ pub struct CursorInfo {
 
 /// A partition, with the settings of its topic: its chain, its cursors. (A topic of one partition is the same as that.)
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicInfo {
+pub struct PartitionInfo {
     /// Number of the command that created it; never reused.
     pub id: u64,
     /// Settings.
@@ -182,7 +187,8 @@ pub struct TopicInfo {
     pub first_generation: u64,
     /// Records before this offset were deleted one by one, so to speak: their segment may still be there.
     #[serde(default)]
-    pub kept_from: Offset,
+    #[serde(rename = "kept_from")]
+    pub log_start_offset: Offset,
     /// What is missing, in order, as far as retention has not passed it.
     #[serde(default)]
     pub lost: Vec<Loss>,
@@ -193,7 +199,7 @@ pub struct TopicInfo {
     pub changed: u64,
 }
 
-impl TopicInfo {
+impl PartitionInfo {
     /// The last segment: open, or being sealed.
     pub fn last(&self) -> &SegmentInfo {
         // A topic is created with a segment, and closing one opens the next in the same step.
@@ -219,11 +225,12 @@ pub struct State {
     pub leaving: BTreeSet<u64>,
     /// Those of them whose disks are lost, as an operator says. If they are silent as well, nobody waits for them.
     #[serde(default)]
-    pub given_up: BTreeSet<u64>,
+    #[serde(rename = "given_up")]
+    pub declared_dead: BTreeSet<u64>,
     /// Newest generation of every node id that was ever registered, also of those that left.
     pub(crate) generations: BTreeMap<u64, u64>,
     /// Partitions by name: see [`partition_name`].
-    pub topics: BTreeMap<String, TopicInfo>,
+    pub topics: BTreeMap<String, PartitionInfo>,
     /// Name by topic id.
     pub(crate) names: BTreeMap<u64, String>,
 }
@@ -245,7 +252,7 @@ impl State {
             Command::ConfigureTopic { name, id, configured, changes } => {
                 self.configure_topic(name, *id, *configured, changes)
             }
-            Command::DeleteRecords { topic_id, upto } => self.delete_records(*topic_id, *upto),
+            Command::DeleteRecords { partition_id, upto } => self.delete_records(*partition_id, *upto),
             Command::DeleteTopic { name, id } => self.delete_topic(name, *id),
             Command::BeginSeal { segments, recoverers } => {
                 let recoverer = |index: usize| recoverers.get(index).copied().unwrap_or_default();
@@ -255,15 +262,20 @@ impl State {
             Command::SealAndOpen { closings, at_ms } => {
                 Outcome::Applied(closings.iter().map(|closing| self.seal_and_open(closing, *at_ms)).collect())
             }
-            Command::SetReplicas { run_id, uid, from, to } => {
-                let proposer = self.nodes.iter().find(|(_, node)| node.run_id == *run_id).map(|(node_id, _)| *node_id);
+            Command::SetReplicas { incarnation_id, uid, from, to } => {
+                let proposer = self
+                    .nodes
+                    .iter()
+                    .find(|(_, node)| node.incarnation_id == *incarnation_id)
+                    .map(|(node_id, _)| *node_id);
                 proposer.map_or(Outcome::Stale, |proposer| self.set_replicas(proposer, *uid, from, to))
             }
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
-            Command::Trim { topic_id, upto, configured } => {
-                let is_meant = |(_, topic): (_, &TopicInfo)| configured.is_none_or(|known| known == topic.configured);
-                if self.topic_by_id(*topic_id).is_some_and(is_meant) {
-                    self.trim(*topic_id, *upto)
+            Command::Trim { partition_id, upto, configured } => {
+                let is_meant =
+                    |(_, topic): (_, &PartitionInfo)| configured.is_none_or(|known| known == topic.configured);
+                if self.partition_by_id(*partition_id).is_some_and(is_meant) {
+                    self.trim(*partition_id, *upto)
                 } else {
                     Outcome::Stale
                 }
@@ -288,29 +300,29 @@ impl State {
     }
 
     /// The topic with this id, and its name.
-    pub fn topic_by_id(&self, id: u64) -> Option<(&str, &TopicInfo)> {
+    pub fn partition_by_id(&self, id: u64) -> Option<(&str, &PartitionInfo)> {
         let name = self.names.get(&id)?;
         self.topics.get(name).map(|topic| (name.as_str(), topic))
     }
 
-    pub(crate) fn topic_by_id_mut(&mut self, id: u64) -> Option<&mut TopicInfo> {
+    pub(crate) fn partition_by_id_mut(&mut self, id: u64) -> Option<&mut PartitionInfo> {
         self.topics.get_mut(self.names.get(&id)?)
     }
 
     /// The last segment of a topic, if it is the one meant and at that epoch.
-    fn last_at(&mut self, at: SegmentAt) -> Option<&mut TopicInfo> {
-        let topic = self.topic_by_id_mut(at.uid.topic_id)?;
+    fn last_at(&mut self, at: SegmentAt) -> Option<&mut PartitionInfo> {
+        let topic = self.partition_by_id_mut(at.uid.partition_id)?;
         let last = topic.last();
         (last.number == at.uid.number && last.epoch == at.epoch).then_some(topic)
     }
 
-    fn begin_seal(&mut self, at: SegmentAt, recoverer: Run) -> bool {
+    fn begin_seal(&mut self, at: SegmentAt, recoverer: Incarnation) -> bool {
         let changed = self.commands;
         let Some(topic) = self.last_at(at) else { return false };
         topic.changed = changed;
         let Some(last) = topic.segments.last_mut() else { return false };
         last.epoch += 1;
-        last.phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_run: recoverer.run_id };
+        last.phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_incarnation: recoverer.incarnation_id };
         true
     }
 
@@ -342,7 +354,7 @@ impl State {
     /// `proposer`: has a whole copy, if it is named.
     fn set_replicas(&mut self, proposer: u64, uid: SegmentUid, from: &[Replica], to: &[Replica]) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.topic_by_id_mut(uid.topic_id) else { return Outcome::Stale };
+        let Some(topic) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
         let segment = topic.segments.iter_mut().find(|segment| segment.number == uid.number);
         match segment {
             Some(segment) if matches!(segment.phase, Phase::Sealed { .. }) && segment.replicas == from => {
@@ -358,7 +370,7 @@ impl State {
 
     fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.topic_by_id_mut(uid.topic_id) else { return Outcome::Stale };
+        let Some(topic) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
         let meant = topic.segments.iter().position(|segment| {
             let as_known = matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count);
             segment.number == uid.number && as_known && segment.replicas == replicas
@@ -369,9 +381,9 @@ impl State {
         Outcome::Applied(vec![true])
     }
 
-    pub(crate) fn trim(&mut self, topic_id: u64, upto: Offset) -> Outcome {
+    pub(crate) fn trim(&mut self, partition_id: u64, upto: Offset) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.topic_by_id_mut(topic_id) else { return Outcome::Stale };
+        let Some(topic) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
         let expired = topic
             .segments
             .iter()
@@ -437,7 +449,7 @@ pub(crate) fn open_segment(
         base_offset,
         epoch,
         leader: placement.leader,
-        leader_run: placement.leader_run,
+        leader_incarnation: placement.leader_incarnation,
         replicas: placement.replicas.clone(),
         write_quorum: placement.write_quorum,
         phase: Phase::Open,
@@ -449,7 +461,7 @@ pub(crate) fn open_segment(
 
 /// Within its generation a cursor only advances, and never past `limit`. One that stays where it is may have
 /// been used all the same.
-fn move_cursors(topic: &mut TopicInfo, moves: &[CursorMove], limit: Offset) {
+fn move_cursors(topic: &mut PartitionInfo, moves: &[CursorMove], limit: Offset) {
     for CursorMove { group, cursor } in moves {
         let current = topic.cursor(group);
         let advances = cursor.offset > current.offset && cursor.offset <= limit;

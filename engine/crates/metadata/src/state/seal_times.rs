@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::Offset;
 
-use super::{Phase, SegmentInfo, TopicInfo};
+use super::{PartitionInfo, Phase, SegmentInfo};
 
 /// The clocks of two nodes may differ by this much without one being wrong.
 const SKEW_MS_MAX: u64 = 60_000;
@@ -26,7 +26,7 @@ pub struct SealTimes {
 
 impl SealTimes {
     /// As of `now_ms`. Where less than eight minutes matter (`limit_ms`), clocks may differ by less.
-    pub fn of(info: &TopicInfo, now_ms: u64, limit_ms: u64) -> Self {
+    pub fn of(info: &PartitionInfo, now_ms: u64, limit_ms: u64) -> Self {
         let skew_ms = SKEW_MS_MAX.min(limit_ms / 8);
         let (mut ended, mut last_is_known) = (Vec::with_capacity(info.segments.len()), false);
         let (mut latest, mut waiting) = (0, Vec::new());
@@ -71,7 +71,7 @@ impl Candidate {
     }
 
     /// In order, as far as the seals tell. Records bear the times of their producers, whose clocks may be ahead.
-    pub fn all(info: &TopicInfo, now_ms: u64, time_ms: u64) -> VecDeque<Candidate> {
+    pub fn all(info: &PartitionInfo, now_ms: u64, time_ms: u64) -> VecDeque<Candidate> {
         let sealed = SealTimes::of(info, now_ms, u64::MAX).ended.into_iter();
         let ends = sealed.chain([(Offset(u64::MAX), u64::MAX)]);
         let candidate = |(segment, (end, ended_ms)): (&SegmentInfo, (Offset, u64))| {

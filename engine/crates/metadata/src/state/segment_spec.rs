@@ -15,12 +15,12 @@ pub fn record_bytes(file_bytes: u64) -> u64 {
 }
 
 /// What the store needs to know about a segment.
-pub fn segment_spec(topic_id: u64, config: &TopicConfig, segment: &SegmentInfo) -> SegmentSpec {
+pub fn segment_spec(partition_id: u64, config: &TopicConfig, segment: &SegmentInfo) -> SegmentSpec {
     let share_of_kept = config.retention_bytes.map_or(u64::MAX, |kept| DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1));
     SegmentSpec {
-        uid: SegmentUid { topic_id, number: segment.number },
+        uid: SegmentUid { partition_id, number: segment.number },
         epoch: segment.epoch,
-        tier: config.tier,
+        durability: config.durability,
         segment_entries: config.segment_entries,
         segment_bytes: config.segment_bytes.min(share_of_kept),
     }

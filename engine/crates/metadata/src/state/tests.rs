@@ -9,7 +9,7 @@ fn config() -> TopicConfig {
         rotation: Rotation::Always,
         compact: false,
         replicas: 1,
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         acks: AckPolicy::Quorum,
         segment_entries: 10,
         segment_bytes: 1000,
@@ -19,15 +19,20 @@ fn config() -> TopicConfig {
 }
 
 fn placement() -> Placement {
-    Placement { leader: 1, leader_run: 7, replicas: vec![Replica { node_id: 1, disk_id: "d".into() }], write_quorum: 1 }
+    Placement {
+        leader: 1,
+        leader_incarnation: 7,
+        replicas: vec![Replica { node_id: 1, disk_id: "d".into() }],
+        write_quorum: 1,
+    }
 }
 
 pub(crate) fn create(name: &str) -> Command {
     Command::CreateTopic { name: name.into(), config: config(), placement: placement(), others: Vec::new(), at_ms: 5 }
 }
 
-fn at(topic_id: u64, number: u64, epoch: u64) -> SegmentAt {
-    SegmentAt { uid: SegmentUid { topic_id, number }, epoch }
+fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
+    SegmentAt { uid: SegmentUid { partition_id, number }, epoch }
 }
 
 fn seal(segment: SegmentAt, count: u64) -> Command {
@@ -54,7 +59,7 @@ fn seal_with_loss(segment: SegmentAt, count: u64) -> Command {
 }
 
 fn record_loss(number: u64, count: u64, left: u64) -> Command {
-    let uid = SegmentUid { topic_id: 1, number };
+    let uid = SegmentUid { partition_id: 1, number };
     Command::RecordLoss { uid, replicas: placement().replicas, count, left }
 }
 
@@ -68,7 +73,7 @@ pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command 
     let info = NodeInfo {
         generation,
         disk_id: disk_id.into(),
-        run_id: 1,
+        incarnation_id: 1,
         peer_address: "p".into(),
         client_address: "c".into(),
     };
@@ -190,14 +195,14 @@ fn what_no_copy_of_a_sealed_segment_holds_is_a_gap_and_nothing_else_moves() {
     assert_eq!(topic.lost, [Loss { from: Offset(6), next: Offset(20), exact: true }]);
     assert_eq!(topic.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 3]);
     assert_eq!(topic.last(), &before);
-    state.apply(&Command::Trim { topic_id: 1, upto: Offset(6), configured: None });
+    state.apply(&Command::Trim { partition_id: 1, upto: Offset(6), configured: None });
     assert_eq!(
         (state.topics["t"].first_offset(), state.topics["t"].lost.len()),
         (Offset(6), 1),
         "readers may stand there"
     );
     state.apply(&seal(at(1, 3, 3), 10));
-    state.apply(&Command::Trim { topic_id: 1, upto: Offset(30), configured: None });
+    state.apply(&Command::Trim { partition_id: 1, upto: Offset(30), configured: None });
     assert_eq!((state.topics["t"].first_offset(), state.topics["t"].lost.len()), (Offset(30), 0));
 }
 
@@ -209,8 +214,8 @@ fn a_name_belongs_to_one_topic_at_a_time_and_an_id_to_one_for_ever() {
     assert_eq!(outcomes[2], Outcome::Stale);
     assert_eq!(outcomes[4], Outcome::Created(5));
     assert_eq!(outcomes[5], Outcome::Stale);
-    assert_eq!(state.topic_by_id(5).map(|(name, _)| name), Some("t"));
-    assert!(state.topic_by_id(1).is_none());
+    assert_eq!(state.partition_by_id(5).map(|(name, _)| name), Some("t"));
+    assert!(state.partition_by_id(1).is_none());
 }
 
 #[test]
@@ -308,19 +313,19 @@ fn a_group_that_stays_where_it_is_was_used_all_the_same_and_one_that_is_new_is_n
 
 #[test]
 fn an_opening_and_a_recovery_name_the_run() {
-    let recoverer = Run { node_id: 2, run_id: 9 };
+    let recoverer = Incarnation { node_id: 2, incarnation_id: 9 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: vec![recoverer] };
     let (state, _) = run(&[create("t"), fence]);
-    assert_eq!(state.topics["t"].last().leader_run, 7);
-    assert_eq!(state.topics["t"].last().phase, Phase::Sealing { recoverer: 2, recoverer_run: 9 });
+    assert_eq!(state.topics["t"].last().leader_incarnation, 7);
+    assert_eq!(state.topics["t"].last().phase, Phase::Sealing { recoverer: 2, recoverer_incarnation: 9 });
 }
 
 #[test]
 fn only_the_copies_of_a_sealed_segment_change_and_only_from_what_the_caller_knows() {
     let (from, to) = (placement().replicas, vec![Replica { node_id: 2, disk_id: "e".into() }]);
-    let change_by = |run_id, number, from: &[Replica]| Command::SetReplicas {
-        run_id,
-        uid: SegmentUid { topic_id: 1, number },
+    let change_by = |incarnation_id, number, from: &[Replica]| Command::SetReplicas {
+        incarnation_id,
+        uid: SegmentUid { partition_id: 1, number },
         from: from.to_vec(),
         to: to.clone(),
     };
@@ -347,16 +352,16 @@ fn a_copy_counts_as_short_until_its_own_node_says_otherwise() {
     closings[0].short = vec![1, 2];
     let (mut state, _) = run(&[create("t"), Command::SealAndOpen { closings, at_ms }, register(1, 0, "d")]);
     let copies = placement().replicas;
-    let run_id = state.nodes[&1].run_id;
-    let uid = SegmentUid { topic_id: 1, number: 1 };
+    let incarnation_id = state.nodes[&1].incarnation_id;
+    let uid = SegmentUid { partition_id: 1, number: 1 };
     assert_eq!(state.topics["t"].segments[0].short, [1, 2]);
-    state.apply(&Command::SetReplicas { run_id, uid, from: copies.clone(), to: copies });
+    state.apply(&Command::SetReplicas { incarnation_id, uid, from: copies.clone(), to: copies });
     assert!(state.topics["t"].segments[0].short.is_empty(), "node 2 is not of the set");
 }
 
 #[test]
 fn trimming_removes_whole_sealed_segments_only() {
-    let trim = |upto| Command::Trim { topic_id: 1, upto: Offset(upto), configured: None };
+    let trim = |upto| Command::Trim { partition_id: 1, upto: Offset(upto), configured: None };
     let (state, outcomes) =
         run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10), trim(9), trim(19), trim(999)]);
     assert_eq!(outcomes[3], Outcome::Stale);
@@ -374,7 +379,7 @@ fn what_newer_settings_keep_is_not_trimmed_by_older_ones() {
         configured: Some(0),
         changes: vec![ConfigChange::RetentionMs(None)],
     };
-    let trim = |configured| Command::Trim { topic_id: 1, upto: Offset(10), configured: Some(configured) };
+    let trim = |configured| Command::Trim { partition_id: 1, upto: Offset(10), configured: Some(configured) };
     let (_, outcomes) = run(&[create("t"), seal(at(1, 1, 1), 10), keep, trim(0), trim(3)]);
     assert_eq!(outcomes[3..], [Outcome::Stale, Outcome::Applied(vec![true])]);
 }
@@ -391,8 +396,8 @@ fn any_command() -> impl Strategy<Value = Command> {
         segment.clone().prop_map(|segment| Command::BeginSeal { segments: vec![segment], recoverers: Vec::new() }),
         (segment.clone(), 0..30u64, 0..3u64)
             .prop_map(|(segment, offset, generation)| move_to(segment, offset, generation)),
-        (1..6u64, 0..30u64).prop_map(|(topic_id, upto)| Command::Trim {
-            topic_id,
+        (1..6u64, 0..30u64).prop_map(|(partition_id, upto)| Command::Trim {
+            partition_id,
             upto: Offset(upto),
             configured: None
         }),

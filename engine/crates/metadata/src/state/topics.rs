@@ -7,7 +7,7 @@ use std::iter;
 
 use walrus_common::types::{Offset, partition_name};
 
-use super::{ConfigChange, Outcome, Placement, State, TopicConfig, TopicInfo, open_segment};
+use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
 
 impl TopicConfig {
     fn change(&mut self, change: ConfigChange) {
@@ -42,14 +42,14 @@ impl State {
     }
 
     fn create_partition(&mut self, name: String, id: u64, config: &TopicConfig, placement: &Placement, at_ms: u64) {
-        let topic = TopicInfo {
+        let topic = PartitionInfo {
             id,
             config: config.clone(),
             segments: vec![open_segment(1, Offset::default(), 1, placement, at_ms)],
             cursors: BTreeMap::new(),
             first_generation: 0,
             configured: 0,
-            kept_from: Offset::default(),
+            log_start_offset: Offset::default(),
             lost: Vec::new(),
             losses: 0,
             changed: id,
@@ -59,7 +59,7 @@ impl State {
     }
 
     /// The partitions of a topic, in order, with their names.
-    pub fn partitions(&self, topic: &str) -> impl Iterator<Item = (String, &TopicInfo)> {
+    pub fn partitions(&self, topic: &str) -> impl Iterator<Item = (String, &PartitionInfo)> {
         let count = self.topics.get(topic).map_or(0, |info| info.config.partitions);
         let names = (0..count).map(move |number| partition_name(topic, number));
         names.filter_map(|name| self.topics.get(&name).map(|info| (name, info)))
@@ -96,7 +96,8 @@ impl State {
         configured: Option<u64>,
         changes: &[ConfigChange],
     ) -> Outcome {
-        let is_meant = |topic: &TopicInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
+        let is_meant =
+            |topic: &PartitionInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
         if !self.topics.get(name).is_some_and(is_meant) {
             return Outcome::Stale;
         }
@@ -116,12 +117,12 @@ impl State {
         }
     }
 
-    pub(crate) fn delete_records(&mut self, topic_id: u64, upto: Offset) -> Outcome {
+    pub(crate) fn delete_records(&mut self, partition_id: u64, upto: Offset) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.topic_by_id_mut(topic_id) else { return Outcome::Stale };
-        topic.kept_from = topic.kept_from.max(upto);
+        let Some(topic) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
+        topic.log_start_offset = topic.log_start_offset.max(upto);
         topic.changed = changed;
-        self.trim(topic_id, upto);
+        self.trim(partition_id, upto);
         Outcome::Applied(vec![true])
     }
 

@@ -26,9 +26,9 @@ const LATER: Duration = Duration::from_millis(20);
 
 /// Wakes the task that writes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Bell(Arc<Notify>);
+pub(crate) struct EventFd(Arc<Notify>);
 
-impl Bell {
+impl EventFd {
     pub(crate) fn ring(&self) {
         self.0.notify_one();
     }
@@ -51,11 +51,11 @@ impl UnderWay {
 }
 
 /// How writers are woken.
-pub(crate) type Waking = Bell;
+pub(crate) type Waking = EventFd;
 
 /// The queue in front of the writer.
 pub(crate) fn make_queue(_config: &StoreConfig, _disk: &dyn Disk) -> (Queue, Waking) {
-    let bell = Bell::default();
+    let bell = EventFd::default();
     (Queue::new(Some(bell.clone())), bell)
 }
 
@@ -101,7 +101,7 @@ impl Threads {
     }
 }
 
-async fn write(shared: Arc<Shared>, bell: Bell) {
+async fn write(shared: Arc<Shared>, bell: EventFd) {
     let mut journal = journal::Writer::new(Arc::clone(&shared));
     loop {
         begin_all(&shared);

@@ -77,7 +77,7 @@ pub(crate) fn make_queue(config: &StoreConfig, disk: &dyn Disk) -> (Queue, Wakin
     if config.disable_io_uring || !disk.is_real() || !uring::is_available() {
         return (Queue::new(None), None);
     }
-    match eventfd::Bell::new() {
+    match eventfd::EventFd::new() {
         Ok(bell) => {
             let fd = bell.fd();
             (Queue::new(Some(bell)), Some(fd))

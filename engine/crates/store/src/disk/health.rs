@@ -2,7 +2,7 @@
 //!
 //! A node that talks but cannot store must not keep its topics from others. So it asks for no lease
 //! while its disk hangs, and says with each request for one whether it takes records
-//! (`metadata/fitness.rs`).
+//! (`metadata/self_check.rs`).
 
 use std::fs::OpenOptions;
 use std::io::{self, IoSlice};
@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use walrus_common::platform::clock;
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::lock::lock;
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 
 use super::segment_files;
 use super::segment_files::Files;
-use super::stall_detector::{Beat, Pulse};
+use super::stall_detector::{IoGuard, StallDetector};
 use crate::StoreError;
 
 /// Between a failed write and the next trial; doubles each time that a trial has promised too much.
@@ -33,9 +33,9 @@ const PAUSES_OF_TRUST: u32 = 10;
 #[derive(Debug, Default)]
 pub struct Health {
     /// Writes that end in the page cache.
-    cached: Arc<Pulse>,
+    cached: Arc<StallDetector>,
     /// Writes that are flushed.
-    synced: Arc<Pulse>,
+    synced: Arc<StallDetector>,
     refuses: AtomicBool,
     refusal: Mutex<Refusal>,
 }
@@ -51,14 +51,14 @@ struct Refusal {
 
 impl Health {
     /// A write begins.
-    pub(crate) fn begin(&self, tier: Tier) -> Beat {
-        self.pulse(tier).begin()
+    pub(crate) fn begin(&self, durability: Durability) -> IoGuard {
+        self.stall_detector(durability).begin()
     }
 
-    pub(crate) fn pulse(&self, tier: Tier) -> &Arc<Pulse> {
-        match tier {
-            Tier::PageCache => &self.cached,
-            Tier::Synced => &self.synced,
+    pub(crate) fn stall_detector(&self, durability: Durability) -> &Arc<StallDetector> {
+        match durability {
+            Durability::PageCache => &self.cached,
+            Durability::Synced => &self.synced,
         }
     }
 

@@ -147,7 +147,7 @@ impl Files {
 
     /// Where the segment's file is.
     pub fn path(&self, uid: SegmentUid) -> PathBuf {
-        self.dir.join(format!("{:016x}-{:010}.seg", uid.topic_id, uid.number))
+        self.dir.join(format!("{:016x}-{:010}.seg", uid.partition_id, uid.number))
     }
 
     /// The existing file of a segment.
@@ -241,7 +241,7 @@ impl Files {
 
 fn parse_name(name: &str) -> Option<SegmentUid> {
     let (topic, number) = name.strip_suffix(".seg")?.split_once('-')?;
-    Some(SegmentUid { topic_id: u64::from_str_radix(topic, 16).ok()?, number: number.parse().ok()? })
+    Some(SegmentUid { partition_id: u64::from_str_radix(topic, 16).ok()?, number: number.parse().ok()? })
 }
 
 /// Free bytes for us on a directory's file system; 0 if that cannot be told.
@@ -268,8 +268,8 @@ mod tests {
     fn keeps_few_descriptors_and_finds_all_files() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path().join("segments"), 8).unwrap();
-        for topic_id in 0..50 {
-            files.create(SegmentUid { topic_id, number: 1 }).unwrap();
+        for partition_id in 0..50 {
+            files.create(SegmentUid { partition_id, number: 1 }).unwrap();
         }
         assert!(lock(&files.open).files.len() <= 8);
         let listed = files.list().unwrap();
@@ -290,7 +290,7 @@ mod tests {
     fn a_large_file_has_lost_its_name_at_once_and_goes_later_also_after_a_crash() {
         use walrus_common::platform::disk::{Disk, RealDisk};
         let dir = tempfile::tempdir().unwrap();
-        let (uid, older) = (SegmentUid { topic_id: 1, number: 1 }, dir.path().join("older.removed"));
+        let (uid, older) = (SegmentUid { partition_id: 1, number: 1 }, dir.path().join("older.removed"));
         File::create(&older).unwrap();
         let files = Files::open(dir.path().to_owned(), 8).unwrap();
         RealDisk.reserve(&files.create(uid).unwrap(), 0, LARGE_BYTES).unwrap();
@@ -306,7 +306,7 @@ mod tests {
     fn a_removed_file_is_not_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path().join("segments"), 8).unwrap();
-        let uid = SegmentUid { topic_id: 1, number: 1 };
+        let uid = SegmentUid { partition_id: 1, number: 1 };
         let (opened, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         let mut ghosts = 0;
         std::thread::scope(|scope| {

@@ -23,7 +23,7 @@ pub const HANGS_AFTER: Duration = Duration::from_millis(1000);
 
 /// Operations of one kind on one disk.
 #[derive(Debug, Default)]
-pub struct Pulse {
+pub struct StallDetector {
     /// Where operations begin now.
     slot: AtomicUsize,
     begun: [AtomicU64; 2],
@@ -41,17 +41,17 @@ struct Seen {
 
 /// An operation that is under way, until this is dropped.
 #[derive(Debug)]
-pub struct Beat {
-    pulse: Arc<Pulse>,
+pub struct IoGuard {
+    stall_detector: Arc<StallDetector>,
     slot: usize,
 }
 
-impl Pulse {
+impl StallDetector {
     /// An operation begins.
-    pub fn begin(self: &Arc<Self>) -> Beat {
+    pub fn begin(self: &Arc<Self>) -> IoGuard {
         let slot = self.slot.load(Ordering::Relaxed);
         self.begun[slot].fetch_add(1, Ordering::Relaxed);
-        Beat { pulse: Arc::clone(self), slot }
+        IoGuard { stall_detector: Arc::clone(self), slot }
     }
 
     /// Has nothing ended for [`HANGS_AFTER`], though something was under way all the time? To be asked
@@ -72,9 +72,9 @@ impl Pulse {
     }
 }
 
-impl Drop for Beat {
+impl Drop for IoGuard {
     fn drop(&mut self) {
-        self.pulse.ended[self.slot].fetch_add(1, Ordering::Release);
+        self.stall_detector.ended[self.slot].fetch_add(1, Ordering::Release);
     }
 }
 
@@ -89,46 +89,46 @@ mod tests {
     }
 
     /// Looks regularly in `from..to`, in milliseconds; whether the last look found that it hangs.
-    fn look(pulse: &Pulse, from: u64, to: u64) -> bool {
-        (from..to).step_by(LOOK_MS as usize).fold(false, |_, ms| pulse.hangs(at(ms)))
+    fn look(stall_detector: &StallDetector, from: u64, to: u64) -> bool {
+        (from..to).step_by(LOOK_MS as usize).fold(false, |_, ms| stall_detector.hangs(at(ms)))
     }
 
     #[test]
     fn what_never_ends_is_noticed_and_its_end_is() {
-        let pulse = Arc::new(Pulse::default());
-        assert!(!look(&pulse, 0, 5000), "nothing is under way");
-        let hanging = pulse.begin();
-        assert!(!look(&pulse, 5000, 6000));
-        assert!(look(&pulse, 6000, 6000 + 2 * LOOK_MS), "for a second nothing has ended");
-        let behind = pulse.begin();
-        assert!(look(&pulse, 6200, 9000));
+        let stall_detector = Arc::new(StallDetector::default());
+        assert!(!look(&stall_detector, 0, 5000), "nothing is under way");
+        let hanging = stall_detector.begin();
+        assert!(!look(&stall_detector, 5000, 6000));
+        assert!(look(&stall_detector, 6000, 6000 + 2 * LOOK_MS), "for a second nothing has ended");
+        let behind = stall_detector.begin();
+        assert!(look(&stall_detector, 6200, 9000));
         drop(hanging);
-        assert!(!pulse.hangs(at(9000)));
+        assert!(!stall_detector.hangs(at(9000)));
         drop(behind);
-        assert!(!look(&pulse, 9100, 20_000));
+        assert!(!look(&stall_detector, 9100, 20_000));
     }
 
     #[test]
     fn a_slow_disk_does_not_hang() {
-        let pulse = Arc::new(Pulse::default());
-        let _long = pulse.begin();
+        let stall_detector = Arc::new(StallDetector::default());
+        let _long = stall_detector.begin();
         for second in 0..10 {
-            let short = pulse.begin();
-            assert!(!look(&pulse, second * 1000, second * 1000 + 900));
+            let short = stall_detector.begin();
+            assert!(!look(&stall_detector, second * 1000, second * 1000 + 900));
             drop(short);
         }
-        assert!(look(&pulse, 10_000, 11_200), "now only the long one is left");
+        assert!(look(&stall_detector, 10_000, 11_200), "now only the long one is left");
     }
 
     #[test]
     fn a_disk_that_is_always_at_work_does_not_hang() {
-        let pulse = Arc::new(Pulse::default());
-        let mut under_way = pulse.begin();
+        let stall_detector = Arc::new(StallDetector::default());
+        let mut under_way = stall_detector.begin();
         for ms in (0..10_000).step_by(LOOK_MS as usize) {
             // There is never a moment without an operation.
-            under_way = std::mem::replace(&mut under_way, pulse.begin());
-            drop(std::mem::replace(&mut under_way, pulse.begin()));
-            assert!(!pulse.hangs(at(ms)));
+            under_way = std::mem::replace(&mut under_way, stall_detector.begin());
+            drop(std::mem::replace(&mut under_way, stall_detector.begin()));
+            assert!(!stall_detector.hangs(at(ms)));
         }
     }
 }

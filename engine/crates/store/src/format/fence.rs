@@ -32,7 +32,7 @@ impl FenceEntry {
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, FENCE_MAGIC);
-        put_u64(&mut out, 8, self.uid.topic_id);
+        put_u64(&mut out, 8, self.uid.partition_id);
         put_u64(&mut out, 16, self.uid.number);
         put_u64(&mut out, 24, self.promised);
         put_u64(&mut out, 32, self.whole_since);
@@ -55,7 +55,7 @@ impl FenceEntry {
         }
         let flags = u64_at(bytes, 40);
         Ok(FenceEntry {
-            uid: SegmentUid { topic_id: u64_at(bytes, 8), number: u64_at(bytes, 16) },
+            uid: SegmentUid { partition_id: u64_at(bytes, 8), number: u64_at(bytes, 16) },
             promised: u64_at(bytes, 24),
             whole_since: u64_at(bytes, 32),
             damaged: flags & 1 != 0,

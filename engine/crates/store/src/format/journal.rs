@@ -82,7 +82,7 @@ impl PartHeader {
     /// As it lies on disk.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
-        put_u64(&mut out, 0, self.uid.topic_id);
+        put_u64(&mut out, 0, self.uid.partition_id);
         put_u64(&mut out, 8, self.uid.number);
         put_u64(&mut out, 16, self.position);
         put_u32(&mut out, 24, self.length);
@@ -95,7 +95,7 @@ impl PartHeader {
             return Err(FormatError::Short);
         }
         Ok(PartHeader {
-            uid: SegmentUid { topic_id: u64_at(bytes, 0), number: u64_at(bytes, 8) },
+            uid: SegmentUid { partition_id: u64_at(bytes, 0), number: u64_at(bytes, 8) },
             position: u64_at(bytes, 16),
             length: u32_at(bytes, 24),
         })

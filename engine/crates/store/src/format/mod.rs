@@ -66,7 +66,7 @@ mod journal;
 mod segment;
 
 use crc_fast::{CrcAlgorithm, Digest};
-use walrus_common::records::Form;
+use walrus_common::records::RecordFormat;
 
 pub use self::fence::FenceEntry;
 pub use self::journal::{PartHeader, RoundHeader};
@@ -79,7 +79,7 @@ pub const STORE_VERSION: u32 = 3;
 pub const STORE_VERSION_MIN: u32 = 2;
 /// Version of every layout in this file but batches of Kafka's records.
 const FORMAT_VERSION: u32 = 2;
-/// Version of a batch that holds record batches of Kafka ([`Form::Kafka`]).
+/// Version of a batch that holds record batches of Kafka ([`RecordFormat::Kafka`]).
 const KAFKA_BATCH_VERSION: u32 = 3;
 /// Where the first batch of a segment file starts.
 pub const DATA_START: u64 = 4096;
@@ -155,18 +155,18 @@ fn check_start(bytes: &[u8], length: usize, magic: u32) -> Result<(), FormatErro
 }
 
 /// The form of a batch's records, which its version tells.
-fn form_of(version: u32) -> Result<Form, FormatError> {
+fn form_of(version: u32) -> Result<RecordFormat, FormatError> {
     match version {
-        FORMAT_VERSION => Ok(Form::Plain),
-        KAFKA_BATCH_VERSION => Ok(Form::Kafka),
+        FORMAT_VERSION => Ok(RecordFormat::Plain),
+        KAFKA_BATCH_VERSION => Ok(RecordFormat::Kafka),
         other => Err(FormatError::Version(other)),
     }
 }
 
-fn version_of(form: Form) -> u32 {
+fn version_of(form: RecordFormat) -> u32 {
     match form {
-        Form::Plain => FORMAT_VERSION,
-        Form::Kafka => KAFKA_BATCH_VERSION,
+        RecordFormat::Plain => FORMAT_VERSION,
+        RecordFormat::Kafka => KAFKA_BATCH_VERSION,
     }
 }
 

@@ -1,7 +1,7 @@
 //! What lies in a segment file: its header, the flushed mark, batches, and the footer once it is sealed.
 
-use walrus_common::records::Form;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{Durability, SegmentUid};
 
 use super::{
     BATCH_HEADER_BYTES, Crc, FOOTER_BYTES, FORMAT_VERSION, FormatError, INDEX_ENTRY_BYTES, check_start, check_version,
@@ -21,7 +21,7 @@ pub struct FileHeader {
     /// Epoch of its leader.
     pub epoch: u64,
     /// Tier of its acknowledgements.
-    pub tier: Tier,
+    pub durability: Durability,
 }
 
 impl FileHeader {
@@ -33,10 +33,10 @@ impl FileHeader {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, FILE_MAGIC);
         put_u32(&mut out, 4, FORMAT_VERSION);
-        put_u64(&mut out, 12, self.uid.topic_id);
+        put_u64(&mut out, 12, self.uid.partition_id);
         put_u64(&mut out, 20, self.uid.number);
         put_u64(&mut out, 28, self.epoch);
-        out[44] = u8::from(self.tier == Tier::Synced);
+        out[44] = u8::from(self.durability == Durability::Synced);
         let crc = Crc::of(&out[12..]);
         put_u32(&mut out, 8, crc);
         out
@@ -51,9 +51,9 @@ impl FileHeader {
             return Err(FormatError::Checksum);
         }
         Ok(FileHeader {
-            uid: SegmentUid { topic_id: u64_at(bytes, 12), number: u64_at(bytes, 20) },
+            uid: SegmentUid { partition_id: u64_at(bytes, 12), number: u64_at(bytes, 20) },
             epoch: u64_at(bytes, 28),
-            tier: if bytes[44] == 1 { Tier::Synced } else { Tier::PageCache },
+            durability: if bytes[44] == 1 { Durability::Synced } else { Durability::PageCache },
         })
     }
 }
@@ -98,7 +98,7 @@ impl FlushedMark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
     /// How its records are written.
-    pub form: Form,
+    pub form: RecordFormat,
     /// CRC32C over the records and then the rest of the header.
     pub crc: u32,
     /// Bytes of the records that follow, with their prefixes, and of the filler behind them.
@@ -124,7 +124,7 @@ impl BatchHeader {
         put_u32(&mut out, 0, BATCH_MAGIC);
         put_u32(&mut out, 4, version_of(self.form));
         put_u32(&mut out, 12, self.length);
-        put_u64(&mut out, 16, self.uid.topic_id);
+        put_u64(&mut out, 16, self.uid.partition_id);
         put_u64(&mut out, 24, self.uid.number);
         put_u64(&mut out, 32, self.epoch);
         put_u64(&mut out, 40, self.base_index);
@@ -143,7 +143,7 @@ impl BatchHeader {
             form: form_of(u32_at(bytes, 4))?,
             crc: u32_at(bytes, 8),
             length: u32_at(bytes, 12),
-            uid: SegmentUid { topic_id: u64_at(bytes, 16), number: u64_at(bytes, 24) },
+            uid: SegmentUid { partition_id: u64_at(bytes, 16), number: u64_at(bytes, 24) },
             epoch: u64_at(bytes, 32),
             base_index: u64_at(bytes, 40),
             count: u32_at(bytes, 48),
@@ -203,7 +203,7 @@ impl Footer {
         put_u32(&mut footer, 0, FOOTER_MAGIC);
         put_u32(&mut footer, 4, FORMAT_VERSION);
         put_u32(&mut footer, 12, self.entries);
-        put_u64(&mut footer, 16, self.uid.topic_id);
+        put_u64(&mut footer, 16, self.uid.partition_id);
         put_u64(&mut footer, 24, self.uid.number);
         put_u64(&mut footer, 32, self.epoch);
         put_u64(&mut footer, 40, self.count);
@@ -221,7 +221,7 @@ impl Footer {
         check_start(bytes, FOOTER_BYTES, FOOTER_MAGIC)?;
         check_version(bytes)?;
         Ok(Footer {
-            uid: SegmentUid { topic_id: u64_at(bytes, 16), number: u64_at(bytes, 24) },
+            uid: SegmentUid { partition_id: u64_at(bytes, 16), number: u64_at(bytes, 24) },
             epoch: u64_at(bytes, 32),
             count: u64_at(bytes, 40),
             data_end: u64_at(bytes, 48),

@@ -1,17 +1,17 @@
 use proptest::prelude::*;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 
 use super::*;
 
 proptest! {
     #[test]
     fn batch_survives_round_trip_and_any_flipped_bit_is_noticed(
-        records in proptest::collection::vec(any::<u8>(), 0..300), topic_id: u64, number: u64, epoch: u64,
+        records in proptest::collection::vec(any::<u8>(), 0..300), partition_id: u64, number: u64, epoch: u64,
         base_index: u64, count: u32, filler: u32, timestamp_ms: u64, is_kafka: bool, flip in 12usize..364,
     ) {
-        let form = if is_kafka { Form::Kafka } else { Form::Plain };
+        let form = if is_kafka { RecordFormat::Kafka } else { RecordFormat::Plain };
         let header = BatchHeader {
-            form, crc: 0, length: records.len() as u32, uid: SegmentUid { topic_id, number }, epoch, base_index, count, filler,
+            form, crc: 0, length: records.len() as u32, uid: SegmentUid { partition_id, number }, epoch, base_index, count, filler,
             timestamp_ms,
         };
         let mut crc = Crc::new();
@@ -29,7 +29,7 @@ proptest! {
 
     #[test]
     fn footer_and_mark_survive_round_trip(index in proptest::collection::vec(any::<(u64, u64)>(), 0..50), count: u64, data_end: u64) {
-        let footer = Footer { uid: SegmentUid { topic_id: 7, number: 2 }, epoch: 3, count, data_end, entries: index.len() as u32 };
+        let footer = Footer { uid: SegmentUid { partition_id: 7, number: 2 }, epoch: 3, count, data_end, entries: index.len() as u32 };
         let bytes = footer.encode(&index);
         prop_assert_eq!(bytes.len() as u64, footer.total_bytes());
         prop_assert_eq!(Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap(), footer);
@@ -40,10 +40,10 @@ proptest! {
 
     #[test]
     fn a_fence_survives_round_trip_and_any_flipped_bit_is_noticed(
-        topic_id: u64, number: u64, promised: u64, whole_since: u64, damaged: bool, settled: Option<u64>,
+        partition_id: u64, number: u64, promised: u64, whole_since: u64, damaged: bool, settled: Option<u64>,
         forgotten: bool, flip in 0usize..512,
     ) {
-        let entry = FenceEntry { uid: SegmentUid { topic_id, number }, promised, whole_since, damaged, settled, forgotten };
+        let entry = FenceEntry { uid: SegmentUid { partition_id, number }, promised, whole_since, damaged, settled, forgotten };
         let mut bytes = entry.encode();
         prop_assert_eq!(FenceEntry::decode(&bytes), Ok(entry));
         bytes[flip / 8] ^= 1 << (flip % 8);
@@ -59,7 +59,8 @@ proptest! {
 
 #[test]
 fn file_header_of_another_version_is_named() {
-    let header = FileHeader { uid: SegmentUid { topic_id: 1, number: 1 }, epoch: 1, tier: Tier::Synced };
+    let header =
+        FileHeader { uid: SegmentUid { partition_id: 1, number: 1 }, epoch: 1, durability: Durability::Synced };
     let mut bytes = header.encode();
     assert_eq!(FileHeader::decode(&bytes), Ok(header));
     bytes[4] = 9;

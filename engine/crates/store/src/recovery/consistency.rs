@@ -22,17 +22,17 @@ use crate::write::journal;
 
 /// When directories were made, in nanoseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Births {
+pub(crate) struct CreationTimes {
     /// The data directory.
     data: u64,
     /// The directory of segments in it.
     segments: u64,
 }
 
-impl Births {
+impl CreationTimes {
     /// `None`: one is missing, or the file system does not say.
     pub(crate) fn of(dir: &Path) -> Option<Self> {
-        Some(Births { data: birth(dir)?, segments: birth(&dir.join("segments"))? })
+        Some(CreationTimes { data: birth(dir)?, segments: birth(&dir.join("segments"))? })
     }
 }
 
@@ -44,9 +44,9 @@ fn birth(dir: &Path) -> Option<u64> {
 /// Refuses a directory in which something is not what the last run left. `fences`: the mark found there.
 pub(crate) fn check(identity: &Identity, dir: &Path, fences: Option<u64>, disk: &dyn Disk) -> Result<(), StoreError> {
     let segments = dir.join("segments");
-    if let Some(known) = identity.births() {
+    if let Some(known) = identity.creation_times() {
         // A data directory that was moved as a whole is another one, and all in it is.
-        let replaced = Births::of(dir).is_some_and(|is| is.data == known.data && is.segments != known.segments);
+        let replaced = CreationTimes::of(dir).is_some_and(|is| is.data == known.data && is.segments != known.segments);
         if replaced || !segments.exists() {
             return Err(StoreError::not_of_last_run(&segments));
         }

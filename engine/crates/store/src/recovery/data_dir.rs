@@ -11,9 +11,9 @@ use walrus_common::platform::atomic_file;
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::lock::lock;
 use walrus_common::platform::random::random_u64;
-use walrus_common::types::{Member, RunMark};
+use walrus_common::types::{DirectoryStamp, Member};
 
-use super::consistency::Births;
+use super::consistency::CreationTimes;
 use crate::StoreError;
 use crate::format::{STORE_VERSION, STORE_VERSION_MIN};
 
@@ -56,7 +56,8 @@ struct Record {
     member: Option<Member>,
     /// By which the directory of segments is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    births: Option<Births>,
+    #[serde(rename = "births")]
+    creation_times: Option<CreationTimes>,
 }
 
 impl Record {
@@ -142,15 +143,15 @@ impl Identity {
     }
 
     /// What the files of the directory bear.
-    pub(crate) fn mark(&self) -> RunMark {
+    pub(crate) fn mark(&self) -> DirectoryStamp {
         let record = lock(&self.record);
-        RunMark { now: record.mark, before: record.earlier_mark.unwrap_or(record.mark) }
+        DirectoryStamp { now: record.mark, before: record.earlier_mark.unwrap_or(record.mark) }
     }
 
     /// When the directories were made, if that is known and compared.
-    pub(crate) fn births(&self) -> Option<Births> {
+    pub(crate) fn creation_times(&self) -> Option<CreationTimes> {
         let record = lock(&self.record);
-        record.births.filter(|_| record.earlier_mark != Some(0))
+        record.creation_times.filter(|_| record.earlier_mark != Some(0))
     }
 
     /// As whom the node was last a member of a cluster.
@@ -209,7 +210,7 @@ impl Identity {
             record.journal_is_torn = false;
             record.journal_is_marked = journal_is_marked;
             record.member = member.or(record.member.take());
-            record.births = self.path.parent().and_then(Births::of);
+            record.creation_times = self.path.parent().and_then(CreationTimes::of);
         });
         // Without it the next start takes files of the run before this one as well.
         if let Err(error) = changed {
@@ -288,7 +289,7 @@ fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
         earlier_mark: None,
         journal_is_marked: false,
         member: None,
-        births: None,
+        creation_times: None,
     })
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::lock::lock;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 
 use crate::disk::segment_files::Files;
 use crate::format::{
@@ -41,7 +41,7 @@ pub(crate) fn recover(shared: &Arc<Shared>, spec: SegmentSpec) -> Result<(Segmen
     Ok(found)
 }
 
-/// See [`crate::Store::open_copy`].
+/// See [`crate::Store::open_replica`].
 pub(crate) fn reopen(
     shared: &Arc<Shared>,
     spec: SegmentSpec,
@@ -69,8 +69,11 @@ fn find(
     observer: Option<Arc<dyn Observer>>,
 ) -> Result<(Segment, Recovered), StoreError> {
     let settled = shared.fences.get(spec.uid).and_then(|entry| entry.settled);
-    let possible_loss =
-        |count| shared.machine_crashed && spec.tier == Tier::PageCache && settled.is_none_or(|settled| count < settled);
+    let possible_loss = |count| {
+        shared.machine_crashed
+            && spec.durability == Durability::PageCache
+            && settled.is_none_or(|settled| count < settled)
+    };
     let what = || format!("recovering {}", shared.files.path(spec.uid).display());
     let file = match shared.files.get(spec.uid) {
         Ok(file) => file,
@@ -129,7 +132,7 @@ fn find(
 fn mend_header(shared: &Shared, spec: &SegmentSpec, file: &File) -> Result<(), StoreError> {
     tracing::error!(segment = %spec.uid, "the file's header was damaged; the copy may lack its last records");
     shared.fences.record([spec.uid], |entry| entry.damaged = true)?;
-    let header = FileHeader { uid: spec.uid, epoch: spec.epoch, tier: spec.tier }.encode();
+    let header = FileHeader { uid: spec.uid, epoch: spec.epoch, durability: spec.durability }.encode();
     let written = shared.disk.write(file, 0, &mut [IoSlice::new(&header)], false);
     written.map_err(|error| StoreError::io(format!("mending the header of segment {}", spec.uid), error))
 }
@@ -317,7 +320,8 @@ fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Res
     let is_unmarked = mark == FlushedMark::default();
     // Any page may be missing that was not flushed before the power went. Else what is missing is damage, also where there
     // is no mark any more that says so.
-    let is_torn = spec.tier == Tier::PageCache && (shared.machine_crashed || shared.fences.may_be_torn(uid));
+    let is_torn =
+        spec.durability == Durability::PageCache && (shared.machine_crashed || shared.fences.may_be_torn(uid));
     let header_damaged = match header {
         Some(Ok(header)) if header.uid == uid => false,
         Some(Err(FormatError::Version(found))) => {

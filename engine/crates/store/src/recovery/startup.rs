@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::fd_limit;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 
 use super::consistency;
 use super::data_dir::Identity;
@@ -65,14 +65,14 @@ impl Start {
         let machine_crashed = identity.machine_crashed();
         let rebooted = identity.rebooted();
         // Without a crash of the machine the segments' own files have all that the journal does, once they are flushed.
-        let in_doubt = replayed.is_torn && (machine_crashed || recovery::flush_all(&files, &**disk).is_err());
-        identity.begin_run(in_doubt)?;
+        let suspect = replayed.is_torn && (machine_crashed || recovery::flush_all(&files, &**disk).is_err());
+        identity.begin_run(suspect)?;
         let mark = identity.mark().now;
-        let writes = Arc::clone(health.pulse(Tier::Synced));
+        let writes = Arc::clone(health.stall_detector(Durability::Synced));
         let fences = Fences::open(promises_path, promises, mark, identity.crashes(), Arc::clone(disk), writes)?;
         if identity.journal_is_torn() {
             tracing::warn!("the device cannot read all of the journal: synced records may be missing");
-            fences.doubt_all()?;
+            fences.mark_all_suspect()?;
         }
         if replayed.is_torn {
             // Nothing in it counts any more, and its successor gets other sectors, or has these written to.

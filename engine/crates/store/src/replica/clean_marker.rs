@@ -16,7 +16,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
 use walrus_common::platform::lock::lock;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 
 use super::fences::Known;
 use crate::segment::Inner;
@@ -70,7 +70,7 @@ impl Settling {
 
     /// These are idle, as far as anybody can tell.
     pub(crate) fn rest(&self, shared: &Shared, mut idle: Vec<Arc<Inner>>) {
-        idle.retain(|segment| segment.spec.tier == Tier::PageCache);
+        idle.retain(|segment| segment.spec.durability == Durability::PageCache);
         if idle.is_empty() {
             return;
         }
@@ -167,7 +167,7 @@ fn settle_fresh(shared: &Shared, fresh: &[Arc<Inner>]) {
 /// Is the copy marked as settled without a record, now or before? That is to be put on record in the same
 /// [`Settling::in_order`].
 pub(crate) fn rests_empty(segment: &Inner) -> bool {
-    if segment.spec.tier != Tier::PageCache || lock(&segment.state).next_index > 0 {
+    if segment.spec.durability != Durability::PageCache || lock(&segment.state).next_index > 0 {
         return false;
     }
     mark_at_rest(segment);
@@ -179,7 +179,7 @@ pub(crate) fn rests_empty(segment: &Inner) -> bool {
 /// off the record first.
 fn mark_at_rest(segment: &Inner) -> Option<u64> {
     let mut state = lock(&segment.state);
-    let length = segment.watermark();
+    let length = segment.local_end();
     let flushed = length == 0 || state.flushed_position == state.durable_position;
     let busy = state.in_flight || state.dirty || !flushed || !state.pending.is_empty();
     let over = state.failure.is_some() || state.flush_failed || state.sealed_count.is_some();

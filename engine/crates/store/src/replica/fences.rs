@@ -29,10 +29,10 @@ use walrus_common::platform::lock::lock;
 use walrus_common::sim::steps;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::{SegmentUid, Tier};
+use walrus_common::types::{Durability, SegmentUid};
 
 use crate::StoreError;
-use crate::disk::stall_detector::Pulse;
+use crate::disk::stall_detector::StallDetector;
 use crate::format::FenceEntry;
 
 /// Least size of the file: 16,384 entries. (The simulation copies it at each crash.)
@@ -63,7 +63,7 @@ struct Inner {
     disk: Arc<dyn Disk>,
     /// Of the run: see [`crate::recovery::consistency`].
     mark: u64,
-    writes: Arc<Pulse>,
+    writes: Arc<StallDetector>,
     file: Option<File>,
     end: u64,
     capacity: u64,
@@ -83,7 +83,7 @@ impl Fences {
         mark: u64,
         crashes: u64,
         disk: Arc<dyn Disk>,
-        writes: Arc<Pulse>,
+        writes: Arc<StallDetector>,
     ) -> Result<Self, StoreError> {
         let what = format!("opening {}", path.display());
         let failed = |error| StoreError::io(what.clone(), error);
@@ -114,9 +114,9 @@ impl Fences {
     }
 
     /// May records be missing that this node once acknowledged?
-    pub(crate) fn in_doubt(&self, uid: SegmentUid, tier: Tier) -> bool {
+    pub(crate) fn suspect(&self, uid: SegmentUid, durability: Durability) -> bool {
         self.get(uid).is_some_and(|entry| {
-            let lost_by_crash = tier == Tier::PageCache && entry.whole_since < self.crashes;
+            let lost_by_crash = durability == Durability::PageCache && entry.whole_since < self.crashes;
             entry.damaged || (lost_by_crash && !injected_bugs::is_on(Bug::CrashForgotten))
         })
     }
@@ -227,7 +227,7 @@ impl Fences {
     }
 
     /// The copies hold everything again that they ever acknowledged.
-    pub(crate) fn clear_doubt(&self, uids: impl IntoIterator<Item = SegmentUid>) -> Result<(), StoreError> {
+    pub(crate) fn clear_suspect(&self, uids: impl IntoIterator<Item = SegmentUid>) -> Result<(), StoreError> {
         let crashes = self.crashes;
         self.record(uids, |entry| {
             entry.whole_since = crashes;
@@ -236,7 +236,7 @@ impl Fences {
     }
 
     /// Any copy that was not at rest may lack records that were acknowledged.
-    pub(crate) fn doubt_all(&self) -> Result<(), StoreError> {
+    pub(crate) fn mark_all_suspect(&self) -> Result<(), StoreError> {
         self.record(self.all(), |entry| entry.damaged |= entry.settled.is_none())
     }
 
@@ -320,7 +320,7 @@ impl Inner {
 }
 
 /// The mark lies there as the promise for a segment that cannot be: topic ids begin at 1.
-const MARKED: SegmentUid = SegmentUid { topic_id: 0, number: 0 };
+const MARKED: SegmentUid = SegmentUid { partition_id: 0, number: 0 };
 
 fn mark_entry(mark: u64) -> FenceEntry {
     FenceEntry { uid: MARKED, promised: mark, whole_since: 0, damaged: false, settled: None, forgotten: false }
@@ -381,7 +381,7 @@ mod tests {
     }
 
     fn uid(number: u64) -> SegmentUid {
-        SegmentUid { topic_id: 1, number }
+        SegmentUid { partition_id: 1, number }
     }
 
     #[test]
@@ -406,17 +406,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fences = open(dir.path(), 0);
         fences.know(&[(uid(1), Known::Fresh)]).unwrap();
-        assert!(!fences.in_doubt(uid(1), Tier::PageCache));
+        assert!(!fences.suspect(uid(1), Durability::PageCache));
         drop(fences);
         let fences = open(dir.path(), 1);
-        assert!(fences.in_doubt(uid(1), Tier::PageCache));
-        assert!(!fences.in_doubt(uid(1), Tier::Synced), "nothing that a synced copy acknowledged can be missing");
-        assert!(!fences.in_doubt(uid(2), Tier::PageCache), "it never acknowledged anything");
-        fences.clear_doubt([uid(1)]).unwrap();
+        assert!(fences.suspect(uid(1), Durability::PageCache));
+        assert!(!fences.suspect(uid(1), Durability::Synced), "nothing that a synced copy acknowledged can be missing");
+        assert!(!fences.suspect(uid(2), Durability::PageCache), "it never acknowledged anything");
+        fences.clear_suspect([uid(1)]).unwrap();
         fences.know(&[(uid(2), Known::Fresh)]).unwrap();
-        assert!(!fences.in_doubt(uid(1), Tier::PageCache));
+        assert!(!fences.suspect(uid(1), Durability::PageCache));
         drop(fences);
-        assert!(open(dir.path(), 2).in_doubt(uid(2), Tier::PageCache));
+        assert!(open(dir.path(), 2).suspect(uid(2), Durability::PageCache));
     }
 
     #[test]
@@ -429,7 +429,7 @@ mod tests {
         fences.unsettle(&[uid(3)]).unwrap();
         drop(fences);
         let fences = open(dir.path(), 1);
-        let doubtful = |fences: &Fences| [1, 2, 3].map(|number| fences.in_doubt(uid(number), Tier::PageCache));
+        let doubtful = |fences: &Fences| [1, 2, 3].map(|number| fences.suspect(uid(number), Durability::PageCache));
         assert_eq!(doubtful(&fences), [false, false, true]);
         fences.settle(&[(uid(3), 7)]).unwrap();
         fences.unsettle(&[uid(1)]).unwrap();

@@ -45,7 +45,7 @@ pub enum Certainty {
 
 /// The answer to a fence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FencedCopy {
+pub struct FencedReplica {
     /// Records that it holds, from the first one.
     pub length: u64,
     /// Bytes of the file up to there.
@@ -58,7 +58,7 @@ impl Store {
     /// This node's copy of a segment that is not sealed: what an earlier run left of it, or empty.
     /// It takes batches through [`Segment::append_batches`] only. There must be one handle at a time
     /// that others were cloned from. Blocking I/O if there is a file.
-    pub fn open_copy(
+    pub fn open_replica(
         &self,
         spec: SegmentSpec,
         observer: Arc<dyn Observer>,
@@ -73,7 +73,7 @@ impl Store {
     ///
     /// The next segment of each topic is put on record along with it, so that a rollover need not
     /// wait for that. Returns those for which it is still to be done: see [`Store::record_ahead`].
-    pub fn record_copies(
+    pub fn record_replicas(
         &self,
         segments: &[(Segment, bool)],
         written: Option<SegmentUid>,
@@ -112,10 +112,10 @@ impl Store {
     /// A leader has announced the segment of this copy, `fresh` if it opened it just now and the copy is empty.
     /// If nothing comes, the copy settles, so that no crash puts in doubt what has lost nothing.
     pub fn follow(&self, segment: &Segment, fresh: bool) {
-        let (shared, SegmentSpec { uid, tier, .. }) = (&self.running.shared, *segment.spec());
+        let (shared, SegmentSpec { uid, durability, .. }) = (&self.running.shared, *segment.spec());
         if shared.fences.is_known(uid, true) {
             shared.settling.watch(segment.inner());
-        } else if fresh && shared.fences.in_doubt(uid, tier) {
+        } else if fresh && shared.fences.suspect(uid, durability) {
             // It was put on record ahead of time, before the last crash.
             shared.settling.renew(shared, segment.inner());
         }
@@ -151,7 +151,7 @@ impl Store {
     /// Promises, for each segment, to refuse every epoch older than the one given; tells its
     /// length, or the newer epoch that was promised already. Blocks until what was under way is
     /// stored and the promises are on the device, with one flush for all of them.
-    pub fn fence(&self, segments: &[(Segment, u64)]) -> Result<Vec<Result<FencedCopy, BatchError>>, StoreError> {
+    pub fn fence(&self, segments: &[(Segment, u64)]) -> Result<Vec<Result<FencedReplica, BatchError>>, StoreError> {
         for (segment, epoch) in segments {
             segment.inner().promise(*epoch);
         }
@@ -182,21 +182,21 @@ impl Store {
     }
 
     /// May records be missing that this copy once acknowledged?
-    pub fn is_in_doubt(&self, segment: &Segment) -> bool {
-        let SegmentSpec { uid, tier, .. } = *segment.spec();
-        self.running.shared.fences.in_doubt(uid, tier) || segment.failure().is_some()
+    pub fn is_suspect(&self, segment: &Segment) -> bool {
+        let SegmentSpec { uid, durability, .. } = *segment.spec();
+        self.running.shared.fences.suspect(uid, durability) || segment.failure().is_some()
     }
 
     /// These copies hold everything again that they ever acknowledged: they are no longer in doubt. Each comes with the epoch
     /// of its leader, and stays as it is if a newer one was promised. One flush for all. Blocking I/O.
-    pub fn clear_doubt(&self, copies: &[(Segment, u64)]) -> Result<(), StoreError> {
+    pub fn clear_suspect(&self, copies: &[(Segment, u64)]) -> Result<(), StoreError> {
         let is_sound = |(segment, epoch): &&(Segment, u64)| {
             let state = lock(&segment.inner().state);
             state.promised <= *epoch && !state.flush_failed && state.failure.is_none()
         };
         let sound: Vec<&Segment> = copies.iter().filter(is_sound).map(|(segment, _)| segment).collect();
         let shared = &self.running.shared;
-        shared.fences.clear_doubt(sound.iter().map(|segment| segment.spec().uid))?;
+        shared.fences.clear_suspect(sound.iter().map(|segment| segment.spec().uid))?;
         #[cfg(feature = "sim")]
         sound.iter().for_each(|segment| segment.took(Step::Cleared));
         // They have failed meanwhile, and what that put on record is gone. (Collected first: whoever holds a segment's state may
@@ -242,15 +242,15 @@ impl Inner {
     }
 
     /// What may be said to whoever fenced with `epoch`.
-    fn standing(&self, epoch: u64) -> Result<FencedCopy, BatchError> {
-        let in_doubt = self.shared.fences.in_doubt(self.spec.uid, self.spec.tier);
+    fn standing(&self, epoch: u64) -> Result<FencedReplica, BatchError> {
+        let suspect = self.shared.fences.suspect(self.spec.uid, self.spec.durability);
         let state = lock(&self.state);
         if state.promised > epoch {
             return Err(BatchError::Promised { promised: state.promised });
         }
         #[cfg(feature = "sim")]
         fence_check::told(disk::address(&self.shared.disk), self.spec.uid, epoch);
-        let length = self.watermark();
+        let length = self.local_end();
         // Damage in the midst says nothing about what came last; damage at the end may have
         // swallowed more.
         let end_is_sound = state.damaged.last().is_none_or(|range| range.end < length);
@@ -258,8 +258,8 @@ impl Inner {
         let settled = self.shared.fences.get(self.spec.uid).and_then(|entry| entry.settled);
         let as_settled = settled.is_none_or(|settled| settled <= length);
         let is_sound = !state.flush_failed && state.failure.as_ref().is_none_or(StoreError::is_shortage);
-        let whole = !in_doubt && is_sound && end_is_sound && as_settled;
+        let whole = !suspect && is_sound && end_is_sound && as_settled;
         let certainty = if whole { Certainty::Exact } else { Certainty::AtLeast };
-        Ok(FencedCopy { length, bytes: state.durable_position, certainty })
+        Ok(FencedReplica { length, bytes: state.durable_position, certainty })
     }
 }

@@ -12,7 +12,7 @@ use walrus_common::platform::disk;
 use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::fence_check;
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
@@ -110,7 +110,7 @@ impl Segment {
     /// store's threads if it is to be flushed, or if the kernel holds writers back.
     pub fn start_writing(&self) {
         let inner = self.inner();
-        if inner.spec.tier == Tier::PageCache && !inner.shared.slow_writes.now() {
+        if inner.spec.durability == Durability::PageCache && !inner.shared.slow_writes.now() {
             while group_commit::write_here(inner) {}
             return;
         }
@@ -136,7 +136,7 @@ impl Segment {
             let state = lock(&inner.state);
             !state.flush_failed && (state.finished || !inner.shared.is_suspect(inner.spec.uid))
         };
-        Ok(is_sound && self.watermark() >= count && recovery::is_whole(inner, count)?)
+        Ok(is_sound && self.local_end() >= count && recovery::is_whole(inner, count)?)
     }
 
     /// Is the file of a sealed copy being flushed and ended? Until that has gone well it may look whole, and not be.
@@ -187,7 +187,7 @@ impl Segment {
         recovery::load_if_sealed(inner)?;
         let (start, end, limit) = {
             let state = lock(&inner.state);
-            let limit = state.sealed_count.unwrap_or(u64::MAX).min(inner.watermark());
+            let limit = state.sealed_count.unwrap_or(u64::MAX).min(inner.local_end());
             if from_index >= limit {
                 return Ok(EncodedBatches { base_index: from_index, end_index: from_index, bytes: Bytes::new() });
             }
@@ -313,8 +313,10 @@ impl State {
     fn take_raw(&mut self, bytes: &[u8], base_index: u64, end_index: u64, inner: &Inner) -> Result<(), StoreError> {
         // However large they are: their leader has taken them, and may have larger buffers.
         let pool = &inner.shared.pool;
-        let fits =
-            self.pending.back().is_some_and(|batch| batch.is_raw() && batch.has_room(bytes.len(), inner.spec.tier));
+        let fits = self
+            .pending
+            .back()
+            .is_some_and(|batch| batch.is_raw() && batch.has_room(bytes.len(), inner.spec.durability));
         let mut fresh = (!fits).then(|| Batch::raw(base_index, pool));
         let batch = match &mut fresh {
             Some(batch) => batch,

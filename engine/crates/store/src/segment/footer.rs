@@ -79,7 +79,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
 fn data_end(segment: &Inner, count: u64) -> io::Result<u64> {
     let (mut position, end) = {
         let state = lock(&segment.state);
-        if segment.watermark() == count {
+        if segment.local_end() == count {
             return Ok(state.durable_position);
         }
         (state.index.position_before(count - 1).unwrap_or(DATA_START), state.durable_position)

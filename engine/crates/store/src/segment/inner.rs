@@ -11,10 +11,10 @@ use walrus_common::platform::lock::lock;
 use walrus_common::sim::steps;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 
 use super::Segment;
-use crate::disk::stall_detector::Beat;
+use crate::disk::stall_detector::IoGuard;
 use crate::segment::state::{Incoming, State};
 use crate::waiters::Waiters;
 use crate::write::background_fsync::Task;
@@ -39,7 +39,7 @@ pub(crate) struct Inner {
     pub(crate) spec: SegmentSpec,
     pub(crate) shared: Arc<Shared>,
     pub(crate) state: Mutex<State>,
-    pub(super) watermark: AtomicU64,
+    pub(super) local_end: AtomicU64,
     pub(super) committed: AtomicU64,
     /// See [`Segment::ahead_ms`].
     pub(super) ahead_ms: AtomicU64,
@@ -73,14 +73,14 @@ impl Inner {
         incoming: Incoming<'_>,
     ) -> Result<Appended, StoreError> {
         let first_index = state.next_index;
-        if let Err(error) = state.copy_in(incoming, self.spec.tier, &self.shared.pool) {
+        if let Err(error) = state.copy_in(incoming, self.spec.durability, &self.shared.pool) {
             drop(state);
             // What fills the pool may belong to nobody who waits.
             self.shared.queue.write_pending();
             return Err(error);
         }
         let full = state.close_if_full(&self.spec);
-        let here = state.is_grown(self.spec.tier) && !self.shared.slow_writes.now();
+        let here = state.is_grown(self.spec.durability) && !self.shared.slow_writes.now();
         let wake_writer = !here && state.wants_writer();
         state.queued |= wake_writer;
         drop(state);
@@ -96,7 +96,7 @@ impl Inner {
     /// if no other node wants to have it too, and if it is worth a write of its own.
     pub(super) fn may_write_directly(&self, state: &State, bytes: usize) -> bool {
         zero_copy::is_worth_it(bytes, &self.shared.pool)
-            && self.spec.tier == Tier::PageCache
+            && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
             && !state.in_flight
             && !state.settled
@@ -109,7 +109,7 @@ impl Inner {
     /// what holds memory that others wait for: its owner may take its time.
     pub(crate) fn hand_over(self: &Arc<Self>) {
         let shared = &self.shared;
-        if self.spec.tier == Tier::PageCache && !shared.slow_writes.now() && !shared.pool.is_awaited() {
+        if self.spec.durability == Durability::PageCache && !shared.slow_writes.now() && !shared.pool.is_awaited() {
             shared.queue.push_quietly(Arc::clone(self));
             // Who began to wait between the look and the push has found nothing to kick.
             if shared.slow_writes.now() || shared.pool.is_awaited() {
@@ -128,8 +128,8 @@ impl Inner {
     }
 
     /// A write begins; it is under way until what this returns is dropped.
-    pub(crate) fn begin_operation(&self) -> Beat {
-        self.shared.health.begin(self.spec.tier)
+    pub(crate) fn begin_operation(&self) -> IoGuard {
+        self.shared.health.begin(self.spec.durability)
     }
 
     /// This copy has taken a step of the protocol.
@@ -139,19 +139,19 @@ impl Inner {
     }
 
     /// First index that is not durable.
-    pub(crate) fn watermark(&self) -> u64 {
-        self.watermark.load(Ordering::Acquire)
+    pub(crate) fn local_end(&self) -> u64 {
+        self.local_end.load(Ordering::Acquire)
     }
 
     /// First index that is not committed, or not durable here.
     pub(crate) fn readable_end(&self) -> u64 {
-        self.committed.load(Ordering::Acquire).min(self.watermark())
+        self.committed.load(Ordering::Acquire).min(self.local_end())
     }
 
     /// Has a sealed copy finished that holds everything below its end, once.
     pub(crate) fn finish_if_whole(self: &Arc<Self>) {
         let mut state = lock(&self.state);
-        if state.sealed_count.is_some_and(|count| self.watermark() >= count) && !state.finishing {
+        if state.sealed_count.is_some_and(|count| self.local_end() >= count) && !state.finishing {
             state.finishing = true;
             state.unfinished = false;
             drop(state);
@@ -203,7 +203,7 @@ impl Inner {
         state.pending_bytes -= batch_bytes;
         let more = state.wants_writer();
         state.queued |= more;
-        self.watermark.store(end_index, Ordering::Release);
+        self.local_end.store(end_index, Ordering::Release);
         #[cfg(feature = "sim")]
         self.took(Step::Store { from: base_index, to: end_index });
         if self.observer.is_none() {
@@ -241,7 +241,7 @@ impl Inner {
     }
 
     /// Puts on record that the file may lack something on the device, for whoever opens it next.
-    pub(crate) fn note_doubt(&self) {
+    pub(crate) fn mark_suspect(&self) {
         let (fences, uid) = (&self.shared.fences, self.spec.uid);
         // Nothing else can be written either, perhaps.
         lock(&self.shared.unsound).insert(uid);
@@ -254,7 +254,8 @@ impl Inner {
     fn end_with(self: &Arc<Self>, error: &std::io::Error, what: &str, failed: Failed) {
         let (write_ended, shortage) = (failed != Failed::Flush, StoreError::shortage(error));
         // A synced write may fail because of earlier pages, which only the journal may hold.
-        let is_of_earlier_pages = failed == Failed::Write && self.spec.tier == Tier::Synced && self.has_unflushed();
+        let is_of_earlier_pages =
+            failed == Failed::Write && self.spec.durability == Durability::Synced && self.has_unflushed();
         // Else what could not be written for lack of space was never acknowledged, and the rest is untouched.
         let is_sound = write_ended && shortage.is_some() && !is_of_earlier_pages;
         let failure = shortage.unwrap_or_else(|| {
@@ -268,10 +269,10 @@ impl Inner {
         self.took(Step::Failed);
         let mut state = lock(&self.state);
         state.failure.get_or_insert(failure);
-        state.next_index = self.watermark();
+        state.next_index = self.local_end();
         state.pending_bytes = 0;
         state.in_flight &= !write_ended;
-        if write_ended && self.spec.tier == Tier::Synced && !is_sound {
+        if write_ended && self.spec.durability == Durability::Synced && !is_sound {
             // The flush that was part of it may have been the one to be told of a lost page.
             state.flush_failed = true;
             self.shared.flush_failed.store(true, Ordering::Relaxed);
@@ -280,7 +281,7 @@ impl Inner {
         drop(state);
         drop(dropped);
         if !is_sound {
-            self.note_doubt();
+            self.mark_suspect();
         }
         self.waiters.wake_all();
         if let Some(observer) = &self.observer {

@@ -4,7 +4,7 @@
 //!   records   0 ············ watermark ············ next_index
 //!             └── durable ──┘└─ in flight ─┴─ pending ─┘
 //! ```
-//! `watermark` only rises. What is at or past it may still vanish, so nobody acknowledges or
+//! `local_end` only rises. What is at or past it may still vanish, so nobody acknowledges or
 //! reads it.
 //!
 //! With other copies the *committed tail* takes the watermark's place towards producers and
@@ -27,13 +27,13 @@ use walrus_common::platform::lock::lock;
 use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::{Offset, Tier};
+use walrus_common::types::{Durability, Offset};
 
 pub(crate) use self::inner::Inner;
 use self::state::{Incoming, State};
 use crate::waiters::{Waiters, block_on};
 use crate::write::{group_commit, preallocate, zero_copy};
-use crate::{Appended, Observer, ReadBatch, SegmentSpec, Shared, StoreError, Take};
+use crate::{Appended, Observer, ReadBatch, SegmentSpec, Shared, SplitPolicy, StoreError};
 
 /// A handle to one segment. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ impl Segment {
                 spec,
                 shared: Arc::clone(shared),
                 state: Mutex::new(state),
-                watermark: AtomicU64::new(count),
+                local_end: AtomicU64::new(count),
                 committed: AtomicU64::new(committed),
                 ahead_ms: AtomicU64::new(0),
                 observer,
@@ -91,13 +91,13 @@ impl Segment {
     ///
     /// Page-cache tier: the batch is written by the caller once it has grown large, else by whoever
     /// first waits for a record in it. A caller that will not wait calls [`Segment::write_pending`].
-    pub fn try_append(&self, records: &[&[u8]], take: Take) -> Result<Appended, StoreError> {
+    pub fn try_append(&self, records: &[&[u8]], take: SplitPolicy) -> Result<Appended, StoreError> {
         let inner = &self.inner;
         let state = inner.lock_open()?;
         let room = inner.spec.segment_entries.saturating_sub(state.next_index);
         let records = match take {
-            Take::AllOrNone => records,
-            Take::UpToLimit => &records[..records.len().min(usize::try_from(room).unwrap_or(usize::MAX))],
+            SplitPolicy::AllOrNone => records,
+            SplitPolicy::UpToLimit => &records[..records.len().min(usize::try_from(room).unwrap_or(usize::MAX))],
         };
         inner.copy_in(state, Incoming::Records(records))
     }
@@ -137,7 +137,7 @@ impl Segment {
     }
 
     /// As [`Segment::try_append`], blocking while the pool is empty.
-    pub fn append_blocking(&self, records: &[&[u8]], take: Take) -> Result<Appended, StoreError> {
+    pub fn append_blocking(&self, records: &[&[u8]], take: SplitPolicy) -> Result<Appended, StoreError> {
         let shared = &self.inner.shared;
         loop {
             match self.try_append(records, take) {
@@ -148,11 +148,11 @@ impl Segment {
     }
 
     /// First index that is not yet durable here, in the segment's tier.
-    pub fn watermark(&self) -> u64 {
-        self.inner.watermark.load(Ordering::Acquire)
+    pub fn local_end(&self) -> u64 {
+        self.inner.local_end.load(Ordering::Acquire)
     }
 
-    /// First index that was not yet given to a record (`watermark()` ≤ this).
+    /// First index that was not yet given to a record (`local_end()` ≤ this).
     pub fn next_index(&self) -> u64 {
         lock(&self.inner.state).next_index
     }
@@ -167,7 +167,7 @@ impl Segment {
     /// not: ext4 may search long for a free inode. (In the synced tier that would cost flushes for
     /// topics to which nobody may ever write.) Blocks for the time of a file's creation.
     pub fn make_file_ahead(&self) {
-        if self.inner.spec.tier == Tier::PageCache {
+        if self.inner.spec.durability == Durability::PageCache {
             preallocate::make_file_ahead(&self.inner);
         }
     }
@@ -238,33 +238,33 @@ impl Segment {
         std::future::poll_fn(|cx| self.poll_committed(index, cx)).await
     }
 
-    /// Ready when `watermark() >= index`, or with the failure that makes it impossible. May write
+    /// Ready when `local_end() >= index`, or with the failure that makes it impossible. May write
     /// what is pending into the page cache itself.
-    pub fn poll_watermark(&self, index: u64, cx: &mut Context<'_>) -> Poll<Result<(), StoreError>> {
+    pub fn poll_local_end(&self, index: u64, cx: &mut Context<'_>) -> Poll<Result<(), StoreError>> {
         let inner = &self.inner;
-        if self.watermark() >= index {
+        if self.local_end() >= index {
             return Poll::Ready(Ok(()));
         }
         inner.waiters.poll_until(cx, || {
             // Also after the waker is registered: who was writing at the first look may have ended
             // in between, and left our records to us.
             group_commit::write_up_to(inner, index);
-            if self.watermark() >= index {
+            if self.local_end() >= index {
                 return Some(Ok(()));
             }
             lock(&inner.state).failure.clone().map(Err)
         })
     }
 
-    /// Async form of [`Segment::poll_watermark`].
-    pub async fn wait_watermark(&self, index: u64) -> Result<(), StoreError> {
-        std::future::poll_fn(|cx| self.poll_watermark(index, cx)).await
+    /// Async form of [`Segment::poll_local_end`].
+    pub async fn wait_local_end(&self, index: u64) -> Result<(), StoreError> {
+        std::future::poll_fn(|cx| self.poll_local_end(index, cx)).await
     }
 
-    /// Blocking form of [`Segment::poll_watermark`].
-    pub fn wait_watermark_blocking(&self, index: u64) -> Result<(), StoreError> {
+    /// Blocking form of [`Segment::poll_local_end`].
+    pub fn wait_local_end_blocking(&self, index: u64) -> Result<(), StoreError> {
         self.inner.write_all_here();
-        block_on(|cx| self.poll_watermark(index, cx))
+        block_on(|cx| self.poll_local_end(index, cx))
     }
 
     /// Does it take appends?
@@ -287,7 +287,7 @@ impl Segment {
     pub fn seal(&self, count: u64) -> Result<(), StoreError> {
         {
             let state = lock(&self.inner.state);
-            if !state.closed && state.failure.is_none() || count > self.watermark() {
+            if !state.closed && state.failure.is_none() || count > self.local_end() {
                 return Err(StoreError::Closed);
             }
         }
@@ -312,7 +312,7 @@ impl Segment {
     }
 
     /// Do other nodes hold copies of it, so that being stored here is not being committed?
-    pub fn has_other_copies(&self) -> bool {
+    pub fn has_other_replicas(&self) -> bool {
         self.inner.observer.is_some()
     }
 

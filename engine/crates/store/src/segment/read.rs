@@ -4,7 +4,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use walrus_common::platform::lock::lock;
-use walrus_common::records::{Form, kafka};
+use walrus_common::records::{RecordFormat, kafka};
 
 use super::Inner;
 use crate::format::{BatchHeader, DATA_START, RECORD_PREFIX_BYTES};
@@ -54,7 +54,7 @@ pub(crate) fn read(
     recovery::load_if_sealed(segment)?;
     let (limit, start, end) = {
         let state = lock(&segment.state);
-        let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.watermark()));
+        let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
         if let Some(range) = state.damaged.iter().find(|range| range.contains(&from)) {
             return Err(corrupt(segment, from, range.end, "found at the start of the process"));
         }
@@ -149,8 +149,8 @@ impl Cut {
     /// Takes what is wanted of a batch; false if it is the last one.
     fn add(&mut self, header: &BatchHeader, records: &Bytes) -> bool {
         match header.form {
-            Form::Plain => self.add_records(header, records),
-            Form::Kafka => self.add_record_batches(header, records),
+            RecordFormat::Plain => self.add_records(header, records),
+            RecordFormat::Kafka => self.add_record_batches(header, records),
         }
     }
 
@@ -233,7 +233,7 @@ mod tests {
     fn a_small_part_does_not_keep_the_whole_alive() {
         let read = Bytes::from(vec![7; 1000]);
         let cut = |range: std::ops::Range<usize>| ReadBatch {
-            form: Form::Plain,
+            form: RecordFormat::Plain,
             base_index: 0,
             count: 1,
             time_ms: 0,

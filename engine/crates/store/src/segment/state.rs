@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use walrus_common::records::Form;
+use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::RecordBatch;
-use walrus_common::types::{Offset, Tier};
+use walrus_common::types::{Durability, Offset};
 
 use super::index::SparseIndex;
 use crate::format::DATA_START;
@@ -76,9 +76,9 @@ pub(crate) struct State {
 
 impl State {
     /// Is the first batch so large that whoever appends should write it, and nobody writing?
-    pub(crate) fn is_grown(&self, tier: Tier) -> bool {
+    pub(crate) fn is_grown(&self, durability: Durability) -> bool {
         let large = |batch: &Batch| batch.is_filled_up() || batch.total_bytes() >= group_commit::WRITE_HERE_BYTES_MIN;
-        tier == Tier::PageCache && !self.in_flight && self.pending.front().is_some_and(large)
+        durability == Durability::PageCache && !self.in_flight && self.pending.front().is_some_and(large)
     }
 
     /// Is there something to write, and nobody on the way to do it?
@@ -115,17 +115,22 @@ impl State {
     }
 
     /// Copies what comes into the last pending batch or a new one.
-    pub(crate) fn copy_in(&mut self, incoming: Incoming<'_>, tier: Tier, pool: &Arc<Pool>) -> Result<(), StoreError> {
+    pub(crate) fn copy_in(
+        &mut self,
+        incoming: Incoming<'_>,
+        durability: Durability,
+        pool: &Arc<Pool>,
+    ) -> Result<(), StoreError> {
         if incoming.count() == 0 {
             return Ok(());
         }
         let bytes = incoming.bytes();
         pool.check_size(bytes)?;
-        if tier == Tier::PageCache {
+        if durability == Durability::PageCache {
             self.fill_up_before(bytes, pool);
         }
         let (form, count) = (incoming.form(), incoming.count());
-        let fits = self.pending.back().is_some_and(|batch| batch.takes(form, bytes, count, tier));
+        let fits = self.pending.back().is_some_and(|batch| batch.takes(form, bytes, count, durability));
         let mut fresh = (!fits).then(|| Batch::new(self.next_index, form, pool));
         let batch = match &mut fresh {
             Some(batch) => batch,
@@ -171,10 +176,10 @@ impl Incoming<'_> {
     }
 
     /// How they are written.
-    pub(crate) fn form(&self) -> Form {
+    pub(crate) fn form(&self) -> RecordFormat {
         match self {
-            Incoming::Records(_) | Incoming::List { .. } => Form::Plain,
-            Incoming::RecordBatch { .. } => Form::Kafka,
+            Incoming::Records(_) | Incoming::List { .. } => RecordFormat::Plain,
+            Incoming::RecordBatch { .. } => RecordFormat::Kafka,
         }
     }
 
@@ -201,12 +206,12 @@ mod tests {
     }
 
     /// Appends until a second batch is begun, and gives back the first, closed as for a write.
-    fn first_batch(record: &[u8], tier: Tier, pool: &Arc<Pool>) -> (BatchHeader, Vec<u8>) {
+    fn first_batch(record: &[u8], durability: Durability, pool: &Arc<Pool>) -> (BatchHeader, Vec<u8>) {
         let mut state = State::default();
         while state.pending.len() < 2 {
-            state.copy_in(Incoming::Records(&[record]), tier, pool).unwrap();
+            state.copy_in(Incoming::Records(&[record]), durability, pool).unwrap();
         }
-        assert!(state.is_grown(tier) || tier == Tier::Synced);
+        assert!(state.is_grown(durability) || durability == Durability::Synced);
         let pending: usize = state.pending.iter().map(Batch::total_bytes).sum();
         assert_eq!((state.pending_bytes, state.next_index), (pending as u64, state.pending[1].end_index()));
         closed(state.pending.pop_front().unwrap(), record)
@@ -214,9 +219,9 @@ mod tests {
 
     /// Closes it as for a write, and checks that its header finds the records, all as long as `record`.
     fn closed(mut batch: Batch, record: &[u8]) -> (BatchHeader, Vec<u8>) {
-        let uid = SegmentUid { topic_id: 1, number: 1 };
+        let uid = SegmentUid { partition_id: 1, number: 1 };
         batch.close(BatchHeader {
-            form: Form::Plain,
+            form: RecordFormat::Plain,
             crc: 0,
             length: 0,
             uid,
@@ -237,7 +242,7 @@ mod tests {
 
     #[test]
     fn a_batch_ends_at_a_multiple_in_the_file_and_its_filler_is_less_than_a_record() {
-        let (header, bytes) = first_batch(&RECORD, Tier::PageCache, &pool());
+        let (header, bytes) = first_batch(&RECORD, Durability::PageCache, &pool());
         assert_eq!(DATA_START + header.total_bytes(), FILL_UP_TO_BYTES);
         assert!(header.filler > 0 && (header.filler as usize) < RECORD_PREFIX_BYTES + RECORD.len());
         assert!(bytes[header.records().end..].iter().all(|byte| *byte == 0));
@@ -246,11 +251,11 @@ mod tests {
     #[test]
     fn while_many_topics_share_the_pool_batches_end_at_smaller_multiples() {
         let pool = pool();
-        let others: Vec<Batch> = (0..200).map(|_| Batch::new(0, Form::Plain, &pool)).collect();
-        let (header, _) = first_batch(&RECORD, Tier::PageCache, &pool);
+        let others: Vec<Batch> = (0..200).map(|_| Batch::new(0, RecordFormat::Plain, &pool)).collect();
+        let (header, _) = first_batch(&RECORD, Durability::PageCache, &pool);
         assert_eq!(DATA_START + header.total_bytes(), SCATTERED_FILL_UP_TO_BYTES);
         drop(others);
-        let (header, _) = first_batch(&RECORD, Tier::PageCache, &pool);
+        let (header, _) = first_batch(&RECORD, Durability::PageCache, &pool);
         assert_eq!(DATA_START + header.total_bytes(), FILL_UP_TO_BYTES);
     }
 
@@ -258,12 +263,12 @@ mod tests {
     fn a_filled_up_batch_stays_as_it_is_while_the_pool_has_no_memory_for_the_next() {
         // As large as a batch up to the smaller multiple, and not a chunk larger.
         let pool = Arc::new(Pool::new(SCATTERED_FILL_UP_TO_BYTES as usize));
-        let _others: Vec<Batch> = (0..200).map(|_| Batch::new(0, Form::Plain, &pool)).collect();
+        let _others: Vec<Batch> = (0..200).map(|_| Batch::new(0, RecordFormat::Plain, &pool)).collect();
         let mut state = State::default();
-        let append = |state: &mut State| state.copy_in(Incoming::Records(&[&RECORD]), Tier::PageCache, &pool);
+        let append = |state: &mut State| state.copy_in(Incoming::Records(&[&RECORD]), Durability::PageCache, &pool);
         while append(&mut state).is_ok() {}
         let before = (state.next_index, state.file_end());
-        assert!(state.is_grown(Tier::PageCache), "whoever waits for memory writes it");
+        assert!(state.is_grown(Durability::PageCache), "whoever waits for memory writes it");
         assert_eq!(state.file_end(), SCATTERED_FILL_UP_TO_BYTES);
         assert!(matches!(append(&mut state), Err(StoreError::PoolEmpty)));
         assert_eq!((state.next_index, state.file_end(), state.pending.len()), (before.0, before.1, 1));
@@ -273,9 +278,9 @@ mod tests {
 
     #[test]
     fn nothing_is_filled_up_at_the_cost_of_a_page_or_where_it_gains_nothing() {
-        for (record_bytes, tier) in [(50_000, Tier::PageCache), (1_000, Tier::Synced)] {
-            let (header, _) = first_batch(&vec![7; record_bytes], tier, &pool());
-            assert_eq!(header.filler, 0, "records of {record_bytes} bytes, {tier:?}");
+        for (record_bytes, durability) in [(50_000, Durability::PageCache), (1_000, Durability::Synced)] {
+            let (header, _) = first_batch(&vec![7; record_bytes], durability, &pool());
+            assert_eq!(header.filler, 0, "records of {record_bytes} bytes, {durability:?}");
             assert_ne!((DATA_START + header.total_bytes()) % SCATTERED_FILL_UP_TO_BYTES, 0);
         }
     }

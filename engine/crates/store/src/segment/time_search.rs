@@ -70,9 +70,9 @@ impl Segment {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use walrus_common::platform::clock::now_ms;
-    use walrus_common::types::{SegmentUid, Tier};
+    use walrus_common::types::{Durability, SegmentUid};
 
-    use crate::{Segment, SegmentSpec, Store, StoreConfig, Take};
+    use crate::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
     /// More than lies between two noted batches.
     static LARGE: [u8; 100_000] = [7; 100_000];
@@ -85,8 +85,8 @@ mod tests {
         }
         let began = now_ms();
         for _ in 0..3 {
-            let appended = segment.try_append(&[&LARGE], Take::AllOrNone).unwrap();
-            segment.wait_watermark_blocking(appended.first_index + 1).unwrap();
+            let appended = segment.try_append(&[&LARGE], SplitPolicy::AllOrNone).unwrap();
+            segment.wait_local_end_blocking(appended.first_index + 1).unwrap();
         }
         began
     }
@@ -95,8 +95,14 @@ mod tests {
     fn a_search_begins_shortly_before_the_time_that_is_asked_for() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-        let uid = SegmentUid { topic_id: 1, number: 1 };
-        let spec = SegmentSpec { uid, epoch: 1, tier: Tier::PageCache, segment_entries: 100, segment_bytes: 1 << 30 };
+        let uid = SegmentUid { partition_id: 1, number: 1 };
+        let spec = SegmentSpec {
+            uid,
+            epoch: 1,
+            durability: Durability::PageCache,
+            segment_entries: 100,
+            segment_bytes: 1 << 30,
+        };
         let segment = store.create(spec);
         assert_eq!((segment.first_since(1).unwrap(), segment.first_recent(1, 1).unwrap()), (0, 0));
         let times = [write(&segment), write(&segment), write(&segment)];

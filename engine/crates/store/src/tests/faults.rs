@@ -35,14 +35,14 @@ fn is_finished(segment: &Segment) -> bool {
 fn after_a_failed_write_nothing_is_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     disk.set(Fault::Write { errno: libc::EIO, after_bytes: 100 });
     append(&segment, 5..10);
-    assert!(matches!(segment.wait_watermark_blocking(10), Err(StoreError::Poisoned { .. })));
+    assert!(matches!(segment.wait_local_end_blocking(10), Err(StoreError::Poisoned { .. })));
     disk.set(Fault::None);
-    assert!(matches!(segment.try_append(&[b"no"], Take::UpToLimit), Err(StoreError::Poisoned { .. })));
-    assert_eq!((segment.watermark(), segment.next_index()), (5, 5));
+    assert!(matches!(segment.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Poisoned { .. })));
+    assert_eq!((segment.local_end(), segment.next_index()), (5, 5));
     expect(&segment, 0..5);
     segment.seal(5).unwrap();
 }
@@ -51,16 +51,16 @@ fn after_a_failed_write_nothing_is_acknowledged() {
 fn a_failed_flush_ends_a_synced_segment() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let (small, large) = (store.create(spec(1, Tier::Synced)), store.create(spec(2, Tier::Synced)));
+    let (small, large) = (store.create(spec(1, Durability::Synced)), store.create(spec(2, Durability::Synced)));
     append_durably(&small, 0..5);
     append_durably(&large, 0..500);
     disk.set(Fault::Flush { errno: libc::EIO });
     append(&small, 5..6);
     append(&large, 500..1000);
-    assert!(small.wait_watermark_blocking(6).is_err());
-    assert!(large.wait_watermark_blocking(1000).is_err());
+    assert!(small.wait_local_end_blocking(6).is_err());
+    assert!(large.wait_local_end_blocking(1000).is_err());
     disk.set(Fault::None);
-    assert!(small.try_append(&[b"no"], Take::UpToLimit).is_err(), "a failed flush is never tried again");
+    assert!(small.try_append(&[b"no"], SplitPolicy::UpToLimit).is_err(), "a failed flush is never tried again");
     expect(&small, 0..5);
 }
 
@@ -69,15 +69,15 @@ fn a_failed_flush_ends_a_synced_segment() {
 fn a_copy_that_a_full_disk_has_stopped_goes_on_once_there_is_space() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((here, _), (there, disk)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let leader = here.create_observed(spec(topic, tier), Arc::new(Nobody));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let leader = here.create_observed(spec(topic, durability), Arc::new(Nobody));
         append_durably(&leader, 0..5);
-        let copy = there.open_copy(spec(topic, tier), Arc::new(Nobody)).unwrap().0;
+        let copy = there.open_replica(spec(topic, durability), Arc::new(Nobody)).unwrap().0;
         let sent = leader.read_batches(0, 1 << 20).unwrap().bytes;
         let take = || {
             copy.append_batches(3, &sent)?;
             copy.start_writing();
-            Ok::<_, BatchError>(copy.wait_watermark_blocking(5)?)
+            Ok::<_, BatchError>(copy.wait_local_end_blocking(5)?)
         };
         disk.set(Fault::Full);
         assert!(matches!(take(), Err(BatchError::Store(StoreError::DiskFull))));
@@ -94,15 +94,15 @@ fn a_copy_that_a_full_disk_has_stopped_goes_on_once_there_is_space() {
 fn a_full_disk_is_said_so_and_reads_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     disk.set(Fault::Full);
-    let other = store.create(spec(2, Tier::PageCache));
+    let other = store.create(spec(2, Durability::PageCache));
     append(&other, 0..1);
-    assert!(matches!(other.wait_watermark_blocking(1), Err(StoreError::DiskFull)));
+    assert!(matches!(other.wait_local_end_blocking(1), Err(StoreError::DiskFull)));
     expect(&segment, 0..5);
     disk.set(Fault::None);
-    append_durably(&store.create(spec(3, Tier::PageCache)), 0..5);
+    append_durably(&store.create(spec(3, Durability::PageCache)), 0..5);
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_write_that_ends_after_a_failed_flush_is_not_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = store_on(dir.path());
     without_threads(&store);
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     append(&segment, 5..10);
     let write = group_commit::prepare(inner(&segment)).unwrap();
@@ -119,7 +119,7 @@ fn a_write_that_ends_after_a_failed_flush_is_not_acknowledged() {
     assert_eq!(segment.next_index(), 5);
     let result = write.run();
     group_commit::complete(write, result);
-    assert_eq!((segment.watermark(), segment.committed(), segment.next_index()), (5, 5, 5));
+    assert_eq!((segment.local_end(), segment.committed(), segment.next_index()), (5, 5, 5));
     assert!(!lock(&segment.inner().state).in_flight);
     assert!(block_on(|cx| segment.poll_committed(10, cx)).is_err());
 }
@@ -128,7 +128,7 @@ fn a_write_that_ends_after_a_failed_flush_is_not_acknowledged() {
 fn what_the_journal_alone_may_hold_is_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::Synced));
+    let segment = store.create(spec(1, Durability::Synced));
     append_durably(&segment, 0..5);
     disk.set(Fault::Flush { errno: libc::EIO });
     let journal = &store.running.shared.journal;
@@ -136,7 +136,7 @@ fn what_the_journal_alone_may_hold_is_not_overwritten() {
     journal.release(0);
     disk.set(Fault::None);
     assert!(journal.is_held());
-    let other = store.create(spec(2, Tier::Synced));
+    let other = store.create(spec(2, Durability::Synced));
     (0..5).for_each(|index| append_durably(&other, index..index + 1));
     let path = store.running.shared.files.path(segment.spec().uid);
     crash(store);
@@ -145,7 +145,7 @@ fn what_the_journal_alone_may_hold_is_not_overwritten() {
     pretend_reboot(dir.path());
     let store = Store::open(StoreConfig::new(dir.path())).unwrap();
     for topic in [1, 2] {
-        let (segment, recovered) = store.recover(spec(topic, Tier::Synced)).unwrap();
+        let (segment, recovered) = store.recover(spec(topic, Durability::Synced)).unwrap();
         assert_eq!(recovered.count, 5, "topic {topic}");
         expect(&segment, 0..5);
     }
@@ -155,7 +155,7 @@ fn what_the_journal_alone_may_hold_is_not_overwritten() {
 fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::Synced));
+    let segment = store.create(spec(1, Durability::Synced));
     append_durably(&segment, 0..5);
     let path = store.running.shared.files.path(segment.spec().uid);
     crash(store);
@@ -169,7 +169,7 @@ fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
     std::fs::remove_dir(&path).unwrap();
     std::fs::rename(&aside, &path).unwrap();
     let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-    let (segment, recovered) = store.recover(spec(1, Tier::Synced)).unwrap();
+    let (segment, recovered) = store.recover(spec(1, Durability::Synced)).unwrap();
     assert_eq!(recovered.count, 5);
     expect(&segment, 0..5);
 }
@@ -179,11 +179,11 @@ fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
 fn a_device_without_space_that_tells_it_late_puts_what_the_journal_holds_in_doubt() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::Synced));
+    let segment = store.create(spec(1, Durability::Synced));
     (0..5).for_each(|index| append_durably(&segment, index..index + 1));
     disk.set(Fault::Flush { errno: libc::ENOSPC });
-    segment.append_blocking(&[&vec![b'x'; 4 << 20]], Take::AllOrNone).unwrap();
-    assert!(segment.wait_watermark_blocking(6).is_err());
+    segment.append_blocking(&[&vec![b'x'; 4 << 20]], SplitPolicy::AllOrNone).unwrap();
+    assert!(segment.wait_local_end_blocking(6).is_err());
     disk.set(Fault::None);
     let journal = &store.running.shared.journal;
     journal.fill(0, vec![inner(&segment)]);
@@ -196,20 +196,20 @@ fn a_device_without_space_that_tells_it_late_puts_what_the_journal_holds_in_doub
 fn a_copy_whose_flush_failed_is_written_once_more_when_it_is_opened_again() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((here, _), (there, disk)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     append_durably(&leader, 0..5);
-    let open = || there.open_copy(spec(1, Tier::PageCache), Arc::new(Nobody)).unwrap().0;
+    let open = || there.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody)).unwrap().0;
     let copy = open();
     copy.append_batches(3, &leader.read_batches(0, 1 << 20).unwrap().bytes).unwrap();
     copy.start_writing();
-    copy.wait_watermark_blocking(5).unwrap();
+    copy.wait_local_end_blocking(5).unwrap();
     disk.set(Fault::Hang);
     copy.end_at(5);
     assert!(copy.is_being_finished(), "what can be read is not flushed yet");
     disk.set(Fault::Flush { errno: libc::EIO });
     assert!(!is_finished(&copy) && !copy.is_being_finished());
     assert!(!copy.is_whole().unwrap(), "what can be read may be in the cache alone");
-    let known_sealed = there.sealed(spec(1, Tier::PageCache), 5);
+    let known_sealed = there.sealed(spec(1, Durability::PageCache), 5);
     assert!(!known_sealed.is_whole().unwrap(), "whoever looks at it anew must not be fooled either");
     disk.set(Fault::None);
     let written = disk.written();
@@ -224,15 +224,15 @@ fn a_copy_whose_flush_failed_is_written_once_more_when_it_is_opened_again() {
 fn a_copy_with_damage_gets_its_footer_once_it_is_mended() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((here, _), (there, _)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     (0..3).for_each(|batch| append_durably(&leader, 10 * batch..10 * batch + 10));
-    let open = |store: &Store| store.open_copy(spec(1, Tier::PageCache), Arc::new(Nobody)).unwrap();
+    let open = |store: &Store| store.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody)).unwrap();
     let copy = open(&there).0;
     while copy.next_index() < 30 {
         copy.append_batches(3, &leader.read_batches(copy.next_index(), 1).unwrap().bytes).unwrap();
         copy.start_writing();
     }
-    copy.wait_watermark_blocking(30).unwrap();
+    copy.wait_local_end_blocking(30).unwrap();
     drop(copy);
     let file = segment_file(&there, leader.spec().uid);
     there.shutdown();
@@ -252,7 +252,7 @@ fn a_copy_with_damage_gets_its_footer_once_it_is_mended() {
 fn a_file_whose_flush_failed_gets_no_footer_and_no_clean_end() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     segment.close();
     disk.set(Fault::Flush { errno: libc::EIO });
@@ -266,26 +266,26 @@ fn a_file_whose_flush_failed_gets_no_footer_and_no_clean_end() {
     drop(store);
     pretend_reboot(dir.path());
     let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-    assert!(store.recover(spec(1, Tier::PageCache)).unwrap().1.possible_loss);
+    assert!(store.recover(spec(1, Durability::PageCache)).unwrap().1.possible_loss);
 }
 
 #[test]
 fn an_abandoned_segment_is_never_finished() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..5);
     segment.abandon();
     assert!(!is_finished(&segment));
 }
 
 /// A copy of three large records in a store that has ended in order.
-fn three_large_records(dir: &Path, tier: Tier) -> std::fs::File {
+fn three_large_records(dir: &Path, durability: Durability) -> std::fs::File {
     let (store, _) = store_on(dir);
-    let segment = store.create_observed(spec(1, tier), Arc::new(Nobody));
+    let segment = store.create_observed(spec(1, durability), Arc::new(Nobody));
     for index in 0..3 {
-        segment.append_blocking(&[&[b'x'; 10_000]], Take::AllOrNone).unwrap();
-        segment.wait_watermark_blocking(index + 1).unwrap();
+        segment.append_blocking(&[&[b'x'; 10_000]], SplitPolicy::AllOrNone).unwrap();
+        segment.wait_local_end_blocking(index + 1).unwrap();
     }
     let file = segment_file(&store, segment.spec().uid);
     store.shutdown();
@@ -295,25 +295,25 @@ fn three_large_records(dir: &Path, tier: Tier) -> std::fs::File {
 #[test]
 fn what_a_device_cannot_read_costs_no_more_than_the_records_there() {
     let dir = tempfile::tempdir().unwrap();
-    three_large_records(dir.path(), Tier::PageCache);
+    three_large_records(dir.path(), Durability::PageCache);
     let (store, disk) = store_on(dir.path());
-    let open = || store.open_copy(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let open = || store.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody));
     disk.set(Fault::BadSector { position: DATA_START + 15_000 });
     assert!(open().is_err(), "it may pass");
-    store.salvage(spec(1, Tier::PageCache).uid).unwrap();
+    store.salvage(spec(1, Durability::PageCache).uid).unwrap();
     let (copy, found) = open().unwrap();
     assert_eq!((found.count, found.damaged.as_slice()), (3, std::slice::from_ref(&(1..2))));
-    assert!(store.is_in_doubt(&copy));
+    assert!(store.is_suspect(&copy));
 }
 
 #[test]
 fn a_copy_whose_header_is_gone_keeps_its_records_and_swears_to_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let file = three_large_records(dir.path(), Tier::PageCache);
+    let file = three_large_records(dir.path(), Durability::PageCache);
     let open = || {
         let (store, _) = store_on(dir.path());
-        let (copy, found) = store.open_copy(spec(1, Tier::PageCache), Arc::new(Nobody)).unwrap();
-        assert!(store.is_in_doubt(&copy));
+        let (copy, found) = store.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody)).unwrap();
+        assert!(store.is_suspect(&copy));
         (found.count, found.damaged)
     };
     file.write_all_at(&[0; DATA_START as usize], 0).unwrap();
@@ -329,13 +329,13 @@ fn a_copy_whose_header_is_gone_keeps_its_records_and_swears_to_nothing() {
 #[test]
 fn a_file_of_which_a_replay_has_given_up_a_page_says_so_itself() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, disk) = (three_large_records(dir.path(), Tier::Synced), FaultDisk::default());
+    let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
     disk.set(Fault::BadSector { position: DATA_START + 15_000 });
     salvage::give_up_unreadable(&file, &disk).unwrap();
     let (store, _) = store_on(dir.path());
-    let (copy, found) = store.open_copy(spec(1, Tier::Synced), Arc::new(Nobody)).unwrap();
+    let (copy, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(Nobody)).unwrap();
     assert_eq!((found.count, found.damaged.as_slice()), (3, std::slice::from_ref(&(1..2))));
-    assert!(store.is_in_doubt(&copy));
+    assert!(store.is_suspect(&copy));
 }
 
 /// The page cache has gone with the mount, while the machine has been running all the time.
@@ -344,13 +344,13 @@ fn a_file_system_that_was_mounted_anew_after_a_crash_puts_what_was_not_flushed_i
     for remounted in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (store, disk) = store_on(dir.path());
-        append_durably(&store.create(spec(1, Tier::PageCache)), 0..5);
+        append_durably(&store.create(spec(1, Durability::PageCache)), 0..5);
         crash(store);
         if remounted {
             disk.remount();
         }
         let store = Store::open_on(StoreConfig::new(dir.path()), disk).unwrap();
-        assert_eq!(store.recover(spec(1, Tier::PageCache)).unwrap().1.possible_loss, remounted);
+        assert_eq!(store.recover(spec(1, Durability::PageCache)).unwrap().1.possible_loss, remounted);
     }
 }
 
@@ -359,8 +359,8 @@ fn a_journal_that_the_device_cannot_read_everywhere_costs_no_more_than_what_is_t
     for bad_page in [0, 10] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_on(dir.path());
-        let segment = store.create(spec(1, Tier::Synced));
-        store.record_copies(&[(segment.clone(), true)], None).unwrap();
+        let segment = store.create(spec(1, Durability::Synced));
+        store.record_replicas(&[(segment.clone(), true)], None).unwrap();
         (0..20).for_each(|index| append_durably(&segment, index..index + 1));
         let path = store.running.shared.files.path(segment.spec().uid);
         crash(store);
@@ -371,8 +371,8 @@ fn a_journal_that_the_device_cannot_read_everywhere_costs_no_more_than_what_is_t
         disk.set(Fault::BadSector { position: bad_page * 4096 + 100 });
         let store = Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
         disk.set(Fault::None);
-        let (copy, found) = store.open_copy(spec(1, Tier::Synced), Arc::new(Nobody)).unwrap();
-        assert!(store.is_in_doubt(&copy));
+        let (copy, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(Nobody)).unwrap();
+        assert!(store.is_suspect(&copy));
         assert_eq!((found.count, found.damaged.as_slice()), (20, std::slice::from_ref(&(bad_page..bad_page + 1))));
     }
 }
@@ -382,7 +382,7 @@ fn a_journal_that_the_device_cannot_read_everywhere_costs_no_more_than_what_is_t
 fn a_device_that_reads_nothing_at_a_start_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
-    let segment = store.create(spec(1, Tier::Synced));
+    let segment = store.create(spec(1, Durability::Synced));
     append_durably(&segment, 0..5);
     let path = store.running.shared.files.path(segment.spec().uid);
     crash(store);
@@ -392,5 +392,5 @@ fn a_device_that_reads_nothing_at_a_start_costs_nothing() {
     assert!(Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as Arc<dyn Disk>).is_err());
     disk.set(Fault::None);
     let store = Store::open_on(StoreConfig::new(dir.path()), disk).unwrap();
-    assert_eq!(store.recover(spec(1, Tier::Synced)).unwrap().1.count, 5);
+    assert_eq!(store.recover(spec(1, Durability::Synced)).unwrap().1.count, 5);
 }

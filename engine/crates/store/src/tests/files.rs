@@ -5,10 +5,10 @@ use crate::format::{BatchHeader, DATA_START, FOOTER_BYTES, Footer};
 
 pub fn a_file_made_ahead_takes_appends_that_come_meanwhile(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let exists = |topic_id| store.running.shared.files.path(spec(topic_id, Tier::PageCache).uid).exists();
-    for topic_id in 0..50 {
-        let segment = store.create(spec(topic_id, Tier::PageCache));
-        assert!(!exists(topic_id));
+    let exists = |partition_id| store.running.shared.files.path(spec(partition_id, Durability::PageCache).uid).exists();
+    for partition_id in 0..50 {
+        let segment = store.create(spec(partition_id, Durability::PageCache));
+        assert!(!exists(partition_id));
         std::thread::scope(|scope| {
             scope.spawn(|| segment.make_file_ahead());
             append_durably(&segment, 0..20);
@@ -17,21 +17,21 @@ pub fn a_file_made_ahead_takes_appends_that_come_meanwhile(config: StoreConfig) 
         segment.make_file_ahead();
         expect(&segment, 0..40);
     }
-    let empty = store.create(spec(100, Tier::PageCache));
+    let empty = store.create(spec(100, Durability::PageCache));
     empty.make_file_ahead();
     assert!(exists(100));
-    let synced = store.create(spec(101, Tier::Synced));
+    let synced = store.create(spec(101, Durability::Synced));
     synced.make_file_ahead();
     assert!(!exists(101), "its creation would have to be flushed");
-    let closed = store.create(spec(102, Tier::PageCache));
+    let closed = store.create(spec(102, Durability::PageCache));
     closed.abandon();
     closed.make_file_ahead();
     assert!(!exists(102), "it may have been removed already");
     crash(store);
     let store = Store::open(config).unwrap();
-    let (_, recovered) = store.recover(spec(100, Tier::PageCache)).unwrap();
+    let (_, recovered) = store.recover(spec(100, Durability::PageCache)).unwrap();
     assert_eq!(recovered.count, 0);
-    let (recovered, found) = store.recover(spec(7, Tier::PageCache)).unwrap();
+    let (recovered, found) = store.recover(spec(7, Durability::PageCache)).unwrap();
     assert_eq!(found.count, 40);
     expect(&recovered, 0..40);
 }
@@ -40,15 +40,15 @@ pub fn large_batches_end_at_multiples_in_the_file_and_no_reader_sees_it(config: 
     const RECORDS: u64 = 4_000;
     let store = Store::open(config.clone()).unwrap();
     let tail = {
-        let segment = store.create(spec(1, Tier::PageCache));
+        let segment = store.create(spec(1, Durability::PageCache));
         for index in 0..RECORDS {
             append(&segment, index..index + 1);
         }
-        segment.wait_watermark_blocking(RECORDS).unwrap();
+        segment.wait_local_end_blocking(RECORDS).unwrap();
         expect(&segment, 0..RECORDS);
         segment.size_bytes()
     };
-    let file = std::fs::read(store.running.shared.files.path(spec(1, Tier::PageCache).uid)).unwrap();
+    let file = std::fs::read(store.running.shared.files.path(spec(1, Durability::PageCache).uid)).unwrap();
     let (mut position, mut ends, mut filled) = (DATA_START, Vec::new(), Vec::new());
     while position < tail {
         let header = BatchHeader::decode(&file[position as usize..]).unwrap();
@@ -60,7 +60,7 @@ pub fn large_batches_end_at_multiples_in_the_file_and_no_reader_sees_it(config: 
     assert!(config.hand_over_always || ends.iter().any(|end| end % (256 * 1024) == 0), "{ends:?}");
     crash(store);
     let store = Store::open(config).unwrap();
-    let (segment, found) = store.recover(spec(1, Tier::PageCache)).unwrap();
+    let (segment, found) = store.recover(spec(1, Durability::PageCache)).unwrap();
     assert_eq!((found.count, found.damaged.len()), (RECORDS, 0));
     for end in filled {
         expect(&segment, end - 2..RECORDS);
@@ -69,9 +69,10 @@ pub fn large_batches_end_at_multiples_in_the_file_and_no_reader_sees_it(config: 
 
 pub fn segments_that_end_together_all_get_footers_before_the_store_stops(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let segments: Vec<Segment> = (1..=40).map(|topic_id| store.create(spec(topic_id, Tier::PageCache))).collect();
+    let segments: Vec<Segment> =
+        (1..=40).map(|partition_id| store.create(spec(partition_id, Durability::PageCache))).collect();
     let known: Vec<(Segment, bool)> = segments.iter().map(|segment| (segment.clone(), true)).collect();
-    store.record_copies(&known, None).unwrap();
+    store.record_replicas(&known, None).unwrap();
     for segment in &segments {
         append_durably(segment, 0..20);
     }
@@ -82,12 +83,14 @@ pub fn segments_that_end_together_all_get_footers_before_the_store_stops(config:
     store.shutdown();
     drop(store);
     let store = Store::open(config).unwrap();
-    let promised = |topic_id| store.running.shared.fences.get(spec(topic_id, Tier::PageCache).uid).is_some();
-    for topic_id in 1..=39 {
-        let bytes = std::fs::read(store.running.shared.files.path(spec(topic_id, Tier::PageCache).uid)).unwrap();
+    let promised =
+        |partition_id| store.running.shared.fences.get(spec(partition_id, Durability::PageCache).uid).is_some();
+    for partition_id in 1..=39 {
+        let bytes =
+            std::fs::read(store.running.shared.files.path(spec(partition_id, Durability::PageCache).uid)).unwrap();
         let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap();
-        assert_eq!((footer.uid.topic_id, footer.count), (topic_id, 20));
-        assert!(!promised(topic_id), "nothing that was promised for it matters any more");
+        assert_eq!((footer.uid.partition_id, footer.count), (partition_id, 20));
+        assert!(!promised(partition_id), "nothing that was promised for it matters any more");
     }
     assert!(promised(40), "it may still be fenced");
 }
@@ -95,7 +98,7 @@ pub fn segments_that_end_together_all_get_footers_before_the_store_stops(config:
 pub fn a_file_that_cannot_be_made_ahead_is_made_by_the_first_write(config: StoreConfig) {
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(config, Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     disk.set(Fault::Write { errno: libc::ENOSPC, after_bytes: 10 });
     segment.make_file_ahead();
     disk.set(Fault::None);

@@ -19,24 +19,24 @@ fn append_list(segment: &Segment, indices: std::ops::Range<u64>) -> Appended {
 
 pub fn lists_and_records_follow_one_another(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let segment = store.create(spec(topic, tier));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let segment = store.create(spec(topic, durability));
         // Nothing before it, then behind a record that is pending, a small one, and two in a row.
         assert_eq!(append_list(&segment, 0..400), Appended { first_index: 0, count: 400, full: false });
         append(&segment, 400..401);
         assert_eq!(append_list(&segment, 401..800).first_index, 401);
         assert_eq!(append_list(&segment, 800..802).first_index, 800);
-        segment.wait_watermark_blocking(802).unwrap();
+        segment.wait_local_end_blocking(802).unwrap();
         append_list(&segment, 802..1200);
         append_list(&segment, 1200..1600);
-        segment.wait_watermark_blocking(1600).unwrap();
+        segment.wait_local_end_blocking(1600).unwrap();
         expect(&segment, 0..1600);
         expect(&segment, 1234..1600);
     }
     crash(store);
     let store = Store::open(config).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let (segment, recovered) = store.recover(spec(topic, tier)).unwrap();
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let (segment, recovered) = store.recover(spec(topic, durability)).unwrap();
         assert_eq!((recovered.count, recovered.damaged.len()), (1600, 0));
         expect(&segment, 0..1600);
     }
@@ -45,22 +45,22 @@ pub fn lists_and_records_follow_one_another(config: StoreConfig) {
 pub fn a_large_list_is_in_the_kernel_when_the_append_returns(config: StoreConfig) {
     let pressed = config.hand_over_always;
     let store = Store::open(config.clone()).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_list(&segment, 0..200);
-    assert!(pressed || segment.watermark() == 200, "nobody has to wait for it");
-    segment.wait_watermark_blocking(200).unwrap();
-    let synced = store.create(spec(2, Tier::Synced));
+    assert!(pressed || segment.local_end() == 200, "nobody has to wait for it");
+    segment.wait_local_end_blocking(200).unwrap();
+    let synced = store.create(spec(2, Durability::Synced));
     append_list(&synced, 0..200);
-    synced.wait_watermark_blocking(200).unwrap();
+    synced.wait_local_end_blocking(200).unwrap();
     crash(store);
     let store = Store::open(config).unwrap();
-    expect(&store.recover(spec(1, Tier::PageCache)).unwrap().0, 0..200);
-    expect(&store.recover(spec(2, Tier::Synced)).unwrap().0, 0..200);
+    expect(&store.recover(spec(1, Durability::PageCache)).unwrap().0, 0..200);
+    expect(&store.recover(spec(2, Durability::Synced)).unwrap().0, 0..200);
 }
 
 pub fn lists_of_many_writers_are_dense_and_in_their_order(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     // Each list is one writer's: 40 KiB that say whose it is, and which.
     let (writers, lists) = (4_u8, 60_u8);
     std::thread::scope(|scope| {
@@ -74,14 +74,14 @@ pub fn lists_of_many_writers_are_dense_and_in_their_order(config: StoreConfig) {
                     let appended = segment.try_append_list(&bytes, 1).unwrap();
                     // Some wait for each of theirs, some run ahead.
                     if writer % 2 == 0 {
-                        segment.wait_watermark_blocking(appended.first_index + 1).unwrap();
+                        segment.wait_local_end_blocking(appended.first_index + 1).unwrap();
                     }
                 }
             });
         }
     });
     let all = u64::from(writers) * u64::from(lists);
-    segment.wait_watermark_blocking(all).unwrap();
+    segment.wait_local_end_blocking(all).unwrap();
     let records = read_all(&segment, 0).unwrap();
     assert_eq!(records.len() as u64, all);
     let mut next = vec![0; writers.into()];
@@ -107,48 +107,48 @@ impl Observer for Told {
 pub fn other_nodes_are_told_of_lists_too(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let told = Arc::new(Told::default());
-    let segment = store.create_observed(spec(1, Tier::PageCache), Arc::<Told>::clone(&told));
+    let segment = store.create_observed(spec(1, Durability::PageCache), Arc::<Told>::clone(&told));
     append_list(&segment, 0..400);
-    segment.wait_watermark_blocking(400).unwrap();
+    segment.wait_local_end_blocking(400).unwrap();
     assert_eq!(told.0.load(std::sync::atomic::Ordering::SeqCst), 400);
     assert_eq!(segment.readable_end(), 0, "they have not confirmed it");
 }
 
 pub fn lists_fill_a_segment_and_end_it(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segment = store.create(SegmentSpec { segment_bytes: 300_000, ..spec(1, Tier::PageCache) });
+    let segment = store.create(SegmentSpec { segment_bytes: 300_000, ..spec(1, Durability::PageCache) });
     assert!(!append_list(&segment, 0..200).full);
     assert!(append_list(&segment, 200..800).full);
     let (bytes, count) = list(0..200);
     assert!(matches!(segment.try_append_list(&bytes, count), Err(StoreError::Closed)));
-    segment.wait_watermark_blocking(800).unwrap();
+    segment.wait_local_end_blocking(800).unwrap();
     segment.seal(800).unwrap();
     expect(&segment, 0..800);
     // Whether it would have been buffered makes no difference.
-    let segment = store.create(spec(2, Tier::PageCache));
+    let segment = store.create(spec(2, Durability::PageCache));
     let bytes = vec![0; 64 << 20];
     assert!(matches!(segment.try_append_list(&bytes, 16 << 20), Err(StoreError::TooLarge { .. })));
     append_list(&segment, 0..200);
-    segment.wait_watermark_blocking(200).unwrap();
+    segment.wait_local_end_blocking(200).unwrap();
     expect(&segment, 0..200);
 }
 
 pub fn a_list_that_cannot_be_written_ends_the_segment(config: StoreConfig) {
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(config.clone(), Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_list(&segment, 0..200);
-    segment.wait_watermark_blocking(200).unwrap();
+    segment.wait_local_end_blocking(200).unwrap();
     disk.set(Fault::Write { errno: libc::ENOSPC, after_bytes: 50_000 });
     append_list(&segment, 200..500);
-    assert!(matches!(segment.wait_watermark_blocking(500), Err(StoreError::DiskFull)));
-    assert!(matches!(segment.try_append(&[b"late"], Take::UpToLimit), Err(StoreError::DiskFull)));
+    assert!(matches!(segment.wait_local_end_blocking(500), Err(StoreError::DiskFull)));
+    assert!(matches!(segment.try_append(&[b"late"], SplitPolicy::UpToLimit), Err(StoreError::DiskFull)));
     disk.set(Fault::None);
-    assert_eq!((segment.watermark(), segment.next_index()), (200, 200));
+    assert_eq!((segment.local_end(), segment.next_index()), (200, 200));
     expect(&segment, 0..200);
     crash(store);
     let store = Store::open(config).unwrap();
-    let (segment, recovered) = store.recover(spec(1, Tier::PageCache)).unwrap();
+    let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
     assert_eq!(recovered.count, 200, "half a list is none");
     expect(&segment, 0..200);
 }

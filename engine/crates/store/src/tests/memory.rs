@@ -7,7 +7,7 @@ use crate::write::buffer_pool::CHUNK_BYTES;
 
 pub fn many_topics_share_a_small_pool(config: StoreConfig) {
     let store = Store::open(StoreConfig { pool_bytes: 512 * 1024, ..config }).unwrap();
-    let segments: Vec<Segment> = (0..100).map(|topic| store.create(spec(topic, Tier::PageCache))).collect();
+    let segments: Vec<Segment> = (0..100).map(|topic| store.create(spec(topic, Durability::PageCache))).collect();
     std::thread::scope(|scope| {
         for half in segments.chunks(50) {
             scope.spawn(move || {
@@ -20,7 +20,7 @@ pub fn many_topics_share_a_small_pool(config: StoreConfig) {
         }
     });
     for segment in &segments {
-        segment.wait_watermark_blocking(200).unwrap();
+        segment.wait_local_end_blocking(200).unwrap();
         expect(segment, 0..200);
     }
 }
@@ -29,13 +29,13 @@ pub fn many_topics_share_a_small_pool(config: StoreConfig) {
 pub fn thousands_of_topics_have_records_pending_at_once(config: StoreConfig) {
     const TOPICS: u64 = 4000;
     let store = Store::open(config).unwrap();
-    let segments: Vec<Segment> = (1..=TOPICS).map(|topic| store.create(spec(topic, Tier::PageCache))).collect();
+    let segments: Vec<Segment> = (1..=TOPICS).map(|topic| store.create(spec(topic, Durability::PageCache))).collect();
     let record = record(7);
     for segment in &segments {
-        segment.try_append(&[&record], Take::AllOrNone).expect("the default pool has room for all of them");
+        segment.try_append(&[&record], SplitPolicy::AllOrNone).expect("the default pool has room for all of them");
     }
     for segment in &segments {
-        segment.wait_watermark_blocking(1).unwrap();
+        segment.wait_local_end_blocking(1).unwrap();
         assert_eq!(read_all(segment, 0).unwrap(), [&record[..]]);
     }
 }
@@ -43,10 +43,10 @@ pub fn thousands_of_topics_have_records_pending_at_once(config: StoreConfig) {
 pub fn a_batch_of_more_pieces_than_the_kernel_takes_is_written(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let record = vec![b'x'; (PIECES_MAX + 10) * CHUNK_BYTES];
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let segment = store.create(spec(topic, tier));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let segment = store.create(spec(topic, durability));
         append(&segment, 0..1);
-        segment.append_blocking(&[&record], Take::AllOrNone).unwrap();
+        segment.append_blocking(&[&record], SplitPolicy::AllOrNone).unwrap();
         append_durably(&segment, 2..3);
         let found = read_all(&segment, 0).unwrap();
         assert_eq!(found.len(), 3);
@@ -59,13 +59,13 @@ pub fn a_batch_of_more_pieces_than_the_kernel_takes_is_written(config: StoreConf
 pub fn who_writes_its_own_records_leaves_nothing_in_the_queue(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let queue = &store.running.shared.queue;
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     for index in 0..2_000 {
         append_durably(&segment, index..index + 1);
     }
     assert!(queue.len() <= 1, "{} entries for one segment", queue.len());
     for topic in 2..2_000 {
-        let segment = store.create(spec(topic, Tier::PageCache));
+        let segment = store.create(spec(topic, Durability::PageCache));
         append_durably(&segment, 0..1);
         segment.abandon();
         store.remove(segment.spec().uid).unwrap();

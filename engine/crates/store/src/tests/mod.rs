@@ -19,11 +19,11 @@ use crate::format::DATA_START;
 use crate::waiters::block_on;
 use crate::*;
 
-fn spec(topic_id: u64, tier: Tier) -> SegmentSpec {
+fn spec(partition_id: u64, durability: Durability) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { topic_id, number: 1 },
+        uid: SegmentUid { partition_id, number: 1 },
         epoch: 3,
-        tier,
+        durability,
         segment_entries: 1_000_000,
         segment_bytes: 1 << 30,
     }
@@ -38,13 +38,13 @@ fn record(index: u64) -> Vec<u8> {
 fn append(segment: &Segment, indices: std::ops::Range<u64>) -> Appended {
     let records: Vec<Vec<u8>> = indices.map(record).collect();
     let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-    segment.append_blocking(&slices, Take::UpToLimit).unwrap()
+    segment.append_blocking(&slices, SplitPolicy::UpToLimit).unwrap()
 }
 
 fn append_durably(segment: &Segment, indices: std::ops::Range<u64>) {
     let end = indices.end;
     append(segment, indices);
-    segment.wait_watermark_blocking(end).unwrap();
+    segment.wait_local_end_blocking(end).unwrap();
 }
 
 fn read_all(segment: &Segment, from: u64) -> Result<Vec<Vec<u8>>, StoreError> {
@@ -195,7 +195,7 @@ fn appended_records_are_read_back(config: StoreConfig) {
     if !config.disable_io_uring && cfg!(target_os = "linux") {
         assert_eq!(store.backend(), "io_uring");
     }
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     let mut next = 0;
     for size in [1, 2, 500, 3000, 1, 70] {
         let appended = append(&segment, next..next + size);
@@ -203,13 +203,13 @@ fn appended_records_are_read_back(config: StoreConfig) {
         next += size;
     }
     assert_eq!(segment.next_index(), next);
-    segment.wait_watermark_blocking(next).unwrap();
+    segment.wait_local_end_blocking(next).unwrap();
     expect(&segment, 0..next);
 }
 
 fn synced_small_and_large_batches_are_read_back(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segments: Vec<Segment> = (1..=5).map(|topic| store.create(spec(topic, Tier::Synced))).collect();
+    let segments: Vec<Segment> = (1..=5).map(|topic| store.create(spec(topic, Durability::Synced))).collect();
     std::thread::scope(|scope| {
         for segment in &segments {
             scope.spawn(|| {
@@ -228,29 +228,29 @@ fn synced_small_and_large_batches_are_read_back(config: StoreConfig) {
 
 fn an_append_is_atomic_or_takes_what_fits(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let limited = SegmentSpec { segment_entries: 10, ..spec(1, Tier::PageCache) };
+    let limited = SegmentSpec { segment_entries: 10, ..spec(1, Durability::PageCache) };
     let records: Vec<&[u8]> = vec![b"x"; 8];
     let segment = store.create(limited);
-    assert!(!segment.append_blocking(&records, Take::UpToLimit).unwrap().full);
-    let second = segment.append_blocking(&records, Take::UpToLimit).unwrap();
+    assert!(!segment.append_blocking(&records, SplitPolicy::UpToLimit).unwrap().full);
+    let second = segment.append_blocking(&records, SplitPolicy::UpToLimit).unwrap();
     assert_eq!((second.first_index, second.count, second.full), (8, 2, true));
-    let segment = store.create(SegmentSpec { uid: SegmentUid { topic_id: 2, number: 1 }, ..limited });
-    segment.append_blocking(&records, Take::AllOrNone).unwrap();
-    let second = segment.append_blocking(&records, Take::AllOrNone).unwrap();
+    let segment = store.create(SegmentSpec { uid: SegmentUid { partition_id: 2, number: 1 }, ..limited });
+    segment.append_blocking(&records, SplitPolicy::AllOrNone).unwrap();
+    let second = segment.append_blocking(&records, SplitPolicy::AllOrNone).unwrap();
     assert_eq!((second.first_index, second.count, second.full), (8, 8, true));
-    segment.wait_watermark_blocking(16).unwrap();
+    segment.wait_local_end_blocking(16).unwrap();
 }
 
 fn limits_close_the_segment(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segment = store.create(SegmentSpec { segment_bytes: 100_000, ..spec(1, Tier::PageCache) });
+    let segment = store.create(SegmentSpec { segment_bytes: 100_000, ..spec(1, Durability::PageCache) });
     let mut next = 0;
     while !append(&segment, next..next + 1).full {
         next += 1;
         assert!(next < 1000, "100 kB are full before 1,000 records");
     }
-    assert!(matches!(segment.try_append(&[b"late"], Take::UpToLimit), Err(StoreError::Closed)));
-    segment.wait_watermark_blocking(next + 1).unwrap();
+    assert!(matches!(segment.try_append(&[b"late"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
+    segment.wait_local_end_blocking(next + 1).unwrap();
     assert!(segment.size_bytes() >= 100_000);
 }
 
@@ -259,8 +259,8 @@ fn a_clean_restart_loses_nothing(config: StoreConfig) {
     {
         let store = Store::open(config.clone()).unwrap();
         disk_id = store.disk_id();
-        append(&store.create(spec(1, Tier::PageCache)), 0..500);
-        append_durably(&store.create(spec(2, Tier::Synced)), 0..10);
+        append(&store.create(spec(1, Durability::PageCache)), 0..500);
+        append_durably(&store.create(spec(2, Durability::Synced)), 0..10);
         store.shutdown();
     }
     pretend_reboot(&config.data_dir);
@@ -269,25 +269,25 @@ fn a_clean_restart_loses_nothing(config: StoreConfig) {
     std::fs::remove_file(&journal).unwrap();
     std::fs::create_dir(&journal).unwrap();
     let store = Store::open(config).unwrap();
-    expect(&store.recover(spec(2, Tier::Synced)).unwrap().0, 0..10);
+    expect(&store.recover(spec(2, Durability::Synced)).unwrap().0, 0..10);
     assert_eq!(store.disk_id(), disk_id);
-    let (segment, recovered) = store.recover(spec(1, Tier::PageCache)).unwrap();
+    let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
     assert_eq!((recovered.count, recovered.epoch, recovered.possible_loss), (500, 3, false));
     expect(&segment, 0..500);
-    assert!(matches!(segment.try_append(&[b"no"], Take::UpToLimit), Err(StoreError::Closed)));
+    assert!(matches!(segment.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
 }
 
 fn a_crash_of_the_process_loses_nothing_acknowledged(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let segment = store.create(spec(topic, tier));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let segment = store.create(spec(topic, durability));
         append_durably(&segment, 0..300);
         append_durably(&segment, 300..301);
     }
     crash(store);
     let store = Store::open(config).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let (segment, recovered) = store.recover(spec(topic, tier)).unwrap();
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let (segment, recovered) = store.recover(spec(topic, durability)).unwrap();
         assert_eq!((recovered.count, recovered.possible_loss), (301, false));
         assert!(recovered.damaged.is_empty());
         expect(&segment, 0..301);
@@ -296,7 +296,7 @@ fn a_crash_of_the_process_loses_nothing_acknowledged(config: StoreConfig) {
 
 fn a_torn_tail_is_cut(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..10);
     let whole = segment.size_bytes();
     append_durably(&segment, 10..20);
@@ -304,8 +304,8 @@ fn a_torn_tail_is_cut(config: StoreConfig) {
     crash(store);
     let store = Store::open(config.clone()).unwrap();
     // As if the second batch had been torn in the midst of its write.
-    segment_file(&store, spec(1, Tier::PageCache).uid).set_len(end - 5).unwrap();
-    let (segment, recovered) = store.recover(spec(1, Tier::PageCache)).unwrap();
+    segment_file(&store, spec(1, Durability::PageCache).uid).set_len(end - 5).unwrap();
+    let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
     assert_eq!((recovered.count, recovered.damaged.len()), (10, 0));
     assert_eq!(segment.size_bytes(), whole);
     expect(&segment, 0..10);
@@ -313,7 +313,7 @@ fn a_torn_tail_is_cut(config: StoreConfig) {
 
 fn damage_below_the_mark_is_reported_and_what_follows_stays(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..10);
     let second = segment.size_bytes();
     append_durably(&segment, 10..20);
@@ -322,7 +322,7 @@ fn damage_below_the_mark_is_reported_and_what_follows_stays(config: StoreConfig)
     drop(store);
     let store = Store::open(config).unwrap();
     segment_file(&store, segment.spec().uid).write_all_at(&[0xff; 80], second).unwrap();
-    let (segment, recovered) = store.recover(spec(1, Tier::PageCache)).unwrap();
+    let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
     assert_eq!(recovered.count, 30);
     assert_eq!(recovered.damaged.first(), Some(&(10..20)));
     assert_eq!(recovered.damaged.len(), 1);
@@ -334,7 +334,7 @@ fn damage_below_the_mark_is_reported_and_what_follows_stays(config: StoreConfig)
 
 fn a_flipped_bit_is_corrupt_and_never_skipped(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..10);
     let file = segment_file(&store, segment.spec().uid);
     let mut byte = [0];
@@ -345,14 +345,14 @@ fn a_flipped_bit_is_corrupt_and_never_skipped(config: StoreConfig) {
 
 fn a_machine_restart_is_reported(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        append_durably(&store.create(spec(topic, tier)), 0..5);
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        append_durably(&store.create(spec(topic, durability)), 0..5);
     }
     crash(store);
     pretend_reboot(&config.data_dir);
     let store = Store::open(config).unwrap();
-    assert!(store.recover(spec(1, Tier::PageCache)).unwrap().1.possible_loss);
-    let (_, synced) = store.recover(spec(2, Tier::Synced)).unwrap();
+    assert!(store.recover(spec(1, Durability::PageCache)).unwrap().1.possible_loss);
+    let (_, synced) = store.recover(spec(2, Durability::Synced)).unwrap();
     assert_eq!((synced.count, synced.possible_loss), (5, false));
 }
 
@@ -361,7 +361,7 @@ fn a_run_answers_for_what_earlier_ones_have_written(config: StoreConfig) {
     for (in_order, may_be_lost) in [(false, true), (true, false)] {
         let store = Store::open(config.clone()).unwrap();
         let topic = 1 + u64::from(in_order);
-        append_durably(&store.create(spec(topic, Tier::PageCache)), 0..5);
+        append_durably(&store.create(spec(topic, Durability::PageCache)), 0..5);
         crash(store);
         let store = Store::open(config.clone()).unwrap();
         if in_order {
@@ -371,13 +371,13 @@ fn a_run_answers_for_what_earlier_ones_have_written(config: StoreConfig) {
         drop(store);
         pretend_reboot(&config.data_dir);
         let store = Store::open(config.clone()).unwrap();
-        assert_eq!(store.recover(spec(topic, Tier::PageCache)).unwrap().1.possible_loss, may_be_lost);
+        assert_eq!(store.recover(spec(topic, Durability::PageCache)).unwrap().1.possible_loss, may_be_lost);
     }
 }
 
 fn the_journal_restores_what_the_segment_file_lost(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let segment = store.create(spec(1, Tier::Synced));
+    let segment = store.create(spec(1, Durability::Synced));
     for index in 0..20 {
         append_durably(&segment, index..index + 1);
     }
@@ -388,14 +388,14 @@ fn the_journal_restores_what_the_segment_file_lost(config: StoreConfig) {
     file.set_len(DATA_START + 100).unwrap();
     pretend_reboot(&config.data_dir);
     let store = Store::open(config.clone()).unwrap();
-    let (segment, recovered) = store.recover(spec(1, Tier::Synced)).unwrap();
+    let (segment, recovered) = store.recover(spec(1, Durability::Synced)).unwrap();
     assert_eq!((recovered.count, recovered.possible_loss), (20, false));
     expect(&segment, 0..20);
 }
 
 fn a_sealed_segment_reads_with_and_without_its_footer(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..400);
     append_durably(&segment, 400..500);
     segment.close();
@@ -409,24 +409,24 @@ fn a_sealed_segment_reads_with_and_without_its_footer(config: StoreConfig) {
             let file = segment_file(&store, segment.spec().uid);
             file.set_len(file.metadata().unwrap().len() - 1).unwrap();
         }
-        let sealed = store.sealed(spec(1, Tier::PageCache), 500);
+        let sealed = store.sealed(spec(1, Durability::PageCache), 500);
         expect(&sealed, 0..500);
         expect(&sealed, 450..500);
         assert!(sealed.read(500, 1, 1).unwrap().is_empty());
-        assert!(matches!(sealed.try_append(&[b"no"], Take::UpToLimit), Err(StoreError::Closed)));
+        assert!(matches!(sealed.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
     }
 }
 
 fn removed_segments_are_gone(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segments: Vec<Segment> = (1..=3).map(|topic| store.create(spec(topic, Tier::PageCache))).collect();
+    let segments: Vec<Segment> = (1..=3).map(|topic| store.create(spec(topic, Durability::PageCache))).collect();
     for segment in &segments {
         append_durably(segment, 0..3);
     }
     assert_eq!(store.list().unwrap().len(), 3);
     store.remove(segments[1].spec().uid).unwrap();
     store.remove(segments[1].spec().uid).unwrap();
-    let left: Vec<u64> = store.list().unwrap().iter().map(|uid| uid.topic_id).collect();
+    let left: Vec<u64> = store.list().unwrap().iter().map(|uid| uid.partition_id).collect();
     assert_eq!(left, [1, 3]);
     assert!(segments[1].read(0, 1, 1).is_err());
 }
@@ -446,7 +446,7 @@ fn a_second_process_and_another_version_are_refused(config: StoreConfig) {
 
 fn reads_start_anywhere_and_keep_their_limits(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segment = store.create(spec(1, Tier::PageCache));
+    let segment = store.create(spec(1, Durability::PageCache));
     for start in (0..3000).step_by(100) {
         append_durably(&segment, start..start + 100);
     }
@@ -466,8 +466,10 @@ fn reads_start_anywhere_and_keep_their_limits(config: StoreConfig) {
 fn everything_pending_is_written_before_the_store_stops(config: StoreConfig) {
     for round in 0..20 {
         let store = Store::open(config.clone()).unwrap();
-        let of_round =
-            |topic| SegmentSpec { uid: SegmentUid { topic_id: topic, number: round + 1 }, ..spec(1, Tier::Synced) };
+        let of_round = |topic| SegmentSpec {
+            uid: SegmentUid { partition_id: topic, number: round + 1 },
+            ..spec(1, Durability::Synced)
+        };
         // Small batches: while one is in the journal, the next one is pending.
         for segment in (1..=4).map(|topic| store.create(of_round(topic))) {
             for index in 0..10 + round {

@@ -2,7 +2,7 @@
 //! leader's store and a replica's, in directories of their own.
 
 use super::*;
-use crate::{BatchError, Certainty, FencedCopy};
+use crate::{BatchError, Certainty, FencedReplica};
 
 /// Takes note of nothing: these tests look at the segments themselves.
 #[derive(Debug)]
@@ -17,20 +17,20 @@ fn replica_config(config: &StoreConfig) -> StoreConfig {
     StoreConfig { data_dir: config.data_dir.with_file_name("replica"), ..config.clone() }
 }
 
-fn open_copy(store: &Store, spec: SegmentSpec) -> Segment {
-    let segment = store.open_copy(spec, Arc::new(Nobody)).unwrap().0;
-    store.record_copies(&[(segment.clone(), false)], Some(spec.uid)).unwrap();
+fn open_replica(store: &Store, spec: SegmentSpec) -> Segment {
+    let segment = store.open_replica(spec, Arc::new(Nobody)).unwrap().0;
+    store.record_replicas(&[(segment.clone(), false)], Some(spec.uid)).unwrap();
     segment
 }
 
 /// Sends what the replica lacks, one raw read at a time.
 fn copy_over(from: &Segment, to: &Segment, epoch: u64) {
-    while to.next_index() < from.watermark() {
+    while to.next_index() < from.local_end() {
         let raw = from.read_batches(to.next_index(), 20_000).unwrap();
         to.append_batches(epoch, &raw.bytes).unwrap();
         to.start_writing();
     }
-    to.wait_watermark_blocking(from.watermark()).unwrap();
+    to.wait_local_end_blocking(from.local_end()).unwrap();
 }
 
 fn file_bytes(store: &Store, segment: &Segment) -> Vec<u8> {
@@ -38,14 +38,14 @@ fn file_bytes(store: &Store, segment: &Segment) -> Vec<u8> {
     bytes[DATA_START as usize..segment.size_bytes() as usize].to_vec()
 }
 
-pub(super) fn fence(store: &Store, segment: &Segment, epoch: u64) -> Result<FencedCopy, BatchError> {
+pub(super) fn fence(store: &Store, segment: &Segment, epoch: u64) -> Result<FencedReplica, BatchError> {
     store.fence(&[(segment.clone(), epoch)]).unwrap().remove(0)
 }
 
 pub(super) fn a_copy_is_the_same_bytes(config: StoreConfig) {
     let (here, there) = (Store::open(config.clone()).unwrap(), Store::open(replica_config(&config)).unwrap());
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let leader = here.create_observed(spec(topic, tier), Arc::new(Nobody));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let leader = here.create_observed(spec(topic, durability), Arc::new(Nobody));
         for (start, end) in [(0, 3), (3, 700), (700, 701), (701, 2000), (2000, 2500)] {
             append_durably(&leader, start..end);
         }
@@ -53,8 +53,8 @@ pub(super) fn a_copy_is_the_same_bytes(config: StoreConfig) {
         for index in 2500..4000 {
             append(&leader, index..index + 1);
         }
-        leader.wait_watermark_blocking(4000).unwrap();
-        let replica = open_copy(&there, spec(topic, tier));
+        leader.wait_local_end_blocking(4000).unwrap();
+        let replica = open_replica(&there, spec(topic, durability));
         copy_over(&leader, &replica, 3);
         assert_eq!(file_bytes(&here, &leader), file_bytes(&there, &replica));
         assert!(replica.read(0, 1, 1).unwrap().is_empty(), "nothing is read that is not committed");
@@ -67,12 +67,12 @@ pub(super) fn a_copy_is_the_same_bytes(config: StoreConfig) {
 
 pub(super) fn only_the_next_index_of_this_segment_is_taken(config: StoreConfig) {
     let (here, there) = (Store::open(config.clone()).unwrap(), Store::open(replica_config(&config)).unwrap());
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     append_durably(&leader, 0..10);
     append_durably(&leader, 10..20);
     let (first, second) = (leader.read_batches(0, 1).unwrap(), leader.read_batches(10, 1).unwrap());
     assert_eq!((first.end_index, second.base_index, second.end_index), (10, 10, 20));
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     assert!(matches!(replica.append_batches(3, &second.bytes), Err(BatchError::Gap { next: 0 })));
     replica.append_batches(3, &first.bytes).unwrap();
     replica.append_batches(3, &first.bytes).unwrap();
@@ -80,22 +80,22 @@ pub(super) fn only_the_next_index_of_this_segment_is_taken(config: StoreConfig) 
     let mut damaged = second.bytes.to_vec();
     damaged[100] ^= 1;
     assert!(matches!(replica.append_batches(3, &damaged), Err(BatchError::Bad(_))));
-    let other = open_copy(&there, spec(2, Tier::PageCache));
+    let other = open_replica(&there, spec(2, Durability::PageCache));
     assert!(matches!(other.append_batches(3, &first.bytes), Err(BatchError::Bad(_))), "of another segment");
     assert!(
         matches!(replica.append_batches(2, &second.bytes), Err(BatchError::Bad(_))),
         "the batch is newer than its sender"
     );
-    assert!(replica.try_append(&[b"mine"], Take::UpToLimit).is_err(), "a copy has no writer of its own");
+    assert!(replica.try_append(&[b"mine"], SplitPolicy::UpToLimit).is_err(), "a copy has no writer of its own");
 }
 
 pub(super) fn a_fence_holds_across_restarts(config: StoreConfig) {
     let replica_config = replica_config(&config);
     let here = Store::open(config).unwrap();
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     append_durably(&leader, 0..30);
     let there = Store::open(replica_config.clone()).unwrap();
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     copy_over(&leader, &replica, 3);
     let standing = fence(&there, &replica, 5).unwrap();
     assert_eq!((standing.length, standing.certainty), (30, Certainty::Exact));
@@ -105,7 +105,7 @@ pub(super) fn a_fence_holds_across_restarts(config: StoreConfig) {
     assert!(matches!(fence(&there, &replica, 4), Err(BatchError::Promised { promised: 5 })));
     crash(there);
     let there = Store::open(replica_config).unwrap();
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     assert!(matches!(replica.append_batches(3, &late.bytes), Err(BatchError::Promised { promised: 5 })));
     replica.append_batches(5, &late.bytes).unwrap();
     assert_eq!(fence(&there, &replica, 6).unwrap().length, 40, "what was taken before it is stored before it is told");
@@ -115,10 +115,10 @@ pub(super) fn a_fence_holds_across_restarts(config: StoreConfig) {
 pub(super) fn a_sealed_copy_stays_closed_across_restarts(config: StoreConfig) {
     let replica_config = replica_config(&config);
     let here = Store::open(config).unwrap();
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     append_durably(&leader, 0..30);
     let there = Store::open(replica_config.clone()).unwrap();
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     copy_over(&leader, &replica, 3);
     replica.end_at(30);
     let mut finished = Box::pin(replica.finished());
@@ -128,61 +128,69 @@ pub(super) fn a_sealed_copy_stays_closed_across_restarts(config: StoreConfig) {
     let late = leader.read_batches(30, 1).unwrap();
     crash(there);
     let there = Store::open(replica_config).unwrap();
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     assert!(matches!(replica.append_batches(3, &late.bytes), Err(BatchError::Sealed { count: 30 })));
     expect(&replica, 0..30);
 }
 
 pub(super) fn a_fenced_leader_takes_nothing_more(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let leader = store.create_observed(spec(1, Tier::Synced), Arc::new(Nobody));
+    let leader = store.create_observed(spec(1, Durability::Synced), Arc::new(Nobody));
     append(&leader, 0..100);
     let standing = fence(&store, &leader, 4).unwrap();
     assert_eq!((standing.length, standing.certainty), (100, Certainty::Exact));
-    assert!(matches!(leader.try_append(&[b"late"], Take::UpToLimit), Err(StoreError::Closed)));
+    assert!(matches!(leader.try_append(&[b"late"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
 }
 
 pub(super) fn a_rebooted_copy_is_in_doubt_until_it_is_whole_again(config: StoreConfig) {
     let replica_config = replica_config(&config);
     let here = Store::open(config).unwrap();
-    let certainty = |store: &Store, topic, tier, epoch| {
-        let copy = open_copy(store, spec(topic, tier));
+    let certainty = |store: &Store, topic, durability, epoch| {
+        let copy = open_replica(store, spec(topic, durability));
         fence(store, &copy, epoch).unwrap().certainty
     };
     let there = Store::open(replica_config.clone()).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced), (3, Tier::PageCache)] {
-        let leader = here.create_observed(spec(topic, tier), Arc::new(Nobody));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced), (3, Durability::PageCache)] {
+        let leader = here.create_observed(spec(topic, durability), Arc::new(Nobody));
         append_durably(&leader, 0..10);
-        copy_over(&leader, &open_copy(&there, spec(topic, tier)), 3);
+        copy_over(&leader, &open_replica(&there, spec(topic, durability)), 3);
     }
     crash(there);
     // The file of topic 3 had not reached the device at all.
     pretend_reboot(&replica_config.data_dir);
     let there = Store::open(replica_config.clone()).unwrap();
-    there.remove(spec(3, Tier::PageCache).uid).unwrap();
-    assert_eq!(certainty(&there, 1, Tier::PageCache, 4), Certainty::AtLeast);
-    assert_eq!(certainty(&there, 2, Tier::Synced, 4), Certainty::Exact, "what a synced copy acknowledged is there");
-    assert_eq!(certainty(&there, 3, Tier::PageCache, 4), Certainty::AtLeast, "it must not swear that it had none");
-    assert_eq!(certainty(&there, 9, Tier::PageCache, 4), Certainty::Exact, "it never had one of these");
-    let copy = open_copy(&there, spec(1, Tier::PageCache));
-    there.clear_doubt(&[(copy.clone(), 3)]).unwrap();
+    there.remove(spec(3, Durability::PageCache).uid).unwrap();
+    assert_eq!(certainty(&there, 1, Durability::PageCache, 4), Certainty::AtLeast);
     assert_eq!(
-        certainty(&there, 1, Tier::PageCache, 5),
+        certainty(&there, 2, Durability::Synced, 4),
+        Certainty::Exact,
+        "what a synced copy acknowledged is there"
+    );
+    assert_eq!(
+        certainty(&there, 3, Durability::PageCache, 4),
+        Certainty::AtLeast,
+        "it must not swear that it had none"
+    );
+    assert_eq!(certainty(&there, 9, Durability::PageCache, 4), Certainty::Exact, "it never had one of these");
+    let copy = open_replica(&there, spec(1, Durability::PageCache));
+    there.clear_suspect(&[(copy.clone(), 3)]).unwrap();
+    assert_eq!(
+        certainty(&there, 1, Durability::PageCache, 5),
         Certainty::AtLeast,
         "the leader of epoch 3 has no say any more"
     );
-    there.clear_doubt(&[(open_copy(&there, spec(1, Tier::PageCache)), 5)]).unwrap();
-    assert_eq!(certainty(&there, 1, Tier::PageCache, 6), Certainty::Exact);
+    there.clear_suspect(&[(open_replica(&there, spec(1, Durability::PageCache)), 5)]).unwrap();
+    assert_eq!(certainty(&there, 1, Durability::PageCache, 6), Certainty::Exact);
     there.shutdown();
     drop(there);
     pretend_reboot(&replica_config.data_dir);
     let there = Store::open(replica_config).unwrap();
-    assert_eq!(certainty(&there, 1, Tier::PageCache, 7), Certainty::Exact, "a clean stop leaves no doubt");
+    assert_eq!(certainty(&there, 1, Durability::PageCache, 7), Certainty::Exact, "a clean stop leaves no doubt");
 }
 
 pub(super) fn a_seal_cuts_what_lies_past_it_and_settles_who_waits(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    let segment = store.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let segment = store.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     append_durably(&segment, 0..10);
     append_durably(&segment, 10..20);
     let waiting = |index| block_on(|cx| segment.poll_committed(index, cx));
@@ -191,7 +199,7 @@ pub(super) fn a_seal_cuts_what_lies_past_it_and_settles_who_waits(config: StoreC
     assert!(matches!(waiting(20), Err(StoreError::Cut { .. })));
     expect(&segment, 0..10);
     // This one was sealed with the records, and removed, before its leader heard of either.
-    let removed = store.create_observed(spec(2, Tier::PageCache), Arc::new(Nobody));
+    let removed = store.create_observed(spec(2, Durability::PageCache), Arc::new(Nobody));
     append_durably(&removed, 0..10);
     removed.fail_waiters();
     removed.abandon();
@@ -200,21 +208,21 @@ pub(super) fn a_seal_cuts_what_lies_past_it_and_settles_who_waits(config: StoreC
     store.shutdown();
     drop(store);
     let store = Store::open(config).unwrap();
-    expect(&store.sealed(spec(1, Tier::PageCache), 10), 0..10);
-    let raw = store.sealed(spec(1, Tier::PageCache), 10).read_batches(0, 1 << 20).unwrap();
+    expect(&store.sealed(spec(1, Durability::PageCache), 10), 0..10);
+    let raw = store.sealed(spec(1, Durability::PageCache), 10).read_batches(0, 1 << 20).unwrap();
     assert_eq!((raw.base_index, raw.end_index), (0, 10));
 }
 
 pub(super) fn a_short_copy_serves_what_it_has_and_is_finished_when_it_is_whole(config: StoreConfig) {
     let (here, there) = (Store::open(config.clone()).unwrap(), Store::open(replica_config(&config)).unwrap());
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
     append_durably(&leader, 0..10);
     append_durably(&leader, 10..20);
     append_durably(&leader, 20..30);
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     replica.append_batches(3, &leader.read_batches(0, 1).unwrap().bytes).unwrap();
     replica.start_writing();
-    replica.wait_watermark_blocking(10).unwrap();
+    replica.wait_local_end_blocking(10).unwrap();
     replica.end_at(20);
     expect(&replica, 0..10);
     assert!(replica.read(10, 1, 1).unwrap().is_empty());
@@ -222,19 +230,19 @@ pub(super) fn a_short_copy_serves_what_it_has_and_is_finished_when_it_is_whole(c
     replica.append_batches(3, &leader.read_batches(10, 1).unwrap().bytes).unwrap();
     assert!(matches!(replica.append_batches(3, &past.bytes), Err(BatchError::Sealed { count: 20 })));
     replica.start_writing();
-    replica.wait_watermark_blocking(20).unwrap();
+    replica.wait_local_end_blocking(20).unwrap();
     expect(&replica, 0..20);
 }
 
 pub(super) fn a_new_handle_is_bound_by_what_was_promised_before(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     // A recovery at epoch 9 asks before this node has heard that it leads the segment at epoch 3.
-    let copy = open_copy(&store, spec(1, Tier::PageCache));
+    let copy = open_replica(&store, spec(1, Durability::PageCache));
     fence(&store, &copy, 9).unwrap();
-    let late = store.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
-    assert!(matches!(late.try_append(&[b"no"], Take::UpToLimit), Err(StoreError::Closed)));
-    let next = SegmentSpec { epoch: 9, ..spec(1, Tier::PageCache) };
-    store.create(next).try_append(&[b"yes"], Take::UpToLimit).unwrap();
+    let late = store.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
+    assert!(matches!(late.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
+    let next = SegmentSpec { epoch: 9, ..spec(1, Durability::PageCache) };
+    store.create(next).try_append(&[b"yes"], SplitPolicy::UpToLimit).unwrap();
 }
 
 /// Nodes may differ in `--pool-bytes`. What one has acknowledged the others must be able to hold.
@@ -243,14 +251,14 @@ pub(super) fn a_copy_takes_batches_that_are_larger_than_its_own_buffers(config: 
     let here = Store::open(config.clone()).unwrap();
     let small = StoreConfig { pool_bytes: 1 << 20, ..replica_config(&config) };
     let there = Store::open(small).unwrap();
-    for (topic, tier) in [(1, Tier::PageCache), (2, Tier::Synced)] {
-        let leader = here.create_observed(spec(topic, tier), Arc::new(Nobody));
-        let replica = open_copy(&there, spec(topic, tier));
+    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let leader = here.create_observed(spec(topic, durability), Arc::new(Nobody));
+        let replica = open_replica(&there, spec(topic, durability));
         for fill in 0..3 {
-            leader.append_blocking(&[&vec![fill; RECORD_BYTES]], Take::AllOrNone).unwrap();
+            leader.append_blocking(&[&vec![fill; RECORD_BYTES]], SplitPolicy::AllOrNone).unwrap();
             append(&leader, 0..1);
         }
-        leader.wait_watermark_blocking(6).unwrap();
+        leader.wait_local_end_blocking(6).unwrap();
         while replica.next_index() < 6 {
             let raw = leader.read_batches(replica.next_index(), 1).unwrap();
             while let Err(error) = replica.append_batches(3, &raw.bytes) {
@@ -260,15 +268,15 @@ pub(super) fn a_copy_takes_batches_that_are_larger_than_its_own_buffers(config: 
             }
             replica.start_writing();
         }
-        replica.wait_watermark_blocking(6).unwrap();
+        replica.wait_local_end_blocking(6).unwrap();
         assert_eq!(file_bytes(&here, &leader), file_bytes(&there, &replica));
     }
 }
 
 pub(super) fn damage_is_mended_piece_by_piece(config: StoreConfig) {
     let (here, there) = (Store::open(config.clone()).unwrap(), Store::open(replica_config(&config)).unwrap());
-    let leader = here.create_observed(spec(1, Tier::PageCache), Arc::new(Nobody));
-    let replica = open_copy(&there, spec(1, Tier::PageCache));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
+    let replica = open_replica(&there, spec(1, Durability::PageCache));
     for first in 0..10 {
         append_durably(&leader, first * 10..first * 10 + 10);
     }
@@ -285,7 +293,7 @@ pub(super) fn damage_is_mended_piece_by_piece(config: StoreConfig) {
     file.write_all_at(&vec![0xff; end - start], DATA_START + start as u64).unwrap();
     // Without its footer it is looked at closely.
     file.set_len(file.metadata().unwrap().len() - 1).unwrap();
-    let again = there.sealed(spec(1, Tier::PageCache), 100);
+    let again = there.sealed(spec(1, Durability::PageCache), 100);
     for index in (20..70).step_by(10) {
         assert_eq!(again.damaged().unwrap(), std::slice::from_ref(&(index..70)));
         again.mend(&leader.read_batches(index, 1).unwrap().bytes).unwrap();

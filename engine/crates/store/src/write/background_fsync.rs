@@ -239,7 +239,7 @@ pub(crate) fn once_failed_always_failed(segment: &Inner, flush: impl FnOnce() ->
         if error.kind() != io::ErrorKind::NotFound {
             lock(&segment.state).flush_failed = true;
             segment.shared.flush_failed.store(true, Ordering::Relaxed);
-            segment.note_doubt();
+            segment.mark_suspect();
         }
     })
 }
@@ -251,7 +251,7 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
         let lag_bytes = state.durable_position.saturating_sub(state.writeback_position);
         state.writeback_position = state.durable_position;
         segment.shared.background.caught_up(lag_bytes);
-        FlushedMark { position: state.durable_position, index: segment.watermark() }
+        FlushedMark { position: state.durable_position, index: segment.local_end() }
     };
     if mark.position == 0 {
         return Ok(());
@@ -269,7 +269,7 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
 
 /// Moves the flushed mark to the end of a file that is on the device already.
 pub(crate) fn mark(segment: &Inner) -> io::Result<()> {
-    let mark = FlushedMark { position: lock(&segment.state).durable_position, index: segment.watermark() };
+    let mark = FlushedMark { position: lock(&segment.state).durable_position, index: segment.local_end() };
     write_mark(segment, &*segment.shared.files.get(segment.spec.uid)?, mark)
 }
 

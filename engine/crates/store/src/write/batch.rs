@@ -3,8 +3,8 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
-use walrus_common::records::Form;
-use walrus_common::types::Tier;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::Durability;
 
 use super::arena::Chunk;
 use super::buffer_pool::{CHUNK_BYTES, Pool};
@@ -13,10 +13,10 @@ use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, RECORD_PREFIX_BYTES};
 /// A batch takes no more appends once it holds this much. One append is never split, so a batch
 /// can be larger. In the page cache it is twice what makes an append write it: the kernel takes large
 /// writes in large folios (docs/decisions/004). A flush costs the same for any size.
-fn batch_bytes_max(tier: Tier) -> usize {
-    match tier {
-        Tier::PageCache => 512 * 1024,
-        Tier::Synced => 1024 * 1024,
+fn batch_bytes_max(durability: Durability) -> usize {
+    match durability {
+        Durability::PageCache => 512 * 1024,
+        Durability::Synced => 1024 * 1024,
     }
 }
 
@@ -31,7 +31,7 @@ pub struct Batch {
     chunks: Vec<Chunk>,
     /// How its records are written; `None`: it is made of whole batches that were closed elsewhere, and nothing is
     /// added or summed up here.
-    form: Option<Form>,
+    form: Option<RecordFormat>,
     used: usize,
     /// Zeros behind the last record, once it is filled up: then nothing more is added.
     filler: Option<u32>,
@@ -47,7 +47,7 @@ pub struct Batch {
 
 impl Batch {
     /// An empty one. Has no memory until [`Batch::reserve`].
-    pub(crate) fn new(base_index: u64, form: Form, pool: &Arc<Pool>) -> Self {
+    pub(crate) fn new(base_index: u64, form: RecordFormat, pool: &Arc<Pool>) -> Self {
         pool.add_batch();
         Batch {
             pool: Arc::clone(pool),
@@ -64,7 +64,7 @@ impl Batch {
 
     /// An empty run of batches that were closed elsewhere.
     pub(crate) fn raw(base_index: u64, pool: &Arc<Pool>) -> Self {
-        let mut batch = Batch::new(base_index, Form::default(), pool);
+        let mut batch = Batch::new(base_index, RecordFormat::default(), pool);
         batch.form = None;
         batch.used = 0;
         batch.checked = 0;
@@ -82,13 +82,13 @@ impl Batch {
     }
 
     /// Does it take `count` more records of this form, of so many bytes?
-    pub(crate) fn takes(&self, form: Form, bytes: usize, count: u64, tier: Tier) -> bool {
-        self.form == Some(form) && self.has_room(bytes, tier) && u32::try_from(self.count + count).is_ok()
+    pub(crate) fn takes(&self, form: RecordFormat, bytes: usize, count: u64, durability: Durability) -> bool {
+        self.form == Some(form) && self.has_room(bytes, durability) && u32::try_from(self.count + count).is_ok()
     }
 
     /// Would `bytes` more keep it within what suits the tier?
-    pub fn has_room(&self, bytes: usize, tier: Tier) -> bool {
-        self.filler.is_none() && self.used + bytes <= BATCH_HEADER_BYTES + batch_bytes_max(tier)
+    pub fn has_room(&self, bytes: usize, durability: Durability) -> bool {
+        self.filler.is_none() && self.used + bytes <= BATCH_HEADER_BYTES + batch_bytes_max(durability)
     }
 
     /// Takes chunks for `bytes` more from the pool; false, and nothing changed, if it has none.

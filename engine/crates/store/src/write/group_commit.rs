@@ -19,12 +19,12 @@ use std::time::{Duration, Instant};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::disk;
 use walrus_common::platform::lock::lock;
-use walrus_common::records::Form;
-use walrus_common::types::Tier;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::Durability;
 
 use super::batch::Batch;
 use super::preallocate;
-use crate::disk::stall_detector::Beat;
+use crate::disk::stall_detector::IoGuard;
 use crate::format::{BatchHeader, DATA_START};
 use crate::replica::clean_marker;
 use crate::segment::Inner;
@@ -43,7 +43,7 @@ pub(crate) struct Queue {
     ready: Mutex<Ready>,
     arrived: Condvar,
     /// Rings when something arrives and the io_uring thread may be asleep in the kernel.
-    bell: Option<crate::backend::eventfd::Bell>,
+    bell: Option<crate::backend::eventfd::EventFd>,
 }
 
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ fn has_work(segment: &Arc<Inner>) -> bool {
 }
 
 impl Queue {
-    pub(crate) fn new(bell: Option<crate::backend::eventfd::Bell>) -> Self {
+    pub(crate) fn new(bell: Option<crate::backend::eventfd::EventFd>) -> Self {
         let ready = Ready { sweep_at: SWEEP_MIN, ..Ready::default() };
         Queue { ready: Mutex::new(ready), arrived: Condvar::new(), bell }
     }
@@ -194,13 +194,13 @@ pub(crate) struct Write {
     pub(crate) file: Arc<File>,
     pub(crate) position: u64,
     /// It is under way until this is dropped.
-    pub(crate) beat: Beat,
+    pub(crate) beat: IoGuard,
 }
 
 impl Write {
     /// Must it be flushed before it counts?
     pub(crate) fn is_synced(&self) -> bool {
-        self.segment.spec.tier == Tier::Synced
+        self.segment.spec.durability == Durability::Synced
     }
 
     /// Does it share a flush with the small writes of other segments?
@@ -245,7 +245,7 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
     let beat = segment.begin_operation();
     if !batch.is_raw() {
         batch.close(BatchHeader {
-            form: Form::default(),
+            form: RecordFormat::default(),
             crc: 0,
             length: 0,
             uid: segment.spec.uid,
@@ -294,13 +294,13 @@ pub(crate) fn write_next(segment: Arc<Inner>) {
 /// Somebody waits for the record before `index`: writes what is pending up to there, or sees to it
 /// that it is written.
 pub(crate) fn write_up_to(segment: &Arc<Inner>, index: u64) {
-    if segment.spec.tier == Tier::Synced {
+    if segment.spec.durability == Durability::Synced {
         return;
     }
     if segment.shared.slow_writes.now() {
         return segment.shared.queue.write_pending();
     }
-    while segment.watermark() < index && write_here(segment) {}
+    while segment.local_end() < index && write_here(segment) {}
 }
 
 /// Whether the kernel holds writers back at the moment, because too much is dirty. Then nobody but

@@ -420,7 +420,7 @@ fn complete_rounds(bytes: &[u8], id: u64) -> Vec<(RoundHeader, &[u8])> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use walrus_common::platform::disk::RealDisk;
-    use walrus_common::types::Tier;
+    use walrus_common::types::Durability;
 
     use super::*;
     use crate::{SegmentSpec, Store, StoreConfig};
@@ -488,9 +488,9 @@ mod tests {
 
     fn spec(number: u64) -> SegmentSpec {
         SegmentSpec {
-            uid: SegmentUid { topic_id: 1, number },
+            uid: SegmentUid { partition_id: 1, number },
             epoch: 1,
-            tier: Tier::Synced,
+            durability: Durability::Synced,
             segment_entries: 10,
             segment_bytes: 1 << 20,
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use walrus_common::platform::lock::lock;
-use walrus_common::types::Tier;
+use walrus_common::types::Durability;
 
 use crate::SegmentSpec;
 use crate::disk::segment_files;
@@ -81,13 +81,13 @@ pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
 }
 
 fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
-    let SegmentSpec { uid, epoch, tier, .. } = segment.spec;
+    let SegmentSpec { uid, epoch, durability, .. } = segment.spec;
     let shared = &segment.shared;
     let file = shared.files.create(uid)?;
-    let header = FileHeader { uid, epoch, tier }.encode();
+    let header = FileHeader { uid, epoch, durability }.encode();
     // The header page is written whole, so that the first batch starts in a page of its own.
     let rest = [0; DATA_START as usize - FileHeader::BYTES];
-    let synced = tier == Tier::Synced;
+    let synced = durability == Durability::Synced;
     shared.disk.write(&file, 0, &mut [IoSlice::new(&header), IoSlice::new(&rest)], synced)?;
     if synced {
         shared.files.sync_dir()?;

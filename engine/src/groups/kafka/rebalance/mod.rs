@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::GroupError;
 use super::member::{MEMBER_BYTES, Member, member_bytes};
-use super::messages::{Description, Joined, Joining, MemberDescription};
+use super::messages::{Description, JoinRequest, Joined, MemberDescription};
 use super::records::Committed;
 use crate::memory::{MemoryBudget, Reservation};
 
@@ -35,7 +35,7 @@ const ID_TIME: Duration = Duration::from_mins(5);
 enum Phase {
     #[default]
     Empty,
-    Joining {
+    JoinRequest {
         not_before: Instant,
         until: Instant,
     },
@@ -68,10 +68,10 @@ impl Group {
         let before = self.members.len();
         self.members.retain(|_, member| member.deadline().is_none_or(|deadline| now < deadline));
         let mut changed = self.members.len() < before;
-        if changed && !matches!(self.phase, Phase::Joining { .. }) {
+        if changed && !matches!(self.phase, Phase::JoinRequest { .. }) {
             self.begin_round(now, Duration::ZERO);
         }
-        if let Phase::Joining { not_before, until } = self.phase
+        if let Phase::JoinRequest { not_before, until } = self.phase
             && now >= not_before
         {
             if self.members.values().all(|member| member.waits) || now >= until && self.is_awaited() {
@@ -95,7 +95,7 @@ impl Group {
     pub(super) fn next_look(&self) -> Option<Instant> {
         let silent = self.members.values().filter_map(|member| member.deadline());
         let round = match self.phase {
-            Phase::Joining { not_before, until } => {
+            Phase::JoinRequest { not_before, until } => {
                 Some(if self.members.values().all(|m| m.waits) { not_before } else { until })
             }
             _ => None,
@@ -112,7 +112,7 @@ impl Group {
             return;
         }
         self.members.values_mut().for_each(|member| member.sync_by = None);
-        self.phase = Phase::Joining { not_before: now + gather, until: now + self.rebalance_timeout().max(gather) };
+        self.phase = Phase::JoinRequest { not_before: now + gather, until: now + self.rebalance_timeout().max(gather) };
     }
 
     fn rebalance_timeout(&self) -> Duration {
@@ -159,7 +159,7 @@ impl Group {
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.clone())
     }
 
-    fn can_share_with(&self, joining: &Joining) -> bool {
+    fn can_share_with(&self, joining: &JoinRequest) -> bool {
         let others = || self.members.iter().filter(|(id, _)| **id != joining.member_id).map(|(_, member)| member);
         let is_known = |name: &String| others().all(|member| member.protocols.iter().any(|(known, _)| known == name));
         others().next().is_none()
@@ -169,7 +169,7 @@ impl Group {
     /// A member joins. `Err`: it is refused. `Ok`: its id, and the current generation if it has to wait for the next one.
     pub(super) fn join(
         &mut self,
-        joining: &Joining,
+        joining: &JoinRequest,
         budget: &Arc<MemoryBudget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
@@ -205,7 +205,7 @@ impl Group {
         self.protocol_type.clone_from(&joining.protocol_type);
         match self.phase {
             Phase::Empty => self.begin_round(now, GATHER_TIME),
-            Phase::Joining { .. } => {}
+            Phase::JoinRequest { .. } => {}
             // The answer to its last request was lost.
             Phase::Sharing if says_the_same && !takes_over => return Ok((id, None)),
             Phase::Stable if says_the_same && id != self.leader => return Ok((id, None)),
@@ -224,7 +224,7 @@ impl Group {
     /// The id of a member that joins.
     fn identify(
         &mut self,
-        joining: &Joining,
+        joining: &JoinRequest,
         budget: &Arc<MemoryBudget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
@@ -253,7 +253,7 @@ impl Group {
                 let memory = budget.try_reserve(MEMBER_BYTES).ok_or(GroupError::TooManyMembers)?;
                 let id = new_id();
                 self.given.insert(id.clone(), (now + joining.session.min(ID_TIME), memory));
-                Err(GroupError::TakeId(id))
+                Err(GroupError::MemberIdRequired(id))
             }
             (None, "") => Ok(new_id()),
             (_, id) if self.members.contains_key(id) || self.given.contains_key(id) => Ok(id.to_owned()),
@@ -313,12 +313,12 @@ impl Group {
         }
         let member = self.members.get_mut(member_id).ok_or(GroupError::UnknownMember)?;
         member.seen = now;
-        if generation == self.generation { Ok(()) } else { Err(GroupError::OldGeneration) }
+        if generation == self.generation { Ok(()) } else { Err(GroupError::IllegalGeneration) }
     }
 
     /// Are the members joining?
     pub(super) fn is_joining(&self) -> bool {
-        matches!(self.phase, Phase::Joining { .. })
+        matches!(self.phase, Phase::JoinRequest { .. })
     }
 
     /// Is it for this member to share the partitions out now?
@@ -342,9 +342,9 @@ impl Group {
     ) -> Option<Result<Vec<u8>, GroupError>> {
         match (self.phase, self.members.get(member_id)) {
             (_, None) => Some(Err(self.gone(instance_id))),
-            (Phase::Joining { .. }, _) => Some(Err(GroupError::Rebalancing)),
+            (Phase::JoinRequest { .. }, _) => Some(Err(GroupError::Rebalancing)),
             // The log was read anew, and does not tell of the round that this member waits for.
-            _ if generation != self.generation => Some(Err(GroupError::OldGeneration)),
+            _ if generation != self.generation => Some(Err(GroupError::IllegalGeneration)),
             (Phase::Stable, Some(member)) => Some(Ok(member.partitions.clone())),
             (Phase::Empty | Phase::Sharing, _) => None,
         }
@@ -386,7 +386,7 @@ impl Group {
     pub(super) fn describe(&self) -> Description {
         let state = match self.phase {
             Phase::Empty => "Empty",
-            Phase::Joining { .. } => "PreparingRebalance",
+            Phase::JoinRequest { .. } => "PreparingRebalance",
             Phase::Sharing => "CompletingRebalance",
             Phase::Stable => "Stable",
         };

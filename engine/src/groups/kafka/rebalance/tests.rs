@@ -4,8 +4,8 @@ use super::*;
 
 const SESSION: Duration = Duration::from_secs(10);
 
-fn join_request(id: &str, instance_id: Option<&str>, metadata: &str) -> Joining {
-    Joining {
+fn join_request(id: &str, instance_id: Option<&str>, metadata: &str) -> JoinRequest {
+    JoinRequest {
         member_id: if instance_id.is_some() { String::new() } else { id.to_owned() },
         instance_id: instance_id.map(str::to_owned),
         client_id: "client".to_owned(),
@@ -168,7 +168,7 @@ fn nobody_is_told_what_it_read_in_an_earlier_round() {
     tried.share();
     let generation = tried.group.generation;
     assert!(matches!(tried.group.partitions("a", None, generation), Some(Ok(_))));
-    assert_eq!(tried.group.partitions("a", None, generation + 1), Some(Err(GroupError::OldGeneration)));
+    assert_eq!(tried.group.partitions("a", None, generation + 1), Some(Err(GroupError::IllegalGeneration)));
 }
 
 /// Lets the rebalance timeout pass while these members send heartbeats.
@@ -223,7 +223,7 @@ fn a_rebalance_ends_even_if_no_member_rejoins() {
 fn pending_member_ids_count_against_the_budget_until_the_session_timeout() {
     let mut tried = Tried::new();
     tried.budget = Arc::new(MemoryBudget::new(0, 10_000));
-    let request = Joining { member_id: String::new(), ..join_request("", None, "topics") };
+    let request = JoinRequest { member_id: String::new(), ..join_request("", None, "topics") };
     let join = |tried: &mut Tried, id: u32| tried.group.join(&request, &tried.budget, || id.to_string(), tried.now);
     assert!((0..1000).any(|id| join(&mut tried, id) == Err(GroupError::TooManyMembers)));
     tried.after(SESSION);

@@ -9,15 +9,15 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
-use walrus_common::records::{Form, kafka};
+use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_metadata::state::Phase;
 
-use crate::error::Refusal;
+use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::reader::{Limits, read};
-use crate::log::partition::{Link, Route, Topic};
+use crate::log::partition::{Partition, Route, SegmentEntry};
 use crate::log::read::{behind_damage, read_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
@@ -28,7 +28,7 @@ const READ_BYTES: usize = 1 << 20;
 const RECENT_BYTES: u64 = 64 << 20;
 
 /// Reads the last segments up to the one that takes records now. Returns at once if somebody else has done so.
-pub async fn learn(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
+pub async fn learn(log: &Arc<Log>, topic: &Arc<Partition>) -> Result<(), BrokerError> {
     // One at a time: the others find what it has learned.
     let _learning = topic.learning.lock().await;
     let (route, open) = {
@@ -54,7 +54,7 @@ pub async fn learn(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
 }
 
 /// To be called before records are deleted, if they alone say who has written them: the last batch may come again.
-pub async fn learn_before_deletion(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
+pub async fn learn_before_deletion(log: &Arc<Log>, topic: &Arc<Partition>) -> Result<(), BrokerError> {
     if is_numbered(log, topic, topic.bounds().1).await { learn(log, topic).await } else { Ok(()) }
 }
 
@@ -73,12 +73,12 @@ async fn read_ahead_regularly(log: &Arc<Log>) {
     loop {
         tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
         let mut now = HashMap::new();
-        for topic in log.topics.all() {
+        for topic in log.partitions.all() {
             let number = topic.chain().last().number;
             if before.get(&topic.id) != Some(&number)
-                && let Err(refusal) = read_ahead(log, &topic).await
+                && let Err(rejection) = read_ahead(log, &topic).await
             {
-                tracing::debug!(topic = %topic.name, %refusal, "it will be read by whoever leads next");
+                tracing::debug!(topic = %topic.name, %rejection, "it will be read by whoever leads next");
             }
             now.insert(topic.id, number);
         }
@@ -86,7 +86,7 @@ async fn read_ahead_regularly(log: &Arc<Log>) {
     }
 }
 
-async fn read_ahead(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
+async fn read_ahead(log: &Arc<Log>, topic: &Arc<Partition>) -> Result<(), BrokerError> {
     let _learning = topic.learning.lock().await;
     let (open, follows) = {
         let chain = topic.chain();
@@ -98,10 +98,11 @@ async fn read_ahead(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
     let recent = first_recent(log, topic).await;
     let may_lead = {
         let chain = topic.chain();
-        let is_old =
-            |link: &Link| link.sealed_count.is_some() && recent.is_some_and(|recent| link.end_offset() <= recent);
+        let is_old = |link: &SegmentEntry| {
+            link.sealed_count.is_some() && recent.is_some_and(|recent| link.end_offset() <= recent)
+        };
         // Other nodes would have to be asked for what is not here, and may take long.
-        let has_copies = chain.links.iter().all(|link| link.segment.is_some() || is_old(link));
+        let has_copies = chain.segments.iter().all(|link| link.segment.is_some() || is_old(link));
         // Not while it goes over to the next segment itself: it may take batches there before this is done.
         has_copies && chain.opened().number == open.number && matches!(chain.route(), Route::Node(_))
     };
@@ -115,19 +116,24 @@ async fn read_ahead(log: &Arc<Log>, topic: &Arc<Topic>) -> Result<(), Refusal> {
 }
 
 /// Does the last batch before `end` bear numbers?
-async fn is_numbered(log: &Log, topic: &Arc<Topic>, end: Offset) -> bool {
+async fn is_numbered(log: &Log, topic: &Arc<Partition>, end: Offset) -> bool {
     if end <= topic.bounds().0 {
         return false;
     }
-    let limits =
-        Limits { offset: end - 1, max_records: 1, max_bytes: 1, reply_bytes_max: usize::MAX, form: Form::Kafka };
+    let limits = Limits {
+        offset: end - 1,
+        max_records: 1,
+        max_bytes: 1,
+        reply_bytes_max: usize::MAX,
+        form: RecordFormat::Kafka,
+    };
     let last = read(&log.read_budget, topic, limits).await.unwrap_or_default();
     last.chunks.iter().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
 }
 
 /// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that
 /// the budget covers it meanwhile. The caller holds `topic.learning`.
-async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<(), Refusal> {
+async fn read_sealed(log: &Arc<Log>, topic: &Arc<Partition>, end: Offset) -> Result<(), BrokerError> {
     let recent = first_recent(log, topic).await.unwrap_or(end);
     // If the start of the log is recent, the deleted records before it may be recent too.
     let fresh_start = if recent <= topic.bounds().0 { Offset::default() } else { recent };
@@ -143,7 +149,7 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
         if offset >= end {
             return Ok(());
         }
-        let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, Form::Kafka);
+        let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, RecordFormat::Kafka);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
         let read = match read_anywhere(log, topic, limits).await {
             Ok(read) => read,
@@ -166,7 +172,7 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
             }
         }
         drop(producers);
-        log.producer_budget.charge(added, &log.topics);
+        log.producer_budget.charge(added, &log.partitions);
         if read.count == 0 {
             return Ok(());
         }
@@ -178,11 +184,11 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Topic>, end: Offset) -> Result<
 /// the times at which their segments were opened. Record timestamps are not used, because clients choose them.
 ///
 /// Eviction is ordered by these times, so that loading old producers from the log does not evict active ones.
-fn write_times(log: &Log, topic: &Topic, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
+fn write_times(log: &Log, topic: &Partition, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
     let (now, now_ms) = (Instant::now(), now_ms());
     let [start_ms, end_ms] = [start, end].map(|offset| {
         let opened_at_ms = log.metadata.view(|state| {
-            let segments = &state.topic_by_id(topic.id)?.1.segments;
+            let segments = &state.partition_by_id(topic.id)?.1.segments;
             segments.iter().rfind(|segment| segment.base_offset <= offset).map(|segment| segment.opened_at_ms)
         });
         opened_at_ms.unwrap_or(now_ms)
@@ -198,9 +204,9 @@ fn write_times(log: &Log, topic: &Topic, start: Offset, end: Offset) -> impl Fn(
 
 /// From where on batches may come again. It lies in the first segment that was sealed so recently; the last one that was
 /// sealed always counts, since the clocks of its leader and of this node may differ by more than that.
-async fn first_recent(log: &Log, topic: &Topic) -> Option<Offset> {
+async fn first_recent(log: &Log, topic: &Partition) -> Option<Offset> {
     let (number, base_offset) = log.metadata.view(|state| {
-        let (_, info) = state.topic_by_id(topic.id)?;
+        let (_, info) = state.partition_by_id(topic.id)?;
         let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(REPEATED_MS);
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
         let segment = info.segments.iter().find(|segment| is_recent(&segment.phase))?;

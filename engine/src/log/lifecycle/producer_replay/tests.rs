@@ -51,7 +51,7 @@ fn delete_records(nodes: &[Running], upto: u64) -> usize {
     let delete =
         |node: &Running| node.runtime.block_on(topics::delete_records(node.broker(), "t", Some(Offset(upto)))).is_ok();
     let leader = eventually("the leader deletes", || nodes.iter().position(delete));
-    let has_applied = |node: &Running| node.log().topics.get("t").is_some_and(|topic| topic.bounds().0.0 >= upto);
+    let has_applied = |node: &Running| node.log().partitions.get("t").is_some_and(|topic| topic.bounds().0.0 >= upto);
     eventually("all nodes have applied it", || nodes.iter().all(has_applied).then_some(()));
     leader
 }
@@ -66,7 +66,7 @@ fn a_producer_survives_deleted_records_and_a_failover() {
     (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
     for node in &nodes {
         eventually("it leads or has read ahead", || {
-            let topic = node.log().topics.get("t")?;
+            let topic = node.log().partitions.get("t")?;
             node.runtime.block_on(read_ahead(node.log(), &topic)).ok()?;
             let open = topic.chain().opened();
             (open.number > 1 && (topic.is_led_here() || topic.producers().reaches(open))).then_some(())
@@ -101,7 +101,7 @@ fn whoever_may_lead_next_knows_already_who_has_written_what() {
     for number in 0..3 * RECORDS as i32 {
         eventually("a node leads", || nodes.iter().find_map(|node| produce(node, number)));
     }
-    let topic = |node: &Running| eventually("it knows the topic", || node.log().topics.get("t"));
+    let topic = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
     let follows = |node: &&Running| matches!(topic(node).chain().route(), Route::Node(_));
     eventually("two nodes follow, and know what was sealed", || {
         let knows = |node: &Running| {
@@ -120,7 +120,7 @@ fn no_producer_begins_with_a_batch_that_was_sent_behind_a_refused_one() {
     let dir = tempdir().expect("a directory");
     let node = Running::start(1, dir.path(), &[]);
     node.client().call_raw(b"REGISTER t").expect("registered");
-    let topic = node.log().topics.get("t").expect("it is there");
+    let topic = node.log().partitions.get("t").expect("it is there");
     node.runtime.block_on(learn(node.log(), &topic)).expect("read");
     let is_taken = |number, is_behind| {
         let bytes = frames::numbered(&["x"], (7, 0, number));

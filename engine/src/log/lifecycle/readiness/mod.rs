@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use walrus_common::platform::lock::lock;
 use walrus_common::types::SegmentUid;
-use walrus_metadata::state::{Phase, Replica, SegmentAt, SegmentInfo, State, TopicInfo};
+use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
 
 use crate::log::Log;
 use crate::log::in_sync::ReplicaStates;
@@ -39,10 +39,11 @@ pub struct Backlog(Mutex<Option<HashSet<SegmentUid>>>);
 
 impl Backlog {
     /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
-    pub fn initialize(&self, state: &State, me: &Replica, run_id: u64) {
+    pub fn initialize(&self, state: &State, me: &Replica, incarnation_id: u64) {
         let mut segments = HashSet::new();
         for topic in state.topics.values() {
-            let led_by_this_process = |info: &SegmentInfo| (info.leader, info.leader_run) == (me.node_id, run_id);
+            let led_by_this_process =
+                |info: &SegmentInfo| (info.leader, info.leader_incarnation) == (me.node_id, incarnation_id);
             let due =
                 topic.segments.iter().filter(|info| !led_by_this_process(info) && concerns(state, topic, info, me));
             segments.extend(due.map(|info| uid(topic, info)));
@@ -77,7 +78,7 @@ impl Backlog {
             return BTreeSet::new();
         }
         let backlog = lock(&self.0);
-        let lacks = |topic: &TopicInfo, info: &SegmentInfo| {
+        let lacks = |topic: &PartitionInfo, info: &SegmentInfo| {
             if backlog.as_ref().is_none_or(|segments| segments.contains(&uid(topic, info))) {
                 concerns(state, topic, info, me)
             } else if info.replicas.contains(me) {
@@ -97,7 +98,7 @@ impl Backlog {
         let mut open = Vec::new();
         let Some(segments) = &mut *backlog else { return Some(open) };
         segments.retain(|uid| {
-            let Some((_, topic)) = state.topic_by_id(uid.topic_id) else { return false };
+            let Some((_, topic)) = state.partition_by_id(uid.partition_id) else { return false };
             let Ok(index) = topic.segments.binary_search_by_key(&uid.number, |info| info.number) else { return false };
             let info = &topic.segments[index];
             if info.phase == Phase::Open && info.replicas.contains(me) {
@@ -113,25 +114,25 @@ impl Backlog {
     }
 }
 
-fn uid(topic: &TopicInfo, info: &SegmentInfo) -> SegmentUid {
-    SegmentUid { topic_id: topic.id, number: info.number }
+fn uid(topic: &PartitionInfo, info: &SegmentInfo) -> SegmentUid {
+    SegmentUid { partition_id: topic.id, number: info.number }
 }
 
 /// Returns whether this node is a replica of the segment, or could become one because the segment has too few.
-fn concerns(state: &State, topic: &TopicInfo, info: &SegmentInfo, me: &Replica) -> bool {
+fn concerns(state: &State, topic: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
     info.replicas.contains(me)
         || (!state.leaving.contains(&me.node_id) && has_too_few(state, topic, info, &state.leaving))
 }
 
 /// Returns whether the segment is missing a replica that no other node can provide. The replicas of a node that is
 /// being decommissioned count here, or a planned decommission would make all remaining nodes unready at once.
-fn is_required(state: &State, topic: &TopicInfo, info: &SegmentInfo, me: &Replica) -> bool {
+fn is_required(state: &State, topic: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
     state.members() <= topic.config.replicas as usize
         && !state.leaving.contains(&me.node_id)
-        && has_too_few(state, topic, info, &state.given_up)
+        && has_too_few(state, topic, info, &state.declared_dead)
 }
 
-fn has_too_few(state: &State, topic: &TopicInfo, info: &SegmentInfo, excluded: &BTreeSet<u64>) -> bool {
+fn has_too_few(state: &State, topic: &PartitionInfo, info: &SegmentInfo, excluded: &BTreeSet<u64>) -> bool {
     let counts = |replica: &&Replica| state.exists(replica) && !excluded.contains(&replica.node_id);
     info.replicas.iter().filter(counts).count() < state.wanted_copies(&topic.config)
 }

@@ -3,7 +3,7 @@
 use walrus_metadata::state::{Command, NodeInfo, Placement};
 
 use super::*;
-use crate::log::partition::tests::topic_named;
+use crate::log::partition::tests::partition_named;
 
 /// The process id under which every node is registered.
 pub(crate) const RUN_ID: u64 = 7;
@@ -18,11 +18,13 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
     for node_id in 1..=nodes {
         let (peer_address, client_address) = Default::default();
         let disk_id = replica(node_id).disk_id;
-        state.nodes.insert(node_id, NodeInfo { generation: 0, disk_id, run_id: RUN_ID, peer_address, client_address });
+        state
+            .nodes
+            .insert(node_id, NodeInfo { generation: 0, disk_id, incarnation_id: RUN_ID, peer_address, client_address });
     }
     let replicas = open.iter().copied().map(replica).collect();
-    let placement = Placement { leader: open[0], leader_run: RUN_ID, replicas, write_quorum: 2 };
-    let config = (*topic_named("t").config()).clone();
+    let placement = Placement { leader: open[0], leader_incarnation: RUN_ID, replicas, write_quorum: 2 };
+    let config = (*partition_named("t").config()).clone();
     state.apply(&Command::CreateTopic { name: "t".into(), config, placement, others: Vec::new(), at_ms: 1 });
     let segments = segments(&mut state);
     segments.push(SegmentInfo { number: 2, ..segments[0].clone() });
@@ -52,7 +54,7 @@ fn a_restarted_node_lags_until_each_of_its_replicas_is_confirmed() {
     let backlog = started(&state, 3);
     for number in [2, 1] {
         assert!(lags(&backlog, &state, 3));
-        backlog.remove(SegmentUid { topic_id: state.topics["t"].id, number });
+        backlog.remove(SegmentUid { partition_id: state.topics["t"].id, number });
     }
     assert!(!lags(&backlog, &state, 3));
 }
@@ -75,7 +77,7 @@ fn a_segment_in_recovery_keeps_a_new_disk_lagging() {
     let mut state = cluster(5, &[2, 3, 4], &[1, 2, 3]);
     let last = &mut segments(&mut state)[1];
     last.replicas[0].disk_id = "replaced".into();
-    last.phase = Phase::Sealing { recoverer: 2, recoverer_run: RUN_ID };
+    last.phase = Phase::Sealing { recoverer: 2, recoverer_incarnation: RUN_ID };
     assert!(lags(&started(&state, 1), &state, 1));
 }
 

@@ -33,8 +33,8 @@ use crate::log::replication::local_replicas::LOST_AFTER;
 use crate::log::replication::messages::Spec;
 use crate::log::replication::quorum::{Answer, End, end};
 use crate::log::replication::recoveries::{Recoveries, UnderWay};
-use crate::log::rpc::messages::{Call, CallReply, NOT_OPEN_YET};
-use crate::log::rpc::{call, given_up};
+use crate::log::rpc::messages::{NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
+use crate::log::rpc::{call, declared_dead};
 
 /// Pause before nodes that did not answer are asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
@@ -112,7 +112,7 @@ pub async fn run(log: Arc<Log>, recoveries: Vec<Recovery>) {
             return;
         }
         ask(&log, &mut states, &mut tasks);
-        give_up(&mut states, &given_up(&log));
+        give_up(&mut states, &declared_dead(&log));
         decide(&log, &mut states, &mut tasks);
         if !proposing {
             proposing = propose(&log, &states, &mut tasks);
@@ -195,11 +195,11 @@ impl State {
 }
 
 fn is_mine(log: &Log, at: SegmentAt) -> bool {
-    let (node_id, run_id) = (log.config.node_id, log.metadata.run_id());
+    let (node_id, incarnation_id) = (log.config.node_id, log.metadata.incarnation_id());
     log.metadata.view(|state| {
-        state.topic_by_id(at.uid.topic_id).is_some_and(|(_, topic)| {
+        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, topic)| {
             let last = topic.last();
-            let mine = last.phase == Phase::Sealing { recoverer: node_id, recoverer_run: run_id };
+            let mine = last.phase == Phase::Sealing { recoverer: node_id, recoverer_incarnation: incarnation_id };
             mine && last.number == at.uid.number && last.epoch == at.epoch
         })
     })
@@ -220,13 +220,13 @@ fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut Join
         let log = Arc::clone(log);
         tasks.spawn(async move {
             let (segments, questions) = questions.into_iter().unzip();
-            let asked = call(&log, node_id, Call::Fence { segments: questions }, &Bytes::new()).await;
+            let asked = call(&log, node_id, ReplicaRequest::Fence { segments: questions }, &Bytes::new()).await;
             let answers = match asked {
                 // A node that has promised more knows of a newer recovery; it says nothing to this one.
-                Ok((CallReply::Fenced(answers), _)) => {
+                Ok((ReplicaResponse::Fenced(answers), _)) => {
                     answers.into_iter().map(|answer| answer.map(Answer::from)).collect()
                 }
-                Ok((CallReply::Failed { reason }, _)) => {
+                Ok((ReplicaResponse::Failed { reason }, _)) => {
                     tracing::warn!(node = node_id, reason, "a node could not fence its copies");
                     Vec::new()
                 }

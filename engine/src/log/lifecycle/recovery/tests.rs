@@ -1,7 +1,7 @@
 //! What a recovery does with the answers that it has.
 
-use walrus_common::types::Tier;
-use walrus_store::{Certainty, FencedCopy};
+use walrus_common::types::Durability;
+use walrus_store::{Certainty, FencedReplica};
 
 use super::*;
 
@@ -9,9 +9,9 @@ use super::*;
 fn one_of_two(length: u64) -> State {
     let replica = |node_id: u64| Replica { node_id, disk_id: format!("disk {node_id}") };
     let spec = SegmentSpec {
-        uid: SegmentUid { topic_id: 6, number: 6 },
+        uid: SegmentUid { partition_id: 6, number: 6 },
         epoch: 9,
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         segment_entries: 10,
         segment_bytes: 1000,
     };
@@ -19,7 +19,7 @@ fn one_of_two(length: u64) -> State {
     let recoveries = Recoveries::default();
     let (_, mut state) = State::begin(&recoveries, recovery.clone()).unwrap();
     assert!(State::begin(&recoveries, recovery).is_none(), "one decides on an end");
-    state.answers[0] = Some(Answer::Holds(FencedCopy { length, bytes: 0, certainty: Certainty::Exact }));
+    state.answers[0] = Some(Answer::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }));
     state
 }
 
@@ -60,7 +60,7 @@ async fn a_copy_that_answers_a_moment_later_is_waited_for_but_not_for_long() {
 fn a_node_that_will_not_come_back_is_not_waited_for() {
     let mut state = one_of_two(5);
     let uid = state.recovery.spec.uid;
-    state.answers[0] = Some(Answer::Holds(FencedCopy { length: 5, bytes: 0, certainty: Certainty::AtLeast }));
+    state.answers[0] = Some(Answer::Holds(FencedReplica { length: 5, bytes: 0, certainty: Certainty::AtLeast }));
     assert_eq!(end(&state.answers, 2), None, "the other one may have more");
     let mut states = HashMap::from([(uid, state)]);
     give_up(&mut states, &[3]);
@@ -90,7 +90,7 @@ fn what_cannot_be_copied_does_not_keep_new_records_waiting_for_ever() {
 #[test]
 fn a_copy_that_cannot_be_completed_is_kept() {
     let mut state = one_of_two(5);
-    state.answers[1] = Some(Answer::Holds(FencedCopy { length: 3, bytes: 0, certainty: Certainty::Exact }));
+    state.answers[1] = Some(Answer::Holds(FencedReplica { length: 3, bytes: 0, certainty: Certainty::Exact }));
     let end = end(&state.answers, 2).expect("both have answered");
     let closing = close_in_vain(&state, end);
     assert_eq!((closing.count, closing.holders), (5, Some(state.recovery.replicas)));
@@ -110,7 +110,7 @@ fn a_copy_that_was_broken_off_is_gone_on_with() {
     client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
     // Too large to be sent together.
     (0..5).for_each(|_| client.put("t", &vec![b'x'; 700 << 10]).expect("is stored"));
-    let topic = |node: &Running| eventually("it knows the topic", || node.log().topics.get("t"));
+    let topic = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
     let leader = eventually("a node leads", || nodes.iter().position(|node| topic(node).is_led_here()));
     let segment = topic(&nodes[leader]).chain().last().segment.clone().expect("is led here");
     let spec = SegmentSpec { epoch: segment.spec().epoch + 1, ..*segment.spec() };

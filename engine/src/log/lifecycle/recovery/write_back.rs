@@ -9,7 +9,7 @@ use super::{Recovery, bytes_of, closing, holders};
 use crate::log::Log;
 use crate::log::replication::quorum::{Answer, End};
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{Call, CallReply};
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Bytes copied at once.
 const COPY_BYTES: usize = 1 << 20;
@@ -70,21 +70,22 @@ pub(super) async fn copy_to(
     let spec = recovery.spec.into();
     let failed = |what: &str| std::io::Error::other(what.to_owned());
     loop {
-        let read = Call::Read { spec, from, max_bytes: COPY_BYTES };
-        let (CallReply::Batches { end_index, .. }, batches) = call(log, source, read, &Bytes::new()).await? else {
+        let read = ReplicaRequest::Read { spec, from, max_bytes: COPY_BYTES };
+        let (ReplicaResponse::Batches { end_index, .. }, batches) = call(log, source, read, &Bytes::new()).await?
+        else {
             return Err(failed("the source could not be read"));
         };
         if end_index <= from {
             return Err(failed("the source has lost what it offered"));
         }
-        let (reply, _) = call(log, target, Call::Copy { spec }, &batches).await?;
+        let (reply, _) = call(log, target, ReplicaRequest::WriteBatches { spec }, &batches).await?;
         match reply {
-            CallReply::Stored { stored, disk_id, .. } if stored >= count => {
+            ReplicaResponse::Stored { stored, disk_id, .. } if stored >= count => {
                 return Ok(Replica { node_id: target, disk_id });
             }
             // It may have more already, of an attempt before this one, or less.
-            CallReply::Stored { stored, .. } if stored != from => from = stored,
-            CallReply::Failed { reason } => return Err(failed(&reason)),
+            ReplicaResponse::Stored { stored, .. } if stored != from => from = stored,
+            ReplicaResponse::Failed { reason } => return Err(failed(&reason)),
             _ => return Err(failed("the target did not store what it was sent")),
         }
     }

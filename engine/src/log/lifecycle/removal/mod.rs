@@ -72,12 +72,12 @@ fn this_copy(log: &Log) -> Replica {
 
 /// Does no topic have this segment any more?
 fn is_gone(state: &State, uid: SegmentUid) -> bool {
-    let topic = state.topic_by_id(uid.topic_id);
+    let topic = state.partition_by_id(uid.partition_id);
     topic.is_none_or(|(_, topic)| topic.segments.iter().all(|segment| segment.number != uid.number))
 }
 
 fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
-    let Some((_, topic)) = state.topic_by_id(uid.topic_id) else { return uid.topic_id <= state.commands };
+    let Some((_, topic)) = state.partition_by_id(uid.partition_id) else { return uid.partition_id <= state.commands };
     if uid.number >= topic.last().number {
         return false;
     }

@@ -13,19 +13,23 @@ fn first_sealed(log: &Log) -> Option<(SegmentUid, SegmentInfo)> {
     log.metadata.view(|state| {
         let topic = state.topics.values().next()?;
         let segment = topic.segments.first().filter(|segment| matches!(segment.phase, Phase::Sealed { .. }))?;
-        Some((SegmentUid { topic_id: topic.id, number: segment.number }, segment.clone()))
+        Some((SegmentUid { partition_id: topic.id, number: segment.number }, segment.clone()))
     })
 }
 
 fn path(dir: &TempDir, uid: SegmentUid) -> PathBuf {
-    dir.path().join("segments").join(format!("{:016x}-{:010}.seg", uid.topic_id, uid.number))
+    dir.path().join("segments").join(format!("{:016x}-{:010}.seg", uid.partition_id, uid.number))
 }
 
 /// Has the metadata name other copies, and returns once that is followed here.
 fn name_copies(at: &Running, uid: SegmentUid, from: &[Replica], to: &[Replica]) {
     at.runtime.block_on(async {
-        let command =
-            Command::SetReplicas { run_id: at.log().metadata.run_id(), uid, from: from.to_vec(), to: to.to_vec() };
+        let command = Command::SetReplicas {
+            incarnation_id: at.log().metadata.incarnation_id(),
+            uid,
+            from: from.to_vec(),
+            to: to.to_vec(),
+        };
         let outcome = at.log().metadata.propose(command).await.expect("is applied");
         assert_eq!(outcome, Outcome::Applied(vec![true]));
         at.log().in_step().await;

@@ -28,14 +28,14 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
-use walrus_metadata::state::{Command, NodeInfo, Outcome, Phase, Replica, SegmentInfo, State, TopicInfo};
+use walrus_metadata::state::{Command, NodeInfo, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_store::{Segment, StoreError};
 
 use self::limits::Limits;
 use self::transfer::{blocking, mend, mend_damage, open, pull};
 use super::{data_loss, decommission, removal};
 use crate::log::Log;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 
 /// How often it looks.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ struct Memory {
     /// Since when segments lack copies.
     lacking_since: HashMap<SegmentUid, Instant>,
     /// Segments that another node was first to take, of which something was perhaps fetched here.
-    given_up: Vec<SegmentUid>,
+    declared_dead: Vec<SegmentUid>,
     /// When a repair failed last. All others come first then: it may be in vain for long.
     failed_at: HashMap<SegmentUid, Instant>,
     /// Topics in which there was nothing to do, with the change of the chain that was looked at.
@@ -79,13 +79,13 @@ impl Memory {
             return;
         }
         let exists = |uid: &SegmentUid| {
-            let topic = state.topic_by_id(uid.topic_id);
+            let topic = state.partition_by_id(uid.partition_id);
             topic.is_some_and(|(_, topic)| topic.segments.binary_search_by_key(&uid.number, |info| info.number).is_ok())
         };
         self.whole.retain(exists);
         self.lacking_since.retain(|uid, _| exists(uid));
         self.failed_at.retain(|uid, _| exists(uid));
-        self.settled.retain(|id, _| state.topic_by_id(*id).is_some());
+        self.settled.retain(|id, _| state.partition_by_id(*id).is_some());
         let left = self.whole.len() + self.settled.len() + self.lacking_since.len();
         self.forget_at = (2 * left).max(FORGET_AT_MIN);
         self.whole.shrink_to(self.forget_at);
@@ -95,7 +95,7 @@ impl Memory {
 
 /// A sealed segment to work on.
 struct Job {
-    topic_id: u64,
+    partition_id: u64,
     info: SegmentInfo,
     /// The copies on disks that exist.
     sound: Vec<Replica>,
@@ -104,7 +104,7 @@ struct Job {
 
 impl Job {
     fn uid(&self) -> SegmentUid {
-        SegmentUid { topic_id: self.topic_id, number: self.info.number }
+        SegmentUid { partition_id: self.partition_id, number: self.info.number }
     }
 
     fn bytes(&self) -> u64 {
@@ -139,7 +139,7 @@ pub async fn run(log: Arc<Log>) {
             () = &mut stopping => return,
         }
     }
-    log.metadata.view(|state| log.backlog.initialize(state, &log.copies.me, log.metadata.run_id()));
+    log.metadata.view(|state| log.backlog.initialize(state, &log.copies.me, log.metadata.incarnation_id()));
     let limits = Arc::new(Limits::new(log.config.repair_bytes_per_second));
     let mut memory = Memory::default();
     let rounds = async {
@@ -160,7 +160,7 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut Memory) -> boo
     let jobs = log.metadata.view(|state| plan(log, state, memory));
     // The reconciler removes a replica that a seal has left out. That must not hit the one fetched in its place.
     log.in_step().await;
-    discard(log, std::mem::take(&mut memory.given_up)).await;
+    discard(log, std::mem::take(&mut memory.declared_dead)).await;
     let is_full = jobs.len() >= JOBS_MAX;
     let mut running = JoinSet::new();
     for job in jobs {
@@ -191,11 +191,11 @@ async fn round(log: &Arc<Log>, limits: &Arc<Limits>, memory: &mut Memory) -> boo
 }
 
 /// Removes what was fetched in vain: it would stay until the next start.
-async fn discard(log: &Arc<Log>, given_up: Vec<SegmentUid>) {
-    if !given_up.is_empty() {
+async fn discard(log: &Arc<Log>, declared_dead: Vec<SegmentUid>) {
+    if !declared_dead.is_empty() {
         let log = Arc::clone(log);
         // What had to stay, or could not be removed, goes with the leftovers.
-        let _ = exec::spawn_blocking(move || removal::discard(&log, &given_up)).await;
+        let _ = exec::spawn_blocking(move || removal::discard(&log, &declared_dead)).await;
     }
 }
 
@@ -223,14 +223,14 @@ fn plan(log: &Log, state: &State, memory: &mut Memory) -> Vec<Job> {
 }
 
 /// Adds what there is to do for a topic; true if that is nothing, and nothing is waiting for its time.
-fn plan_topic(log: &Log, state: &State, topic: &TopicInfo, memory: &mut Memory, jobs: &mut Jobs) -> bool {
+fn plan_topic(log: &Log, state: &State, topic: &PartitionInfo, memory: &mut Memory, jobs: &mut Jobs) -> bool {
     let (mut settled, me) = (true, log.config.node_id);
     let stays = |copies: &[Replica]| copies.iter().filter(|copy| !state.leaving.contains(&copy.node_id)).count();
     for info in &topic.segments {
         if !matches!(info.phase, Phase::Sealed { .. }) || jobs.fresh.len() >= JOBS_MAX {
             continue;
         }
-        let uid = SegmentUid { topic_id: topic.id, number: info.number };
+        let uid = SegmentUid { partition_id: topic.id, number: info.number };
         let failed_at = memory.failed_at.get(&uid);
         if failed_at.is_some_and(|at| at.elapsed() < GRACE || jobs.again.len() >= JOBS_MAX) {
             settled = false;
@@ -255,12 +255,12 @@ fn plan_topic(log: &Log, state: &State, topic: &TopicInfo, memory: &mut Memory, 
         } else {
             // Without any other copy, what is here may be all that is left.
             if memory.lacking_since.remove(&uid).is_some() && !sound.is_empty() {
-                memory.given_up.push(uid);
+                memory.declared_dead.push(uid);
             }
             continue;
         };
         settled = false;
-        jobs.push(Job { topic_id: topic.id, info: info.clone(), sound, kind });
+        jobs.push(Job { partition_id: topic.id, info: info.clone(), sound, kind });
     }
     settled
 }
@@ -270,14 +270,14 @@ fn turn(log: &Log, state: &State, sound: &[Replica], uid: SegmentUid) -> u32 {
     let has = |node_id: &&u64| sound.iter().any(|replica| replica.node_id == **node_id);
     let takes = |node_id: &&u64| !has(node_id) && !state.leaving.contains(*node_id);
     let others: Vec<u64> = state.nodes.keys().filter(takes).copied().collect();
-    let first = (uid.topic_id + uid.number) as usize % others.len().max(1);
+    let first = (uid.partition_id + uid.number) as usize % others.len().max(1);
     let mut ring = others.iter().cycle().skip(first).take(others.len());
     ring.position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
 }
 
 /// Repairs one segment. Returns whether the local replica is complete; if not, the segment has changed.
 async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool> {
-    let Some(topic) = log.topics.by_id(job.topic_id) else { return Err(io::ErrorKind::NotFound.into()) };
+    let Some(topic) = log.partitions.by_id(job.partition_id) else { return Err(io::ErrorKind::NotFound.into()) };
     match job.kind {
         Kind::Check => {
             let segment = topic.segment(job.info.number).ok_or(io::ErrorKind::NotFound)?;
@@ -299,10 +299,16 @@ async fn perform(log: &Arc<Log>, limits: &Limits, job: &Job) -> io::Result<bool>
 }
 
 /// Completes a copy that metadata name here. False: the segment has changed, and is to be looked at again.
-async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, segment: Segment, job: &Job) -> io::Result<bool> {
+async fn check(
+    log: &Arc<Log>,
+    limits: &Limits,
+    topic: &Arc<Partition>,
+    segment: Segment,
+    job: &Job,
+) -> io::Result<bool> {
     let uid = job.uid();
     let is_known_to_lag = log.backlog.contains(uid) || job.info.short.contains(&log.config.node_id);
-    if !is_known_to_lag && segment.sealed_count().is_some_and(|count| segment.watermark() < count) {
+    if !is_known_to_lag && segment.sealed_count().is_some_and(|count| segment.local_end() < count) {
         // A quorum seals a segment, so a healthy follower may still be receiving it. That must not make it unready.
         let _ = tokio::time::timeout(TRAILING_TIMEOUT, segment.finished()).await;
     }
@@ -328,12 +334,12 @@ async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, segment: Seg
     }
     tracing::info!(segment = %uid, "this node's copy is not whole; the rest is fetched");
     let mut copy = segment;
-    if !copy.has_other_copies() || copy.failure().is_some() || is_whole.is_err() {
+    if !copy.has_other_replicas() || copy.failure().is_some() || is_whole.is_err() {
         // This handle assumed a complete copy, or has failed. Reopen the file to see what it really holds.
         log.copies.close(uid);
         let fresh = open(log, topic, &job.info).await?;
         topic.change(|chain| {
-            if let Some(link) = chain.links.iter_mut().find(|link| link.number == job.info.number) {
+            if let Some(link) = chain.segments.iter_mut().find(|link| link.number == job.info.number) {
                 link.segment = Some(fresh.clone());
             }
         });
@@ -353,7 +359,12 @@ async fn check(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, segment: Seg
 async fn say_whole(log: &Log, job: &Job) -> io::Result<bool> {
     let uid = job.uid();
     let copies = &job.info.replicas;
-    let command = Command::SetReplicas { run_id: log.metadata.run_id(), uid, from: copies.clone(), to: copies.clone() };
+    let command = Command::SetReplicas {
+        incarnation_id: log.metadata.incarnation_id(),
+        uid,
+        from: copies.clone(),
+        to: copies.clone(),
+    };
     Ok(log.metadata.propose(command).await.map_err(io::Error::other)? != Outcome::Stale)
 }
 
@@ -362,7 +373,7 @@ fn not_ended() -> io::Error {
 }
 
 /// Fetches what a copy lacks at its end, and then puts sound records in the place of damaged ones.
-async fn complete(log: &Arc<Log>, limits: &Limits, topic: &Topic, segment: &Segment, job: &Job) -> io::Result<()> {
+async fn complete(log: &Arc<Log>, limits: &Limits, topic: &Partition, segment: &Segment, job: &Job) -> io::Result<()> {
     pull(log, limits, topic, segment, job).await?;
     let looked_at = segment.clone();
     let damaged = blocking(move || looked_at.damaged()).await?;
@@ -383,7 +394,7 @@ async fn damaged_only(segment: &Segment) -> io::Result<Option<Vec<std::ops::Rang
 }
 
 /// Fetches a whole copy and has this node named.
-async fn adopt(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, job: &Job) -> io::Result<()> {
+async fn adopt(log: &Arc<Log>, limits: &Limits, topic: &Arc<Partition>, job: &Job) -> io::Result<()> {
     let uid = job.uid();
     let slot = limits.admit(job.bytes()).await;
     // What an earlier attempt has fetched is there already.
@@ -407,8 +418,8 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, topic: &Arc<Topic>, job: &Job) -
     }
     let mut to = job.sound.clone();
     to.push(Replica { node_id: log.config.node_id, disk_id: log.disk_id() });
-    let run_id = log.metadata.run_id();
-    let command = Command::SetReplicas { run_id, uid, from: job.info.replicas.clone(), to };
+    let incarnation_id = log.metadata.incarnation_id();
+    let command = Command::SetReplicas { incarnation_id, uid, from: job.info.replicas.clone(), to };
     // From now on the metadata may count on this copy, whatever they show here.
     log.copies.offer(uid);
     // Without an outcome it stays offered: the request may still be on its way.

@@ -1,9 +1,9 @@
 //! What repairs remember, and in which order they come.
 
-use walrus_common::types::{AckPolicy, Rotation, Tier, TopicSettings};
+use walrus_common::types::{AckPolicy, Durability, Rotation, TopicSettings};
 use walrus_metadata::state::{Placement, TopicConfig};
 use walrus_store::disk::faulty::FaultDisk;
-use walrus_store::{SegmentSpec, Store, StoreConfig, Take};
+use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
 
 use super::*;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
@@ -15,7 +15,7 @@ fn what_is_gone_is_forgotten() {
         rotation: Rotation::Always,
         compact: false,
         replicas: 1,
-        tier: Tier::PageCache,
+        durability: Durability::PageCache,
         acks: AckPolicy::Quorum,
         segment_entries: 10,
         segment_bytes: 1000,
@@ -34,7 +34,7 @@ fn what_is_gone_is_forgotten() {
             at_ms: 1,
         });
         let id = state.topics[&name].id;
-        memory.whole.insert(SegmentUid { topic_id: id, number: 1 });
+        memory.whole.insert(SegmentUid { partition_id: id, number: 1 });
         memory.settled.insert(id, id);
         memory.forget_gone(&state);
         if number % 100 != 0 {
@@ -58,7 +58,7 @@ fn what_has_failed_comes_after_everything_else() {
     let is_sealed = |segment: &&SegmentInfo| matches!(segment.phase, Phase::Sealed { .. });
     let sealed = |state: &State| {
         let topic = &state.topics["t"];
-        let uid = |segment: &SegmentInfo| SegmentUid { topic_id: topic.id, number: segment.number };
+        let uid = |segment: &SegmentInfo| SegmentUid { partition_id: topic.id, number: segment.number };
         topic.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
     };
     let sealed = eventually("more are sealed than a round takes", || {
@@ -105,9 +105,9 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let node = Running::start(1, dirs[0].path(), &[]);
     node.client().register("t", TopicSettings::default()).expect("is registered");
     let log = node.log();
-    let topic = eventually("the topic is open", || log.topics.get("t"));
+    let topic = eventually("the topic is open", || log.partitions.get("t"));
     // The metadata do not list this segment, so the node's own repair task ignores it.
-    let uid = SegmentUid { topic_id: topic.id, number: 99 };
+    let uid = SegmentUid { partition_id: topic.id, number: 99 };
     eventually("the backlog is initialized", || {
         log.backlog.insert(uid);
         log.backlog.contains(uid).then(|| log.backlog.remove(uid))
@@ -115,16 +115,17 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let open = log.metadata.view(|state| state.topics["t"].last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
     let sound = vec![Replica { node_id: 2, disk_id: "other".into() }];
-    let job = Job { topic_id: topic.id, info, sound, kind: Kind::Check };
+    let job = Job { partition_id: topic.id, info, sound, kind: Kind::Check };
 
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");
-    let spec = SegmentSpec { uid, epoch: 1, tier: Tier::Synced, segment_entries: 10, segment_bytes: 1 << 20 };
+    let spec =
+        SegmentSpec { uid, epoch: 1, durability: Durability::Synced, segment_entries: 10, segment_bytes: 1 << 20 };
     let segment = store.create(spec);
-    segment.try_append(&[&b"x"[..]], Take::AllOrNone).expect("is accepted");
-    segment.wait_watermark_blocking(1).expect("is written");
+    segment.try_append(&[&b"x"[..]], SplitPolicy::AllOrNone).expect("is accepted");
+    segment.wait_local_end_blocking(1).expect("is written");
     let hanging = disk.hang();
-    segment.try_append(&[&b"x"[..]], Take::AllOrNone).expect("is accepted");
+    segment.try_append(&[&b"x"[..]], SplitPolicy::AllOrNone).expect("is accepted");
     segment.start_writing();
     segment.end_at(2);
 
@@ -136,7 +137,7 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
         drop(hanging);
         assert!(!log.backlog.contains(uid), "the node became unready");
         assert!(early.is_err(), "the check waits for the last batch");
-        segment.wait_watermark_blocking(2).expect("is written");
+        segment.wait_local_end_blocking(2).expect("is written");
         assert!(checked.await.expect("is verified"));
         assert!(!log.backlog.contains(uid));
     });

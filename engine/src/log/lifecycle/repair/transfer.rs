@@ -13,15 +13,15 @@ use walrus_store::{BatchError, Segment, StoreError};
 use super::Job;
 use super::limits::{FETCH_BYTES, Limits};
 use crate::log::Log;
-use crate::log::partition::Topic;
+use crate::log::partition::Partition;
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{Call, CallReply};
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Pause before an append is retried while the write buffers are full.
 const POOL_RETRY: Duration = Duration::from_millis(20);
 
 /// What is here of a copy, ready to take the rest.
-pub(super) async fn open(log: &Arc<Log>, topic: &Arc<Topic>, info: &SegmentInfo) -> io::Result<Segment> {
+pub(super) async fn open(log: &Arc<Log>, topic: &Arc<Partition>, info: &SegmentInfo) -> io::Result<Segment> {
     let mut spec = segment_spec(topic.id, &topic.config(), info);
     if let Phase::Sealed { bytes, .. } = info.phase {
         // Preallocate only the final size: many small segments may wait for their fsync at the same time.
@@ -44,13 +44,13 @@ pub(super) async fn open(log: &Arc<Log>, topic: &Arc<Topic>, info: &SegmentInfo)
 pub(super) async fn pull(
     log: &Arc<Log>,
     limits: &Limits,
-    topic: &Topic,
+    topic: &Partition,
     segment: &Segment,
     job: &Job,
 ) -> io::Result<()> {
     let count = segment.sealed_count().unwrap_or(0);
-    while segment.watermark() < count {
-        let from = segment.watermark();
+    while segment.local_end() < count {
+        let from = segment.local_end();
         let (bytes, _) = fetch(log, limits, topic, &job.info, from).await?;
         let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.promised()));
         blocking(move || store(&segment, epoch, &bytes)).await?;
@@ -66,14 +66,14 @@ fn store(segment: &Segment, epoch: u64, bytes: &Bytes) -> Result<(), BatchError>
         }
     }
     segment.start_writing();
-    Ok(segment.wait_watermark_blocking(segment.next_index())?)
+    Ok(segment.wait_local_end_blocking(segment.next_index())?)
 }
 
 /// Whole batches from `from` on, of whichever other copy has them, and the index after their last record.
 async fn fetch(
     log: &Arc<Log>,
     limits: &Limits,
-    topic: &Topic,
+    topic: &Partition,
     info: &SegmentInfo,
     from: u64,
 ) -> io::Result<(Bytes, u64)> {
@@ -82,8 +82,9 @@ async fn fetch(
     // Otherwise every fetch would wait for the timeout of an unreachable node.
     sources.sort_by_cached_key(|replica| log.silence.is_recent(replica.node_id));
     for replica in sources {
-        let read = Call::Read { spec, from, max_bytes: FETCH_BYTES };
-        if let Ok((CallReply::Batches { end_index, .. }, bytes)) = call(log, replica.node_id, read, &Bytes::new()).await
+        let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
+        if let Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) =
+            call(log, replica.node_id, read, &Bytes::new()).await
             && end_index > from
         {
             limits.throttle(bytes.len()).await;
@@ -97,9 +98,9 @@ async fn fetch(
 pub(super) async fn mend_damage(log: &Arc<Log>, limits: &Limits) {
     let found = log.copies.take_damage();
     for (uid, index) in found {
-        let Some(topic) = log.topics.by_id(uid.topic_id) else { continue };
+        let Some(topic) = log.partitions.by_id(uid.partition_id) else { continue };
         let info = log.metadata.view(|state| {
-            let (_, info) = state.topic_by_id(uid.topic_id)?;
+            let (_, info) = state.partition_by_id(uid.partition_id)?;
             info.segments.iter().find(|segment| segment.number == uid.number).cloned()
         });
         let (Some(segment), Some(info)) = (topic.segment(uid.number), info) else { continue };
@@ -115,7 +116,7 @@ pub(super) async fn mend_damage(log: &Arc<Log>, limits: &Limits) {
 pub(super) async fn mend(
     log: &Arc<Log>,
     limits: &Limits,
-    topic: &Topic,
+    topic: &Partition,
     segment: &Segment,
     info: &SegmentInfo,
     damaged: Vec<std::ops::Range<u64>>,

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use walrus_metadata::state::TopicInfo;
+use walrus_metadata::state::PartitionInfo;
 
 use super::rollover;
 use crate::log::Log;
-use crate::log::partition::{AppendState, Topic};
+use crate::log::partition::{AppendState, Partition};
 use crate::log::rpc::call;
-use crate::log::rpc::messages::{Call, CallReply};
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// How often it looks at records that wait.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -73,7 +73,7 @@ fn look_at_commits(log: &Arc<Log>) {
         // It has taken back the indices of what it could not write, so that nothing seems to wait. Whoever does is answered
         // once it is sealed.
         if let Some(error) = segment.failure()
-            && let Some(topic) = log.topics.by_id(leading.at.uid.topic_id)
+            && let Some(topic) = log.partitions.by_id(leading.at.uid.partition_id)
         {
             let is_open = matches!(topic.chain().writing, AppendState::Open);
             if is_open {
@@ -88,7 +88,7 @@ fn look_at_commits(log: &Arc<Log>) {
         }
         if lease
             && waiting >= STUCK_AFTER
-            && let Some(topic) = log.topics.by_id(leading.at.uid.topic_id)
+            && let Some(topic) = log.partitions.by_id(leading.at.uid.partition_id)
         {
             rollover::start(log, &topic, &segment, None);
         }
@@ -121,13 +121,15 @@ impl Strength {
     }
 
     /// Topics of whose open segment a node takes nothing more, since something has failed there. It may take the next one.
-    fn failed(&mut self, log: &Log) -> Vec<Arc<Topic>> {
+    fn failed(&mut self, log: &Log) -> Vec<Arc<Partition>> {
         self.renewed_at.retain(|_, at| at.elapsed() < FAILED_PAUSE);
         let mut due = Vec::new();
         for (_, leading) in log.led.all().into_iter().filter(|(_, leading)| over(leading.failed_for(), WEAK_AFTER)) {
             let uid = leading.at.uid;
-            let topic =
-                log.topics.by_id(uid.topic_id).filter(|topic| topic.is_led_here() && topic.segment_uid() == uid);
+            let topic = log
+                .partitions
+                .by_id(uid.partition_id)
+                .filter(|topic| topic.is_led_here() && topic.segment_uid() == uid);
             if let Some(topic) = topic
                 && !self.renewed_at.contains_key(&topic.id)
             {
@@ -139,11 +141,12 @@ impl Strength {
     }
 
     /// Topics whose open segment lacks a node for which another one can stand in, or has one that is to leave.
-    async fn weak(&mut self, log: &Arc<Log>) -> Vec<Arc<Topic>> {
+    async fn weak(&mut self, log: &Arc<Log>) -> Vec<Arc<Partition>> {
         let weak: Vec<Weak> = may_be_weak(log).into_iter().filter_map(|topic| weakness(log, topic)).collect();
         self.weak_since.retain(|id, _| weak.iter().any(|weak| weak.topic.id == *id));
         self.rolled_at.retain(|_, at| at.elapsed() < WEAK_PAUSE);
-        let run_ids: Vec<u64> = log.metadata.view(|state| state.nodes.values().map(|node| node.run_id).collect());
+        let run_ids: Vec<u64> =
+            log.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
         if run_ids != self.run_ids {
             // A node has started, and its readiness may wait for a rollover.
             self.rolled_at.clear();
@@ -175,8 +178,8 @@ impl Strength {
     async fn probe(&mut self, log: &Arc<Log>, nodes: HashSet<u64>) {
         self.spare_since.retain(|node_id, _| nodes.contains(node_id));
         for node_id in nodes {
-            match call(log, node_id, Call::Ping, &Bytes::new()).await {
-                Ok((CallReply::Pong, _)) => {
+            match call(log, node_id, ReplicaRequest::Ping, &Bytes::new()).await {
+                Ok((ReplicaResponse::Pong, _)) => {
                     self.spare_since.entry(node_id).or_insert_with(Instant::now);
                 }
                 _ => {
@@ -193,7 +196,7 @@ fn over(time: Option<Duration>, limit: Duration) -> bool {
 
 /// A topic whose open segment is better closed.
 struct Weak {
-    topic: Arc<Topic>,
+    topic: Arc<Partition>,
     /// Nodes that could stand in.
     spares: HashSet<u64>,
     /// A node of the set is to leave.
@@ -204,14 +207,14 @@ struct Weak {
 
 /// Topics led here for whose open segment there is another node, or which has one that is to leave. One pass over the
 /// metadata, so that thousands of partitions cost next to nothing.
-fn may_be_weak(log: &Log) -> Vec<Arc<Topic>> {
+fn may_be_weak(log: &Log) -> Vec<Arc<Partition>> {
     let me = log.config.node_id;
     let found: Vec<u64> = log.metadata.view(|state| {
         if state.nodes.len() <= 1 {
             return Vec::new();
         }
         let leaves = |node_id: &u64| state.leaving.contains(node_id);
-        let may_be = |info: &&TopicInfo| {
+        let may_be = |info: &&PartitionInfo| {
             let last = info.last();
             let has = |node_id: &u64| last.replicas.iter().any(|replica| replica.node_id == *node_id);
             last.leader == me
@@ -220,16 +223,16 @@ fn may_be_weak(log: &Log) -> Vec<Arc<Topic>> {
         };
         state.topics.values().filter(may_be).map(|info| info.id).collect()
     });
-    found.into_iter().filter_map(|id| log.topics.by_id(id)).collect()
+    found.into_iter().filter_map(|id| log.partitions.by_id(id)).collect()
 }
 
 /// If the topic's open segment lacks a node, or has one that is to leave.
-fn weakness(log: &Log, topic: Arc<Topic>) -> Option<Weak> {
+fn weakness(log: &Log, topic: Arc<Partition>) -> Option<Weak> {
     if !topic.is_led_here() {
         return None;
     }
     let (set, nodes, full, leaving) = log.metadata.view(|state| {
-        let (_, info) = state.topic_by_id(topic.id)?;
+        let (_, info) = state.partition_by_id(topic.id)?;
         // A node that has lost its disk no longer counts, and can stand in for itself.
         let copies = info.last().replicas.iter().filter(|replica| state.exists(replica));
         let set: HashSet<u64> = copies.map(|replica| replica.node_id).collect();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tempfile::tempdir;
-use walrus_common::platform::Machine;
-use walrus_common::types::{SegmentUid, Tier, TopicSettings};
+use walrus_common::platform::Platform;
+use walrus_common::types::{Durability, SegmentUid, TopicSettings};
 use walrus_store::disk::faulty::{Fault, FaultDisk};
 
 use crate::log::replication::local_replicas::LOST_AFTER;
@@ -16,14 +16,14 @@ use crate::node::test_nodes::{Running, eventually};
 fn a_copy_that_has_failed_is_there_again_with_the_next_segment() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
     let disk = Arc::new(FaultDisk::default());
-    let failing = Machine { disk: Arc::clone(&disk) as _, ..Machine::default() };
-    let machines = [Machine::default(), Machine::default(), failing];
+    let failing = Platform { disk: Arc::clone(&disk) as _, ..Platform::default() };
+    let machines = [Platform::default(), Platform::default(), failing];
     let nodes = Running::start_cluster_on(&machines, &[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
     let mut client = nodes[0].client();
-    let settings = || TopicSettings { tier: Some(Tier::PageCache), ..TopicSettings::default() };
+    let settings = || TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
     let last = |name: &str| {
-        let of_topic = |info: &walrus_metadata::state::TopicInfo| {
-            (SegmentUid { topic_id: info.id, number: info.last().number }, info.last().leader)
+        let of_topic = |info: &walrus_metadata::state::PartitionInfo| {
+            (SegmentUid { partition_id: info.id, number: info.last().number }, info.last().leader)
         };
         nodes[0].log().metadata.view(|state| of_topic(&state.topics[name]))
     };
@@ -34,7 +34,7 @@ fn a_copy_that_has_failed_is_there_again_with_the_next_segment() {
     let name = name.expect("leaders take turns");
     let mut stored_there = |uid: SegmentUid| {
         client.put(name, b"a record").expect("two nodes are enough");
-        nodes[2].log().copies.get(uid).is_some_and(|copy| copy.segment.watermark() > 0).then_some(())
+        nodes[2].log().copies.get(uid).is_some_and(|copy| copy.segment.local_end() > 0).then_some(())
     };
     let (uid, leader) = last(name);
     eventually("the third node has a copy", || stored_there(uid));
@@ -55,8 +55,8 @@ fn a_copy_that_has_failed_is_there_again_with_the_next_segment() {
 fn a_set_of_two_goes_on_soon_after_a_flush_has_failed() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory")];
     let disk = Arc::new(FaultDisk::default());
-    let failing = Machine { disk: Arc::clone(&disk) as _, ..Machine::default() };
-    let nodes = Running::start_cluster_on(&[Machine::default(), failing], &[dirs[0].path(), dirs[1].path()]);
+    let failing = Platform { disk: Arc::clone(&disk) as _, ..Platform::default() };
+    let nodes = Running::start_cluster_on(&[Platform::default(), failing], &[dirs[0].path(), dirs[1].path()]);
     let mut client = nodes[0].client();
     for name in ["led here", "led there"].map(|name| name.replace(' ', "-")) {
         client.register(&name, TopicSettings::default()).expect("is registered");

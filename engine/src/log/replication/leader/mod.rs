@@ -74,7 +74,7 @@ impl LedSegments {
 
 /// How a copy gets its batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Feed {
+enum FollowerState {
     /// It has not said where it is (yet).
     Away,
     /// From the file, until it has caught up.
@@ -89,7 +89,7 @@ struct Progress {
     stored_here: u64,
     /// Index after the last batch that was submitted.
     submitted: u64,
-    copies: Vec<CopyProgress>,
+    copies: Vec<ReplicaProgress>,
     /// The lease did not run when enough copies had more than is committed.
     held: bool,
     /// The commit at which records were found waiting, and since when it has been the newest.
@@ -97,12 +97,12 @@ struct Progress {
 }
 
 #[derive(Debug)]
-struct CopyProgress {
+struct ReplicaProgress {
     /// First index that it has not stored.
     stored: u64,
     /// Index to send next.
     next: u64,
-    feed: Feed,
+    feed: FollowerState,
     /// It has not been told of the newest commit.
     commit_due: bool,
     /// Not 0: it is in doubt, and wants to hear this when it holds everything that it can ever have acknowledged.
@@ -138,10 +138,10 @@ impl LedSegment {
         streams: Vec<Arc<ReplicaQueue>>,
         lease: Lease,
     ) -> Self {
-        let fresh = |_: &_| CopyProgress {
+        let fresh = |_: &_| ReplicaProgress {
             stored: 0,
             next: 0,
-            feed: Feed::Away,
+            feed: FollowerState::Away,
             commit_due: false,
             doubt: 0,
             whole_at: 0,
@@ -163,7 +163,7 @@ impl LedSegment {
         for (copy, stream) in progress.copies.iter_mut().zip(&self.streams) {
             // A new segment is empty everywhere.
             if stream.push_message(&self.open_message(segment, Some(0))) {
-                copy.feed = Feed::Live;
+                copy.feed = FollowerState::Live;
             }
         }
     }
@@ -172,7 +172,7 @@ impl LedSegment {
     pub fn reconnected(&self, segment: &Segment, node_id: u64) {
         let mut progress = lock(&self.progress);
         if let Some(index) = self.index_of(node_id) {
-            progress.copies[index].feed = Feed::Away;
+            progress.copies[index].feed = FollowerState::Away;
             self.streams[index].push_message(&self.open_message(segment, None));
         }
     }
@@ -190,8 +190,8 @@ impl LedSegment {
         (copy.next, copy.doubt, copy.whole_at, copy.failed_since) = (next, doubt, submitted, None);
         // What it says counts, also if it has lost what it once said that it had stored.
         copy.stored = copy.stored.min(next);
-        copy.feed = if next == submitted { Feed::Live } else { Feed::Behind };
-        if copy.feed == Feed::Behind {
+        copy.feed = if next == submitted { FollowerState::Live } else { FollowerState::Behind };
+        if copy.feed == FollowerState::Behind {
             self.streams[index].push_laggard(self.at.uid);
         }
         // A restarted follower does not know the high watermark, and an idle partition sends no batch to carry it.
@@ -202,7 +202,7 @@ impl LedSegment {
     /// A copy accepts no batches of this segment, at least for now.
     pub fn refused(&self, node_id: u64) {
         if let Some(index) = self.index_of(node_id) {
-            lock(&self.progress).copies[index].feed = Feed::Away;
+            lock(&self.progress).copies[index].feed = FollowerState::Away;
         }
     }
 
@@ -210,7 +210,7 @@ impl LedSegment {
     pub fn failed(&self, node_id: u64) {
         if let Some(index) = self.index_of(node_id) {
             let copy = &mut lock(&self.progress).copies[index];
-            copy.feed = Feed::Away;
+            copy.feed = FollowerState::Away;
             copy.failed_since.get_or_insert_with(Instant::now);
         }
     }
@@ -227,11 +227,11 @@ impl LedSegment {
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
         let copy = &mut progress.copies[index];
-        if copy.feed != Feed::Behind {
+        if copy.feed != FollowerState::Behind {
             return Next::Nothing;
         }
         if copy.next == submitted {
-            copy.feed = Feed::Live;
+            copy.feed = FollowerState::Live;
             return Next::Nothing;
         }
         Next::From(copy.next)
@@ -243,14 +243,14 @@ impl LedSegment {
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
         let copy = &mut progress.copies[index];
-        if copy.feed != Feed::Behind || copy.next != from {
-            return copy.feed == Feed::Behind;
+        if copy.feed != FollowerState::Behind || copy.next != from {
+            return copy.feed == FollowerState::Behind;
         }
         copy.next = to;
         if copy.next == submitted {
-            copy.feed = Feed::Live;
+            copy.feed = FollowerState::Live;
         }
-        copy.feed == Feed::Behind
+        copy.feed == FollowerState::Behind
     }
 
     /// A copy has stored everything below `stored`. Returns what to tell it if that ends its doubt.
@@ -314,10 +314,14 @@ impl LedSegment {
     fn awaited(&self, progress: &Progress) -> u64 {
         let count = progress.copies.len();
         // Those that are equal take turns, by topic.
-        let first = self.at.uid.topic_id as usize % count.max(1);
+        let first = self.at.uid.partition_id as usize % count.max(1);
         let rank = |index: usize| {
             let copy = &progress.copies[index];
-            (copy.feed != Feed::Live, progress.submitted.saturating_sub(copy.stored), (index + count - first) % count)
+            (
+                copy.feed != FollowerState::Live,
+                progress.submitted.saturating_sub(copy.stored),
+                (index + count - first) % count,
+            )
         };
         let is_awaited = |index: usize| {
             let before = (0..count).filter(|other| rank(*other) < rank(index)).count();
@@ -329,10 +333,10 @@ impl LedSegment {
     /// Nodes that have not stored everything below `count`, and are not about to.
     pub fn short_of(&self, segment: &Segment, count: u64) -> Vec<u64> {
         let record_bytes = (segment.size_bytes() / count.max(1)).max(1);
-        let is_short = |copy: &CopyProgress| match copy.feed {
-            Feed::Live => false,
-            Feed::Behind => copy.stored + SOON_BYTES / record_bytes < count,
-            Feed::Away => copy.stored < count,
+        let is_short = |copy: &ReplicaProgress| match copy.feed {
+            FollowerState::Live => false,
+            FollowerState::Behind => copy.stored + SOON_BYTES / record_bytes < count,
+            FollowerState::Away => copy.stored < count,
         };
         let progress = lock(&self.progress);
         let copies = progress.copies.iter().zip(&self.streams);
@@ -341,11 +345,11 @@ impl LedSegment {
 
     /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
     pub fn lagging(&self, segment: &Segment) -> Vec<u64> {
-        let record_bytes = (segment.size_bytes() / segment.watermark().max(1)).max(1);
+        let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
         let progress = lock(&self.progress);
         let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
-        let lags = |(follower, stream): &(&CopyProgress, &Arc<ReplicaQueue>)| {
-            follower.feed == Feed::Away
+        let lags = |(follower, stream): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
+            follower.feed == FollowerState::Away
                 || stream.away_for().is_some()
                 || follower.stored < required.max(follower.whole_at)
         };
@@ -376,7 +380,7 @@ impl LedSegment {
             segment.took(Step::Ack { to: tail });
             for (index, stream) in self.streams.iter().enumerate() {
                 let copy = &mut progress.copies[index];
-                if copy.feed != Feed::Away && !std::mem::replace(&mut copy.commit_due, true) {
+                if copy.feed != FollowerState::Away && !std::mem::replace(&mut copy.commit_due, true) {
                     stream.push_commit(self.at);
                 }
             }
@@ -392,14 +396,14 @@ impl Observer for LedSegment {
         segment.took(Step::Send { from: batch.base_index, to: batch.end_index() });
         let awaited = self.awaited(&progress);
         for (index, (copy, stream)) in progress.copies.iter_mut().zip(&self.streams).enumerate() {
-            if copy.feed != Feed::Live {
+            if copy.feed != FollowerState::Live {
                 continue;
             }
             if copy.next == batch.base_index && stream.push_batch(segment, self.at, batch, awaited & 1 << index != 0) {
                 copy.next = batch.end_index();
                 copy.commit_due = false;
             } else {
-                copy.feed = Feed::Behind;
+                copy.feed = FollowerState::Behind;
                 stream.push_laggard(self.at.uid);
             }
         }
@@ -409,7 +413,7 @@ impl Observer for LedSegment {
 
     fn progressed(&self, segment: &Segment) {
         // Read in this order for the same reason as the progress of a copy: see `Reports`.
-        let (stored, promised) = (segment.watermark(), segment.promised());
+        let (stored, promised) = (segment.local_end(), segment.promised());
         let mut progress = lock(&self.progress);
         if promised <= self.at.epoch {
             // Another thread may have told of more meanwhile.
@@ -417,7 +421,7 @@ impl Observer for LedSegment {
             self.count(&mut progress, segment);
         }
         for (copy, stream) in progress.copies.iter().zip(&self.streams) {
-            if copy.feed == Feed::Behind {
+            if copy.feed == FollowerState::Behind {
                 // The file has more now.
                 stream.wake();
             }

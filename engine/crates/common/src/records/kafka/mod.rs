@@ -55,7 +55,7 @@ pub struct Head {
     /// When its records happened.
     pub times: Times,
     /// The numbers that its producer gave it, if it numbers its batches.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<ProducerSequence>,
     attributes: i16,
     last_delta: i32,
     count: i32,
@@ -87,7 +87,7 @@ impl Times {
 
 /// By which a producer's batch is known if it comes again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
+pub struct ProducerSequence {
     /// Who has sent it.
     pub producer_id: i64,
     /// Which instance of that producer; the newest counts.
@@ -98,11 +98,11 @@ pub struct Stamp {
     pub last: i32,
 }
 
-impl Stamp {
+impl ProducerSequence {
     fn read(head: &[u8; HEAD_BYTES]) -> Option<Self> {
         let (producer_id, epoch, first) = (i64_at(head, 43), i16_at(head, 51), i32_at(head, 53));
         let last = (i64::from(first) + i64::from(i32_at(head, 23).max(0))) % SEQUENCE_END;
-        (producer_id >= 0 && first >= 0).then_some(Stamp { producer_id, epoch, first, last: last as i32 })
+        (producer_id >= 0 && first >= 0).then_some(ProducerSequence { producer_id, epoch, first, last: last as i32 })
     }
 
     /// Number of the record that follows.
@@ -120,7 +120,7 @@ impl Head {
             base_offset: i64_at(head, 0),
             total_bytes,
             times: Times::read(head),
-            stamp: Stamp::read(head),
+            stamp: ProducerSequence::read(head),
             attributes: i16_at(head, 21),
             last_delta: i32_at(head, 23),
             count: i32_at(head, 57),
@@ -180,7 +180,7 @@ pub enum BadBatch {
 #[derive(Debug, Clone, Copy)]
 pub struct RecordBatch<'a> {
     /// The numbers that its producer gave it, if it numbers its batches.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<ProducerSequence>,
     /// When its records happened.
     pub times: Times,
     bytes: &'a [u8],

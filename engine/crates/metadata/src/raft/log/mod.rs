@@ -25,7 +25,7 @@ use openraft::{AnyError, LogId, OptionalSend, RaftLogReader, StorageError, Stora
 use tokio::sync::{Notify, oneshot, watch};
 use walrus_common::platform::clock::Instant;
 use walrus_common::platform::lock::lock;
-use walrus_store::Pulse;
+use walrus_store::StallDetector;
 
 use self::file::{Kind, LogFile};
 use self::memory::{Log, encode, encode_entry};
@@ -55,7 +55,7 @@ struct Shared {
     /// Hears of each vote.
     elections: Arc<Elections>,
     /// Writes to the file.
-    writes: Arc<Pulse>,
+    writes: Arc<StallDetector>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 

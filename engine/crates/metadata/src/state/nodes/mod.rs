@@ -20,7 +20,8 @@ impl State {
     /// request comes late, keeps the generation that this run of it has: it may have started with that, and nobody would
     /// send entries to it under a newer one.
     pub fn generation_to_join(&self, node_id: u64, info: &NodeInfo) -> u64 {
-        let is_same_run = |known: &&NodeInfo| (known.run_id, &known.disk_id) == (info.run_id, &info.disk_id);
+        let is_same_run =
+            |known: &&NodeInfo| (known.incarnation_id, &known.disk_id) == (info.incarnation_id, &info.disk_id);
         let known = self.nodes.get(&node_id).filter(is_same_run);
         known.map_or_else(|| self.next_generation(node_id), |known| known.generation)
     }
@@ -46,7 +47,7 @@ impl State {
     pub fn others_suffice(&self, live: &BTreeMap<u64, u64>, can_vote: impl Fn(NodeId) -> bool) -> bool {
         let stays: Vec<_> = self.nodes.iter().filter(|(node_id, _)| !self.may_go(**node_id)).collect();
         let is_present = |(node_id, info): &&(&u64, &NodeInfo)| {
-            live.get(node_id) == Some(&info.run_id) && can_vote(raft_id(info.generation, **node_id))
+            live.get(node_id) == Some(&info.incarnation_id) && can_vote(raft_id(info.generation, **node_id))
         };
         2 * stays.iter().filter(is_present).count() > stays.len()
     }
@@ -61,7 +62,7 @@ impl State {
             self.leaving.remove(&node_id);
         }
         // It is back, with or without its disk.
-        self.given_up.remove(&node_id);
+        self.declared_dead.remove(&node_id);
         self.generations.insert(node_id, info.generation);
         self.nodes.insert(node_id, info.clone());
         Outcome::Registered(info.generation)
@@ -76,7 +77,7 @@ impl State {
         }
         self.leaving.insert(node_id);
         if lost {
-            self.given_up.insert(node_id);
+            self.declared_dead.insert(node_id);
         }
         Outcome::Applied(vec![true])
     }
@@ -88,7 +89,7 @@ impl State {
         }
         self.nodes.remove(&node_id);
         self.leaving.remove(&node_id);
-        self.given_up.remove(&node_id);
+        self.declared_dead.remove(&node_id);
         Outcome::Applied(vec![true])
     }
 }

@@ -20,9 +20,9 @@ fn those_that_stay_suffice_only_while_a_majority_of_them_is_there() {
 #[test]
 fn a_node_that_asks_twice_to_be_let_in_keeps_its_generation() {
     let (state, _) = run(&[register(2, 0, "d"), register(2, 1, "e")]);
-    let asks = |disk_id, run_id| {
+    let asks = |disk_id, incarnation_id| {
         let Command::RegisterNode { node_id, info } = register(2, u64::MAX, disk_id) else { unreachable!() };
-        state.generation_to_join(node_id, &NodeInfo { run_id, ..info })
+        state.generation_to_join(node_id, &NodeInfo { incarnation_id, ..info })
     };
     assert_eq!(asks("e", 1), 1);
     assert_eq!((asks("e", 2), asks("f", 1)), (2, 2), "what it has promised may be forgotten");
@@ -76,9 +76,9 @@ fn a_node_stays_while_a_segment_names_it() {
 fn a_node_that_was_given_up_and_comes_back_is_waited_for_again() {
     let lost = Command::LeaveNode { node_id: 2, generation: 0, lost: true };
     let nodes = [register(1, 0, "d"), register(2, 0, "e"), lost];
-    assert!(run(&nodes).0.given_up.contains(&2));
+    assert!(run(&nodes).0.declared_dead.contains(&2));
     for back in [register(2, 0, "e"), register(2, 1, "f")] {
         let (state, _) = run(&[&nodes[..], &[back]].concat());
-        assert!(state.given_up.is_empty());
+        assert!(state.declared_dead.is_empty());
     }
 }
