@@ -31,3 +31,25 @@ pub(super) async fn wait_for_lease(log: &Log) -> bool {
         () = log.lease.isolated() => false,
     }
 }
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use std::time::Duration;
+
+    use crate::node::test_nodes::{Running, eventually};
+
+    #[test]
+    fn requests_to_a_stalled_single_node_wait_instead_of_being_rejected() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let node = Running::start(1, dir.path(), &[]);
+        let stall = node.hold_up();
+        eventually("the lease expires", || (!node.log().lease.is_valid()).then_some(()));
+        node.runtime.block_on(async {
+            let mut gate = std::pin::pin!(super::wait_for_lease(node.log()));
+            let during_stall = tokio::time::timeout(Duration::from_secs(4), &mut gate).await;
+            assert!(during_stall.is_err(), "the request must wait beyond the isolation timeout");
+            drop(stall);
+            assert!(gate.await);
+        });
+    }
+}

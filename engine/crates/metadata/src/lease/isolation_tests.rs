@@ -52,3 +52,15 @@ async fn a_node_is_isolated_from_the_timeout_until_its_next_lease() {
     assert!(lease.is_isolated());
     assert_eq!(duration_of(lease.isolation_deadline()).await, ISOLATION_TIMEOUT, "new work gets the full timeout");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_only_member_is_isolated_once_another_joins_or_its_lease_is_revoked() {
+    let lease = new_lease();
+    lease.set_sole_member(true);
+    assert!(timeout(Duration::from_mins(1), lease.isolated()).await.is_err());
+    lease.set_sole_member(false);
+    assert!(lease.is_isolated());
+    lease.set_sole_member(true);
+    lease.revoke();
+    assert!(lease.is_isolated());
+}

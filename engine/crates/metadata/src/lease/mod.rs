@@ -203,6 +203,8 @@ struct Shared {
     revoked: AtomicBool,
     /// When this process began to wait for its first lease.
     created: Instant,
+    /// This node is the only member of its cluster.
+    sole_member: AtomicBool,
 }
 
 impl Lease {
@@ -249,7 +251,16 @@ impl Lease {
         self.isolated().await;
     }
 
+    /// Records whether this node is the only member. Such a node is never isolated, however long it stalls: its
+    /// metadata cannot be stale, and its clients have no other node to move to.
+    pub(super) fn set_sole_member(&self, sole_member: bool) {
+        self.shared.sole_member.store(sole_member, Ordering::Release);
+    }
+
     fn time_to_isolation(&self) -> Duration {
+        if self.shared.sole_member.load(Ordering::Acquire) && !self.shared.revoked.load(Ordering::Acquire) {
+            return ISOLATION_TIMEOUT;
+        }
         // The clock is read first, so that a pause of this thread cannot make a renewed lease look expired.
         let now = self.clock.now();
         self.end().max(self.shared.created).plus(ISOLATION_TIMEOUT).since(now)

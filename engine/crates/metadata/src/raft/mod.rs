@@ -266,6 +266,7 @@ impl RaftNode {
         let mut renewal = Renewal::new(Arc::clone(&self.clock), self.lease.clone());
         let mut refused = false;
         loop {
+            self.lease.set_sole_member(self.view.read(|state| state.nodes.keys().eq([&self.node_id])));
             tokio::select! {
                 event = renewal.next() => match event {
                     // What is applied may change that; else it is looked at again soon.
