@@ -80,7 +80,8 @@ fn destructive_commands_ask_on_a_terminal_and_are_logged() {
         let run = cli_on_terminal(&broker, arguments, "\n");
         assert!(run.code == 1 && run.stderr.contains("[y/N]") && run.stderr.contains("cancelled"), "{}", run.stderr);
     }
-    cli_on_terminal(&broker, &["delete-group", "logs", "billing"], "y\n").succeeded();
+    // With its output piped, the shell reads commands and their confirmations from the same terminal.
+    cli_on_terminal(&broker, &[], "create other\ndelete-group logs billing\ny\nexit\n").succeeded();
     assert!(broker.logged("deleting a group").contains("billing"));
     cli_on_terminal(&broker, &["delete", "logs", "--yes"], "no\n").succeeded();
     assert!(broker.logged("deleting a topic").contains("logs"));

@@ -234,8 +234,10 @@ impl Broker {
             let text = format!("there is no node {node_id}, or it is the last one");
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
         };
-        tracing::info!(node = node_id, disk_lost = lost, "decommissioning a node at a client's request");
         let command = Command::LeaveNode { node_id, generation, lost };
+        if meant == Some(generation) {
+            tracing::info!(node = node_id, disk_lost = lost, "decommissioning a node at a client's request");
+        }
         if meant != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
             let text = "the node has just come back as another one, or all others are about to leave";
             return Err(BrokerError::new(ErrorKind::NotReady, text));

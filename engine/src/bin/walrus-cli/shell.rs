@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ pub(crate) fn run(session: &mut Session) -> Result<(), Failure> {
 
 /// Each line of stdin is a command; the first that fails ends it.
 fn script(session: &mut Session) -> Result<(), Failure> {
-    for (index, line) in io::stdin().lock().lines().enumerate() {
+    // Locks stdin for one line at a time, because a command may read its confirmation from it.
+    for (index, line) in std::iter::from_fn(|| io::stdin().lines().next()).enumerate() {
         let unreadable = |error| Failure::File { path: format!("line {} of the input", index + 1), error };
         match run_line(session, &line.map_err(unreadable)?) {
             Ok(true) => {}
@@ -163,6 +164,7 @@ fn parse(line: &str) -> Result<Line, Failure> {
         }
         // As the protocol has it.
         "leave" if words.len() == 3 && words[2] == "lost" => words[2].insert_str(0, "--"),
+        "create" => {}
         verb if Verb::from_name(&verb.to_ascii_uppercase()).is_none() => {
             return Err(Failure::Usage(format!("there is no verb `{verb}`; `help` lists them")));
         }
