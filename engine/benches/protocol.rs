@@ -1,5 +1,6 @@
-//! What a record costs in the protocol: cutting and parsing on the broker's side, encoding and
-//! counting replies on the client's. `cargo bench -p walrus-engine --bench protocol`
+//! Per-record cost of the text protocol: framing and parsing in the broker, encoding and reply handling in the client.
+//!
+//! Run with `cargo bench -p walrus-engine --bench protocol`.
 
 use std::hint::black_box;
 

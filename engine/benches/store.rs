@@ -1,5 +1,7 @@
-//! What a record costs in the store: append (with its checksum and its way into the page cache),
-//! read, the scan of a segment that was not closed, and the checksum alone. `cargo bench -p walrus-engine --bench store`
+//! Per-record cost of the store: appends (including the checksum and the write to the page cache), reads, the recovery
+//! scan of an open segment, and the checksum alone.
+//!
+//! Run with `cargo bench -p walrus-engine --bench store`.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -27,23 +29,23 @@ fn payloads() -> Vec<Vec<u8>> {
 }
 
 fn open(dir: &Path) -> Store {
-    Store::open(StoreConfig::new(dir)).expect("a temporary directory takes a store")
+    Store::open(StoreConfig::new(dir)).expect("the store opens")
 }
 
-/// Appends everything in groups of 300 records and waits until it is durable in its tier.
+/// Appends the records in batches of 300 and waits until they reach the segment's durability level.
 fn append(segment: &Segment, records: &[&[u8]]) {
     for group in records.chunks(300) {
-        segment.append_blocking(group, SplitPolicy::UpToLimit).expect("there is room for every record");
+        segment.append_blocking(group, SplitPolicy::UpToLimit).expect("the segment has capacity");
     }
-    segment.wait_local_end_blocking(records.len() as u64).expect("the disk takes the records");
+    segment.wait_local_end_blocking(records.len() as u64).expect("the write succeeds");
 }
 
-/// As [`append`], the groups being lists as they come over the wire.
+/// Like [`append`], but takes record lists in wire format.
 fn append_lists(segment: &Segment, lists: &[(Vec<u8>, u64)]) {
     for (list, count) in lists {
-        segment.try_append_list(list, *count).expect("there is room for every record");
+        segment.try_append_list(list, *count).expect("the segment has capacity");
     }
-    segment.wait_local_end_blocking(RECORDS).expect("the disk takes the records");
+    segment.wait_local_end_blocking(RECORDS).expect("the write succeeds");
 }
 
 fn lists_of(records: &[&[u8]], count: usize) -> Vec<(Vec<u8>, u64)> {
@@ -61,10 +63,10 @@ fn appends(criterion: &mut Criterion) {
     let dir = TempDir::new().expect("a temporary directory");
     let store = open(dir.path());
     let mut number = 0;
-    // Outside of the measured time.
+    // Setup, which is not measured.
     let mut fresh = |durability| {
         let last = SegmentUid { partition_id: 1, number };
-        store.remove(last).expect("the last segment's file goes");
+        store.remove(last).expect("the previous segment is removed");
         number += 1;
         store.create(spec(number, durability))
     };
@@ -120,14 +122,14 @@ fn reads(criterion: &mut Criterion) {
     group.bench_function("recovery scan of an open segment", |bencher| {
         bencher.iter_batched(
             || drop(segment.clone()),
-            |()| store.recover(spec(1, Durability::PageCache)).expect("the segment is whole"),
+            |()| store.recover(spec(1, Durability::PageCache)).expect("the segment is intact"),
             BatchSize::PerIteration,
         );
     });
     group.finish();
 }
 
-/// CRC32C as batches are checked with: by the processor's own instructions, where it has them.
+/// Measures the CRC32C implementation used for batches, which uses CPU instructions where available.
 fn checksums(criterion: &mut Criterion) {
     let bytes = vec![7; 1 << 20];
     let mut group = criterion.benchmark_group("checksum");

@@ -1,4 +1,4 @@
-//! Why a request fails, in no protocol's words: each protocol has codes of its own for an [`ErrorKind`].
+//! Protocol-independent request errors. Each protocol maps an [`ErrorKind`] to its own error codes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,43 +8,43 @@ use walrus_common::types::Offset;
 use walrus_metadata::MetadataError;
 use walrus_store::StoreError;
 
-/// Why a request fails.
+/// The reason why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ErrorKind {
-    /// The request is malformed, or asks for something that cannot be.
+    /// The request is malformed or has invalid arguments.
     BadRequest,
-    /// The request is longer than the broker accepts.
+    /// The request exceeds the broker's size limit.
     FrameTooLarge,
-    /// There is no such topic.
+    /// The topic or partition does not exist.
     UnknownTopic,
-    /// The topic exists with other settings.
+    /// The topic already exists with different settings.
     TopicExists,
-    /// The offset is below what is retained, or past the tail.
+    /// The offset is below the log start offset or above the high watermark.
     OffsetOutOfRange {
-        /// First offset that is kept.
+        /// The log start offset.
         first: Offset,
         /// Offset of the next record to be written.
         next: Offset,
     },
-    /// The producer numbers its batches, and one is missing before this one. Nothing was done.
+    /// An idempotent producer skipped a sequence number. The request had no effect.
     #[serde(rename = "OutOfSequence")]
     OutOfOrderSequence,
-    /// The producer's batch is already stored, at an offset that is no longer known. Nothing was done.
+    /// The idempotent batch is already stored, at an offset that is no longer known. The request had no effect.
     DuplicateSequence,
-    /// A newer instance of the producer has written. Nothing was done.
+    /// The producer was fenced by a newer epoch of the same producer id. The request had no effect.
     #[serde(rename = "OldProducer")]
     InvalidProducerEpoch,
-    /// No leader or no quorum is available. Nothing was done.
+    /// No leader or no quorum is available. The request had no effect.
     NotReady,
-    /// No answer arrived in time. The request may have been carried out.
+    /// No response arrived in time. The request may have taken effect.
     Timeout,
-    /// The disk has no space left. Nothing was done.
+    /// The disk is full. The request had no effect.
     DiskFull,
-    /// Stored bytes are damaged, and no other copy is available.
+    /// Stored data is corrupt, and no other replica is available.
     Corrupt,
-    /// A limit on memory or connections is reached. Nothing was done.
+    /// A memory or connection limit was reached. The request had no effect.
     Overloaded,
-    /// A fault of the broker. The request may have been carried out.
+    /// An unexpected failure in the broker. The request may have taken effect.
     Internal,
 }
 
@@ -57,32 +57,30 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// A refused request. `Clone`, because one failed write answers many requests.
+/// The error returned for a request. It is `Clone` because one failed write can fail many requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerError {
-    /// What a program acts on.
+    /// The machine-readable reason.
     pub kind: ErrorKind,
-    /// What a person reads.
+    /// The human-readable message.
     pub text: Arc<str>,
 }
 
 impl BrokerError {
-    /// A refusal with this text.
     pub fn new(kind: ErrorKind, text: impl Into<Arc<str>>) -> Self {
         BrokerError { kind, text: text.into() }
     }
 
-    /// No topic of this name.
     pub fn unknown_topic(name: &str) -> Self {
         BrokerError::new(ErrorKind::UnknownTopic, format!("there is no topic {name}"))
     }
 
-    /// The broker is going down; nothing was done.
+    /// Returns the error for a request that arrives while the broker shuts down.
     pub fn stopping() -> Self {
         BrokerError::new(ErrorKind::NotReady, "the broker is stopping")
     }
 
-    /// This node has had no lease for some time, so its metadata may be stale. Nothing was done.
+    /// Returns the error for a node that has had no lease for some time, so that its metadata may be stale.
     pub fn isolated() -> Self {
         BrokerError::new(
             ErrorKind::NotReady,
@@ -90,24 +88,24 @@ impl BrokerError {
         )
     }
 
-    /// The request needs the topic's leader, and there is none.
+    /// Returns the error for a request that needs the partition's leader while there is none.
     pub fn no_leader() -> Self {
-        BrokerError::new(ErrorKind::NotReady, "the topic has no leader now; nothing was done")
+        BrokerError::new(ErrorKind::NotReady, "the partition has no leader; the request had no effect, try again")
     }
 
-    /// No node became the leader in time to store the records.
+    /// Returns the error for an append that found no leader before its deadline.
     pub fn no_leader_for_append() -> Self {
-        let text = "the topic has no leader that can take records now; nothing was stored";
+        let text = "the partition has no leader that can accept records; nothing was stored, try again";
         BrokerError::new(ErrorKind::NotReady, text)
     }
 
-    /// The records were sent to a leader that did not answer.
+    /// Returns the error for records that were sent to a leader that did not respond.
     pub fn append_outcome_unknown() -> Self {
-        let text = "the topic's leader was lost before it answered; the records may have been stored";
+        let text = "the partition's leader failed before it responded; the records may have been stored";
         BrokerError::new(ErrorKind::Timeout, text)
     }
 
-    /// There is no record at the offset. The text begins with the first offset that has one: clients parse it.
+    /// Returns the error for an offset outside the log. The message must begin with `first`: clients parse it.
     pub fn out_of_range(first: Offset, next: Offset) -> Self {
         let text = format!("{first} is the first offset kept, {next} the next to be written");
         BrokerError::new(ErrorKind::OffsetOutOfRange { first, next }, text)

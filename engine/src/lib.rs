@@ -1,14 +1,15 @@
-//! Walrus: a distributed log.
+//! Walrus: a Kafka-compatible distributed log.
 //!
 //! ```text
-//! a record   client ──▶ server ──▶ log::append ──▶ store::Segment ──▶ disk
-//!                                                       └─▶ log::replication ═══▶ other nodes ──▶ their stores
-//! its reply  client ◀── server ◀── committed tail ◀── stored by a majority ◀══════════┘
-//! a reader   client ──▶ server ──▶ broker ──▶ groups ──▶ log::read ──▶ store, here or on another node
-//!
-//! metadata (Raft) says which segments a topic has, and who leads and keeps each; log::lifecycle does what it says
+//! write   client ──▶ server ──▶ log::append ──▶ store::Segment ──▶ disk
+//!                                                    └─▶ log::replication ═══▶ followers ──▶ their stores
+//! ack     client ◀── server ◀── high watermark ◀── stored by a majority ◀══════════┘
+//! read    client ──▶ server ──▶ broker ──▶ groups ──▶ log::read ──▶ store, on this node or another
 //! ```
-#![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation does without what ends threads"))]
+//!
+//! Raft replicates only the metadata: the segments of each partition, and the leader and replicas of each segment.
+//! `log::lifecycle` brings this node in line with that metadata. [`node`] starts and stops all the parts.
+#![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation does not use the thread shutdown code"))]
 
 pub mod admin;
 pub mod broker;

@@ -1,4 +1,4 @@
-//! `walrus`: the server.
+//! The `walrus` server binary.
 
 use std::io::IsTerminal;
 use std::num::NonZero;
@@ -11,11 +11,11 @@ use tracing_subscriber::EnvFilter;
 use walrus_engine::config::Config;
 use walrus_engine::node;
 
-/// Threads for each core. Connections write into the page cache themselves, and the kernel may have
-/// them wait there (for a block bitmap, or because too much is dirty); the core then serves others.
+/// Worker threads per core. Connections write to the page cache on their own thread, and the kernel may block such a
+/// write (on a block bitmap, or to throttle dirty pages). A second worker keeps the core busy meanwhile.
 const WORKERS_PER_CORE: usize = 2;
-/// How long the end of the process waits for calls that block.
-const BLOCKING_WAIT: Duration = Duration::from_secs(2);
+/// How long the process waits for blocking tasks before it exits.
+const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
     let config = Config::parse();
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
         .with_env_filter(filter)
         .with_ansi(colours)
         .with_writer(std::io::stderr)
-        // A line that cannot be written (its disk is full, its reader is gone) is lost. Else the task that logs would panic.
+        // Drop log lines that cannot be written (full disk, closed pipe). Otherwise the logging task would panic.
         .log_internal_errors(false)
         .init();
     match run(config) {
@@ -48,7 +48,7 @@ fn run(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(cores * WORKERS_PER_CORE).enable_all().build()?;
     let ended = runtime.block_on(node::run(config));
-    // Nothing is owed any more; a call that still waits for a store that has stopped would wait for ever.
-    runtime.shutdown_timeout(BLOCKING_WAIT);
+    // All replies have been sent. A task that still waits for the stopped store would never finish.
+    runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
     Ok(ended?)
 }

@@ -1,29 +1,29 @@
-//! What a node counts.
+//! The node's counters, exported by `METRICS` and `/metrics`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// What the broker counts. Hot paths add once a read, never once a record.
+/// Counters of client traffic. Hot paths update them once per socket read, never once per record.
 #[derive(Debug)]
 pub struct Counters {
     /// When the process started to serve.
     pub started: Instant,
-    /// Connections open now.
+    /// Client connections that are currently open.
     pub connections: AtomicUsize,
-    /// Connections that were turned away.
-    pub connections_refused: AtomicU64,
-    /// Records that this node has taken to store: in a cluster, those of topics that it leads.
+    /// Client connections rejected because of the connection limit.
+    pub connections_rejected: AtomicU64,
+    /// Records that this node has accepted as a partition leader.
     pub records_in: AtomicU64,
     /// Bytes read from connections.
     pub bytes_in: AtomicU64,
     /// Bytes written to connections.
     pub bytes_out: AtomicU64,
-    /// Connections closed for a deadline that they missed.
-    pub deadlines_missed: AtomicU64,
+    /// Client connections closed because of a timeout.
+    pub connection_timeouts: AtomicU64,
 }
 
 impl Counters {
-    /// Records were taken.
+    /// Counts accepted records.
     pub fn add_records(&self, records: u64) {
         self.records_in.fetch_add(records, Ordering::Relaxed);
     }
@@ -34,11 +34,11 @@ impl Default for Counters {
         Counters {
             started: Instant::now(),
             connections: AtomicUsize::new(0),
-            connections_refused: AtomicU64::new(0),
+            connections_rejected: AtomicU64::new(0),
             records_in: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
-            deadlines_missed: AtomicU64::new(0),
+            connection_timeouts: AtomicU64::new(0),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! How far a node has stopped. It stops in stages, since the later ones serve the earlier ones.
+//! The shutdown signal. A node stops in stages, because the parts that stop first depend on those that stop later.
 
 use std::future::Future;
 
 use tokio::sync::watch;
 
-/// The stage that a node has reached; clones share it.
+/// The current shutdown stage, shared by all clones.
 #[derive(Clone)]
 pub struct Shutdown {
     stage: watch::Sender<Stage>,
@@ -13,53 +13,52 @@ pub struct Shutdown {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Running,
-    /// What this node leads is handed over.
+    /// The node hands over the partitions that it leads.
     Leading,
-    /// No new requests of clients.
+    /// The node accepts no new client requests.
     Clients,
-    /// Nothing any more.
+    /// All remaining tasks stop.
     All,
 }
 
 impl Default for Shutdown {
-    /// Everything runs.
     fn default() -> Self {
         Shutdown { stage: watch::Sender::new(Stage::Running) }
     }
 }
 
 impl Shutdown {
-    /// From now on this node hands on whatever it is given to lead.
+    /// Makes this node hand over every partition that it leads or is assigned from now on.
     pub fn stop_leading(&self) {
         self.stage.send_replace(Stage::Leading);
     }
 
-    /// Tells everyone who serves clients to finish.
+    /// Signals the tasks that serve clients to finish.
     pub fn stop(&self) {
         self.stage.send_replace(Stage::Clients);
     }
 
-    /// Tells everyone else to finish.
+    /// Signals all remaining tasks to finish.
     pub fn stop_all(&self) {
         self.stage.send_replace(Stage::All);
     }
 
-    /// Does this node hand on what it is given to lead?
+    /// Returns true once the node has started to hand over leadership.
     pub fn is_leaving(&self) -> bool {
         *self.stage.borrow() >= Stage::Leading
     }
 
-    /// Are no more requests to be taken?
+    /// Returns true once the node no longer accepts client requests.
     pub fn is_stopping(&self) -> bool {
         *self.stage.borrow() >= Stage::Clients
     }
 
-    /// Ready once no more requests are to be taken.
+    /// Completes when the node no longer accepts client requests.
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
         self.reached(Stage::Clients)
     }
 
-    /// Ready once the node is to stop altogether.
+    /// Completes when the last stage begins.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         self.reached(Stage::All)
     }
@@ -67,7 +66,7 @@ impl Shutdown {
     fn reached(&self, stage: Stage) -> impl Future<Output = ()> + Send + use<> {
         let mut now = self.stage.subscribe();
         async move {
-            // An error means that the node is gone, which is a stop as well.
+            // An error means that the node was dropped, which also counts as stopped.
             let _ = now.wait_for(|now| *now >= stage).await;
         }
     }

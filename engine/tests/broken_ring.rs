@@ -1,5 +1,4 @@
-//! An io_uring that fails while the store runs. It is broken for the whole process, so this test has one
-//! of its own.
+//! The store survives a failure of its io_uring. The test breaks every ring in the process, so it is a separate binary.
 #![cfg(target_os = "linux")]
 
 #[path = "support/skipped.rs"]
@@ -14,11 +13,11 @@ use std::time::Duration;
 use walrus_common::types::{Durability, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig, StoreError};
 
-/// Too large for the shared journal, so that the ring writes it.
+/// Too large for the shared journal, so it is written through the ring.
 const RECORD: &[u8] = &[7; 100_000];
 
 #[test]
-fn a_broken_ring_ends_what_it_holds_and_nothing_else() {
+fn a_broken_ring_poisons_only_the_segments_with_writes_in_flight() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
     if store.backend() != "io_uring" {
@@ -26,15 +25,15 @@ fn a_broken_ring_ends_what_it_holds_and_nothing_else() {
     }
     let [before, during, after] = [1, 2, 3].map(|number| store.create(spec(number)));
     append(&before).expect("the ring works");
-    // In the midst of its loop the thread would notice before it is given anything.
+    // Wait until the thread sleeps. Otherwise it could notice the failure before it receives the write.
     while !waits_in_kernel("walrus-uring") {
         thread::yield_now();
     }
     break_rings();
-    // The ring has it, or had it: nobody knows, so it must not count.
+    // The outcome of this write is unknown, so it must not be acknowledged.
     assert!(matches!(append(&during), Err(StoreError::Poisoned { .. })));
-    append(&after).expect("writing goes on");
-    append(&before).expect("also where the ring has written");
+    append(&after).expect("writes continue without the ring");
+    append(&before).expect("a segment written through the ring is still writable");
     for (segment, count) in [(before, 2), (after, 1)] {
         let read = segment.read(0, u64::MAX, usize::MAX).expect("it is there");
         assert_eq!(read.iter().map(|batch| batch.count).sum::<u64>(), count);
@@ -52,16 +51,16 @@ fn spec(number: u64) -> SegmentSpec {
     }
 }
 
-/// Appends a record, and waits until it is durable.
+/// Appends a record and waits until it is durable.
 fn append(segment: &Segment) -> Result<(), StoreError> {
     let appended = segment.try_append(&[RECORD], SplitPolicy::AllOrNone)?;
     let (done, ended) = channel();
     let segment = segment.clone();
     thread::spawn(move || done.send(segment.wait_local_end_blocking(appended.first_index + 1)));
-    ended.recv_timeout(Duration::from_secs(20)).expect("a write ends, well or not")
+    ended.recv_timeout(Duration::from_secs(20)).expect("the write completes or fails")
 }
 
-/// Does a thread of this name sleep?
+/// Returns true if a thread with this name is sleeping.
 fn waits_in_kernel(name: &str) -> bool {
     let tasks = std::fs::read_dir("/proc/self/task").expect("/proc");
     tasks.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("stat")).ok()).any(|stat| {
@@ -70,7 +69,7 @@ fn waits_in_kernel(name: &str) -> bool {
     })
 }
 
-/// Puts something else in the place of every ring of this process.
+/// Replaces the file descriptor of every ring in this process with `/dev/null`.
 fn break_rings() {
     let null = File::open("/dev/null").expect("/dev/null");
     let fds = std::fs::read_dir("/proc/self/fd").expect("/proc");
@@ -81,9 +80,9 @@ fn break_rings() {
             ring.then(|| path.file_name()?.to_str()?.parse().ok())?
         })
         .collect();
-    assert!(!rings.is_empty(), "the store has one");
+    assert!(!rings.is_empty(), "the store has no ring");
     for ring in rings {
-        // SAFETY: both are open; who uses the ring gets errors from the kernel, which is what is tested.
+        // SAFETY: both descriptors are open. Users of the ring get errors from the kernel, as the test intends.
         assert_eq!(unsafe { libc::dup2(null.as_raw_fd(), ring) }, ring);
     }
 }

@@ -1,4 +1,4 @@
-//! `walrus-cli` as a user runs it: real processes, a real broker, exit codes and both outputs.
+//! End-to-end tests of `walrus-cli` against a real broker: exit codes, stdout and stderr.
 
 mod support;
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 use support::Broker;
 use walrus_client::protocol::{Request, reply};
 
-/// What a run of the command line client left behind.
+/// The exit code and output of one `walrus-cli` invocation.
 struct Run {
     code: i32,
     stdout: Vec<u8>,
@@ -55,7 +55,7 @@ fn cli_with_input(broker: &Broker, arguments: &[&str], input: &[u8]) -> Run {
     let mut command = command(broker.addr(), arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("walrus-cli runs");
-    child.stdin.take().expect("a pipe").write_all(input).expect("input is taken");
+    child.stdin.take().expect("a pipe").write_all(input).expect("the write succeeds");
     Run::of(child.wait_with_output().expect("it ends"))
 }
 
@@ -98,10 +98,10 @@ fn a_typo_is_never_corrected_to_a_destructive_command() {
 }
 
 #[test]
-fn a_first_record_and_back() {
+fn a_record_is_written_and_read_back() {
     let broker = Broker::start();
     let run = cli(&broker, &["register", "logs"]).succeeded();
-    assert_eq!((run.text(), run.stderr.as_str()), ("", "OK\n"), "data to stdout, talk to stderr");
+    assert_eq!((run.text(), run.stderr.as_str()), ("", "OK\n"), "only data goes to stdout");
     cli(&broker, &["register", "logs"]).succeeded();
     cli(&broker, &["put", "logs", "hello world"]).succeeded();
     cli(&broker, &["put", "logs", "two", "words"]).succeeded();
@@ -128,18 +128,18 @@ fn failures_have_an_exit_code_and_a_reason() {
     assert_eq!(cli(&broker, &["register", "a/b"]).code, 2);
     assert_eq!(cli_with_input(&broker, &["put", "no such name", "-"], b"x\n").code, 2);
     let huge = tempfile::NamedTempFile::new().expect("a file");
-    huge.as_file().set_len(5 << 30).expect("it has no blocks");
+    huge.as_file().set_len(5 << 30).expect("a sparse file can be extended");
     let huge = cli(&broker, &["put", "logs", "--file", huge.path().to_str().expect("a path")]);
-    assert!(huge.code == 2 && huge.stderr.contains("less than 4 GiB"), "{}", huge.stderr);
+    assert!(huge.code == 2 && huge.stderr.contains("smaller than 4 GiB"), "{}", huge.stderr);
     let hyphen = cli(&broker, &["put", "logs", "-hello"]);
-    assert_eq!((hyphen.code, hyphen.text()), (2, ""), "no record is taken for a call for help");
-    let nobody = Run::of(command("127.0.0.1:1", &["ping"]).output().expect("it runs"));
-    assert_eq!(nobody.code, 1);
-    assert!(nobody.stderr.contains("is `walrus --node-id 1` running?"), "{}", nobody.stderr);
+    assert_eq!((hyphen.code, hyphen.text()), (2, ""), "a record that starts with a hyphen must not be parsed as -h");
+    let absent = Run::of(command("127.0.0.1:1", &["ping"]).output().expect("it runs"));
+    assert_eq!(absent.code, 1);
+    assert!(absent.stderr.contains("is `walrus --node-id 1` running?"), "{}", absent.stderr);
 }
 
 #[test]
-fn json_for_programs() {
+fn json_output_is_one_value_per_command() {
     let broker = Broker::start();
     let json = |arguments: &[&str]| -> Value {
         let run = cli(&broker, &[&["--json"], arguments].concat()).succeeded();
@@ -160,7 +160,7 @@ fn json_for_programs() {
 }
 
 #[test]
-fn a_quiet_pipe_goes_on_though_the_broker_has_closed_its_connection() {
+fn an_idle_pipe_reconnects_after_the_broker_closes_its_connection() {
     let broker = Broker::start_with(&["--idle-timeout-ms", "500"]);
     let json = |arguments: &[&str]| -> Value {
         let run = cli(&broker, &[&["--json"], arguments].concat()).succeeded();
@@ -171,9 +171,9 @@ fn a_quiet_pipe_goes_on_though_the_broker_has_closed_its_connection() {
     let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("walrus-cli runs");
     let mut input = child.stdin.take().expect("a pipe");
     for line in 0..3 {
-        writeln!(input, "{line}").expect("it is taken");
+        writeln!(input, "{line}").expect("the write succeeds");
         let is_stored = || json(&["state", "logs"])["next_offset"] == line + 1;
-        // The only one is that of whoever asks.
+        // The one remaining connection is that of the metrics request.
         let is_closed = || json(&["metrics"])["walrus"]["connections"] == 1;
         let deadline = Instant::now() + Duration::from_mins(1);
         while !(is_stored() && is_closed()) {
@@ -209,9 +209,9 @@ fn lines_of_stdin_become_records() {
     assert!(run.stderr.starts_with("error: line 1: UnknownTopic"), "{}", run.stderr);
 }
 
-/// The broker hangs up in the midst of such a line, and says why.
+/// The broker closes the connection while the line is still being sent.
 #[test]
-fn a_line_above_the_limit_is_named_with_the_reason() {
+fn an_oversized_line_is_reported_as_frame_too_large() {
     let broker = Broker::start();
     cli(&broker, &["register", "t"]).succeeded();
     let large = vec![b'x'; 32 << 20];
@@ -225,7 +225,7 @@ fn a_line_above_the_limit_is_named_with_the_reason() {
 }
 
 #[test]
-fn any_byte_survives() {
+fn binary_records_round_trip() {
     let broker = Broker::start();
     let every_byte: Vec<u8> = (0..=255).collect();
     let file = tempfile::NamedTempFile::new().expect("a file");
@@ -239,7 +239,7 @@ fn any_byte_survives() {
 }
 
 #[test]
-fn follow_prints_records_as_they_come() {
+fn follow_prints_records_as_they_arrive() {
     let broker = Broker::start();
     cli(&broker, &["register", "logs"]).succeeded();
     cli(&broker, &["put", "logs", "before"]).succeeded();
@@ -249,37 +249,37 @@ fn follow_prints_records_as_they_come() {
     assert_eq!(lines.next().expect("a line").expect("text"), "before");
     cli(&broker, &["put", "logs", "after"]).succeeded();
     assert_eq!(lines.next().expect("a line").expect("text"), "after");
-    follower.kill().expect("it runs still");
+    follower.kill().expect("the child is running");
     follower.wait().expect("it ends");
 }
 
 #[test]
-fn who_reads_one_partition_is_told_so() {
+fn fetching_a_partitioned_topic_reports_which_partition_is_read() {
     let broker = Broker::start();
     cli(&broker, &["register", "orders", "partitions=2"]).succeeded();
     for offset in ["0", "first", "last"] {
         let run = cli(&broker, &["fetch", "orders", offset]).succeeded();
-        assert!(run.stderr.contains("this is partition orders/0"), "{offset}: {}", run.stderr);
+        assert!(run.stderr.contains("reading partition orders/0"), "{offset}: {}", run.stderr);
     }
     assert_eq!(cli(&broker, &["fetch", "orders/1", "0"]).succeeded().stderr, "");
 }
 
-/// A node that has not heard of a leader yet, and then has.
+/// A fake node first answers `STATE` without knowing the leader, and then with the leader's offset.
 #[test]
-fn the_end_of_a_topic_is_what_its_leader_says() {
+fn fetch_last_uses_the_end_offset_from_the_leader() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let addr = listener.local_addr().expect("an address").to_string();
     let (asked, offsets) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let mut states =
             [r#"{"from_leader":false,"next_offset":0}"#, r#"{"from_leader":true,"next_offset":10}"#].iter();
-        // The command asks for the state on one connection, and reads on the other.
+        // The command uses one connection for `STATE` and another for `FETCH`.
         for stream in listener.incoming().take(2) {
             let mut stream = stream.expect("the command");
             let mut prefix = [0; 4];
             while stream.read_exact(&mut prefix).is_ok() {
                 let mut body = vec![0; u32::from_le_bytes(prefix) as usize];
-                stream.read_exact(&mut body).expect("a whole frame");
+                stream.read_exact(&mut body).expect("a complete frame");
                 let mut out = Vec::new();
                 match Request::parse(&body).expect("a request") {
                     Request::State { .. } => reply::put_json(&mut out, states.next().expect("asked twice").as_bytes()),

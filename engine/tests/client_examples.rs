@@ -1,4 +1,4 @@
-//! The clients of `docs/clients`, each against a real broker.
+//! Runs each example client in `docs/clients` against a real broker.
 
 #[path = "support/skipped.rs"]
 mod skipped;
@@ -9,8 +9,8 @@ use std::process::Command;
 
 use support::Broker;
 
-/// Runs `program file addr`. Where the language is not installed, says so and passes.
-fn converses(program: &str, arguments: &[&str], file: &str) {
+/// Runs `program file addr` and checks its output. Skips the test if `program` is not installed.
+fn run_example(program: &str, arguments: &[&str], file: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/clients").join(file);
     let version = if program == "go" { "version" } else { "--version" };
     if !Command::new(program).arg(version).output().is_ok_and(|output| output.status.success()) {
@@ -22,7 +22,7 @@ fn converses(program: &str, arguments: &[&str], file: &str) {
         .args(arguments)
         .arg(path)
         .arg(broker.addr())
-        // The C compiler would only make `go run` slower.
+        // cgo is not needed and slows down `go run`.
         .env("CGO_ENABLED", "0")
         .output()
         .expect("it runs");
@@ -33,20 +33,20 @@ fn converses(program: &str, arguments: &[&str], file: &str) {
 
 #[test]
 fn python() {
-    converses("python3", &[], "walrus.py");
+    run_example("python3", &[], "walrus.py");
 }
 
 #[test]
 fn node() {
-    converses("node", &[], "walrus.mjs");
+    run_example("node", &[], "walrus.mjs");
 }
 
 #[test]
 fn go() {
-    converses("go", &["run"], "walrus.go");
+    run_example("go", &["run"], "walrus.go");
 }
 
 #[test]
 fn shell() {
-    converses("bash", &[], "walrus.sh");
+    run_example("bash", &[], "walrus.sh");
 }

@@ -1,11 +1,11 @@
-//! Ten thousand connections that do nothing cost next to nothing. A program of its own: it takes nearly
-//! all descriptors that a process may have, and counts the memory of the whole process.
+//! Ten thousand idle connections use little memory. This is a separate binary because it uses nearly all file
+//! descriptors and measures the memory of the whole process.
 
 #[expect(dead_code, reason = "shared with the broker's other tests, which use all of it")]
 #[path = "broker/support.rs"]
 mod support;
 
-use support::{Raw, TestBroker, frame};
+use support::{RawClient, TestBroker, frame};
 
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/statm").expect("Linux");
@@ -13,19 +13,19 @@ fn resident_bytes() -> u64 {
     pages * 4096
 }
 
-/// Raises the limit of open descriptors; says how many there may be.
+/// Tries to raise the open file limit. Returns the limit in effect.
 fn raise_descriptor_limit(wanted: u64) -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is a valid place for the answer.
+    // SAFETY: `limit` is valid for writes.
     unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
     let raised = libc::rlimit { rlim_cur: wanted, rlim_max: limit.rlim_max.max(wanted) };
-    // SAFETY: `raised` is a valid limit; a refusal leaves the old one in place.
+    // SAFETY: `raised` is a valid limit. On failure the old limit stays in effect.
     if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } == 0 { wanted } else { limit.rlim_cur }
 }
 
 #[test]
-fn ten_thousand() {
-    // Both ends are in this process.
+fn ten_thousand_idle_connections_use_less_than_100_mib() {
+    // Each connection needs two descriptors, because both ends are in this process.
     let count = ((raise_descriptor_limit(21_000) - 500) / 2).min(10_000) as usize;
     if count < 10_000 {
         eprintln!("only {count} connections: the descriptor limit cannot be raised");
@@ -34,8 +34,8 @@ fn ten_thousand() {
     let mut busy = broker.client();
     busy.call("REGISTER t");
     let before = resident_bytes();
-    let mut idle: Vec<Raw> = (0..count).map(|_| Raw::connect(broker.address())).collect();
-    // Every one of them has been used, and one in a hundred is in the midst of a frame.
+    let mut idle: Vec<RawClient> = (0..count).map(|_| RawClient::connect(broker.address())).collect();
+    // Every connection sends one request, and one in a hundred then sends a partial frame.
     for (n, client) in idle.iter_mut().enumerate() {
         client.send("PUT t once");
         if n % 100 == 0 {

@@ -1,46 +1,46 @@
-//! What can go wrong while a bad day is prepared.
+//! Errors of fault injection.
 
 use std::io::{self, Write};
 
-/// Why a fault could not be made, or undone.
+/// A failure to inject or undo a fault.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// This process may not mount anything.
-    #[error("mounting needs root: run it with sudo (a container needs --privileged)")]
+    /// The process lacks the privileges to mount file systems.
+    #[error("mounting requires root; run with sudo, or start the container with --privileged")]
     NotAllowed,
-    /// A tool of the system is missing, or said no.
+    /// A system tool is missing or exited with an error.
     #[error("`{command}` failed: {reason}")]
     Tool {
-        /// What was typed.
+        /// The command line.
         command: String,
-        /// What it said.
+        /// Its standard error, or the reason why it could not be started.
         reason: String,
     },
-    /// The kernel said no.
-    #[error("{what}: {error}")]
+    /// A system call failed.
+    #[error("failed to {what}: {error}")]
     Io {
-        /// What was tried.
+        /// The operation, as a verb phrase.
         what: String,
-        /// What came back.
         #[source]
         error: io::Error,
     },
 }
 
 impl Error {
-    /// For `map_err`: what was tried.
+    /// Returns a `map_err` adapter. `what` completes the phrase "failed to ...".
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         |error| Error::Io { what: what.into(), error }
     }
 }
 
-/// For tests that run with and without root: `None`, and a line that begins with `SKIPPED`, where this
-/// process may not do it. Every other error fails the test.
+/// Unwraps the result in a test that also runs without root.
+///
+/// On [`Error::NotAllowed`] it prints a line that begins with `SKIPPED` and returns `None`. Any other error panics.
 pub fn or_skip<T>(made: Result<T, Error>) -> Option<T> {
     match made {
         Ok(made) => Some(made),
         Err(Error::NotAllowed) => {
-            // `eprintln!` would go to the test's own output, which nobody sees when it passes.
+            // The test harness captures `eprintln!` and hides it when the test passes.
             let _ = writeln!(io::stderr(), "SKIPPED: {}", Error::NotAllowed);
             None
         }

@@ -1,4 +1,4 @@
-//! A disk that is full, for a while.
+//! Fills a disk temporarily.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,27 +8,27 @@ use std::path::{Path, PathBuf};
 
 use crate::Error;
 
-/// The file that takes the space, in the root of the file system.
+/// Name of the file that occupies the free space, in the root of the file system.
 const FILLER: &str = "filler";
-/// Space is taken in pieces of this size, then in ever smaller ones.
+/// Size of the first allocation. It is halved whenever an allocation fails.
 const LARGEST_PIECE: i64 = 1 << 30;
-/// A smaller piece cannot be had.
+/// The smallest possible allocation.
 const BLOCK_BYTES: i64 = 4096;
 
-/// A file system without a free byte, until this is dropped.
+/// A guard that keeps a file system full until it is dropped.
 #[derive(Debug)]
-pub struct Full<'a> {
+pub struct FullDisk<'a> {
     filler: PathBuf,
-    /// The disk must not go away meanwhile.
+    /// Keeps the machine borrowed, so that its disk stays mounted.
     disk: PhantomData<&'a ()>,
 }
 
-impl Full<'_> {
-    /// Takes all the space of the file system that is mounted at this directory.
+impl FullDisk<'_> {
+    /// Allocates all free space of the file system mounted at `mounted_at`.
     pub(crate) fn start(mounted_at: &Path) -> Result<Self, Error> {
         let filler = mounted_at.join(FILLER);
-        let file = File::create(&filler).map_err(Error::io("a file that fills the disk"))?;
-        let full = Full { filler, disk: PhantomData };
+        let file = File::create(&filler).map_err(Error::io("create the filler file"))?;
+        let full = FullDisk { filler, disk: PhantomData };
         let (mut taken, mut piece) = (0, LARGEST_PIECE);
         while piece >= BLOCK_BYTES {
             // SAFETY: a plain system call on an open descriptor.
@@ -38,7 +38,7 @@ impl Full<'_> {
             }
             let error = io::Error::last_os_error();
             if error.kind() != io::ErrorKind::StorageFull {
-                return Err(Error::io("filling the disk")(error));
+                return Err(Error::io("fill the disk")(error));
             }
             piece /= 2;
         }
@@ -46,9 +46,9 @@ impl Full<'_> {
     }
 }
 
-impl Drop for Full<'_> {
+impl Drop for FullDisk<'_> {
     fn drop(&mut self) {
-        // Fails only if somebody else has made space.
+        // Fails only if the file has already been removed.
         let _ = fs::remove_file(&self.filler);
     }
 }

@@ -1,30 +1,29 @@
-//! Bad days for real processes: power cuts, disks that hang, disks that are full.
+//! Fault injection for real processes: power cuts, stalled disks, full disks and wrong clocks.
 //!
-//! | | |
+//! | Item | Purpose |
 //! |---|---|
-//! | [`Machine`] | a directory that can lose its power, for any server; several can lose it together. It may have a clock that can be set |
-//! | [`Hang`] | a disk that answers nothing for a while |
-//! | [`Full`] | a machine's disk that has no space for a while |
-//! | [`SmallDisk`] | a disk that can be filled, in bytes or in files |
-//! | [`long_runs`] | the record of the runs that take long |
+//! | [`Machine`] | A directory that can lose power, for any server, with an optional adjustable clock |
+//! | [`DiskStall`] | Blocks all writes to a disk |
+//! | [`FullDisk`] | Takes all free space on a machine's disk |
+//! | [`SmallDisk`] | A file system that can run out of space or inodes |
+//! | [`long_runs`] | Records the results of long-running tests |
 //!
-//! Everything is mounted in a mount namespace of its own, see [`own_mounts`]. So nothing is left when
-//! the process ends, however it ends. All of it needs Linux and root; [`or_skip`] is for tests that
-//! may run without.
+//! All mounts are made in a private mount namespace (see [`isolate_mounts`]), so none outlives the process, even if it
+//! is killed. This requires Linux and root. Tests that may run without root use [`or_skip`].
 #![cfg(target_os = "linux")]
 
 mod error;
 mod full;
-mod hang;
 pub mod long_runs;
 mod machine;
 mod mounts;
 mod small_disk;
+mod stall;
 mod wall_clock;
 
 pub use error::{Error, or_skip};
-pub use full::Full;
-pub use hang::Hang;
+pub use full::FullDisk;
 pub use machine::{DiskCache, DiskSize, Machine, cut_power};
-pub use mounts::own_mounts;
+pub use mounts::isolate_mounts;
 pub use small_disk::SmallDisk;
+pub use stall::DiskStall;

@@ -1,4 +1,4 @@
-//! The record of the runs that take long: `docs/long-runs.md`, a row each.
+//! Appends the results of long-running tests to the table in `docs/long-runs.md`.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,23 +6,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// A run that has ended.
+/// A finished run: one row of the table.
 #[derive(Debug, Clone)]
 pub struct LongRun {
-    /// The command that does it again, without its seeds.
+    /// The command that reproduces the run, without the seeds.
     pub command: String,
-    /// Its seeds, `7` or `1-200`.
+    /// The seeds, such as `7` or `1-200`.
     pub seeds: String,
-    /// How long it took.
     pub duration: Duration,
-    /// What it did and found, in a line.
+    /// A one-line summary.
     pub result: String,
 }
 
 impl LongRun {
-    /// Appends it to the project's record, with the revision that it ran on, and returns where that is.
+    /// Appends the run and the current revision to `docs/long-runs.md`. Returns the path of that file.
     pub fn record(&self) -> io::Result<PathBuf> {
-        // Of the package that runs: this one may have been compiled in another copy of the project.
+        // Prefer the variable at run time: this crate may have been compiled in another checkout.
         let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
         let project = Path::new(&package).join("..");
         let path = project.join("docs/long-runs.md").canonicalize()?;
@@ -35,13 +34,16 @@ impl LongRun {
         let cell = |text: &str| text.replace('|', "/");
         let (command, seeds, result) = (cell(&self.command), cell(&self.seeds), cell(&self.result));
         let row = format!("| {revision} | `{command}` | {seeds} | {minutes:.1} min | {result} |\n");
-        // A file that lacks its last line's end would swallow the row.
-        let whole = fs::read(path)?.ends_with(b"\n");
-        File::options().append(true).open(path)?.write_all([if whole { "" } else { "\n" }, &row].concat().as_bytes())
+        // Without a trailing newline, the row would be appended to the previous line.
+        let ends_with_newline = fs::read(path)?.ends_with(b"\n");
+        File::options()
+            .append(true)
+            .open(path)?
+            .write_all([if ends_with_newline { "" } else { "\n" }, &row].concat().as_bytes())
     }
 }
 
-/// The commit that is checked out, with a `+` if the code differs from it.
+/// Returns the current commit, followed by `+` if the code has uncommitted changes.
 fn revision(project: &Path) -> String {
     let git = |arguments: &[&str]| Command::new("git").arg("-C").arg(project).args(arguments).output().ok();
     let Some(commit) = git(&["rev-parse", "--short", "HEAD"]).filter(|output| output.status.success()) else {

@@ -1,7 +1,7 @@
-//! The cluster as one node sees it: its own metadata, and what the other nodes say of themselves.
+//! Builds `/status.json` from this node's metadata and the metrics of the other nodes.
 //!
-//! The others are asked with `METRICS` on their client port, as any client would, at most once in
-//! [`MAX_AGE`] however many people look, and not at all while nobody does.
+//! The other nodes are queried with `METRICS` on their client port. That happens only on demand, and at most once per
+//! [`MAX_AGE`] regardless of the number of viewers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,19 +20,19 @@ use crate::groups::kafka;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Partition;
 
-/// An answer is reused for this long.
+/// How long a snapshot is cached.
 const MAX_AGE: Duration = Duration::from_millis(250);
-/// Longest wait for another node's answer; then it is shown as out of reach.
+/// Timeout after which another node is shown as unreachable.
 const NODE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Longest wait for all of them: a name server may take longer than any node.
-const ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Partitions that are listed, and groups; the number of all partitions stands beside them.
-const TOPICS_MAX: usize = 200;
+/// Timeout for querying all nodes. It also covers DNS lookups, which [`NODE_TIMEOUT`] does not.
+const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of rows in the partition table and in the group table.
+const ROWS_MAX: usize = 200;
 
-/// Raft ids hold a generation above the node id (a node that lost its disk comes back with a new one).
+/// Extracts the node id from a Raft id. The upper bits hold the generation, which changes when a node loses its disk.
 const NODE_ID_MASK: u64 = 0xffff;
 
-/// Makes `/status.json`.
+/// Builds and caches `/status.json`.
 pub(super) struct ClusterView {
     broker: Arc<Broker>,
     last: Mutex<Option<(Instant, Bytes)>>,
@@ -43,48 +43,49 @@ impl ClusterView {
         ClusterView { broker, last: Mutex::new(None) }
     }
 
-    /// The picture, no older than [`MAX_AGE`].
+    /// Returns a snapshot that is no older than [`MAX_AGE`].
     pub(super) async fn json(&self) -> Bytes {
-        // Held while the nodes are asked: whoever comes meanwhile gets the same answer.
+        // The lock is held while the nodes are queried, so that concurrent requests share one snapshot.
         let mut last = self.last.lock().await;
         if let Some((made, json)) = &*last
             && made.elapsed() < MAX_AGE
         {
             return json.clone();
         }
-        let json = Bytes::from(self.picture().await.to_string());
+        let json = Bytes::from(self.snapshot().await.to_string());
         *last = Some((Instant::now(), json.clone()));
         json
     }
 
-    async fn picture(&self) -> Value {
+    async fn snapshot(&self) -> Value {
         let me = self.broker.log.config.node_id;
-        let own = status::metrics_aside(&self.broker).await;
+        let own = status::spawn_metrics(&self.broker).await;
         let known = self.broker.log.metadata.view(|state| state.nodes.clone());
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         for (&node_id, info) in known.iter().filter(|(node_id, _)| **node_id != me) {
             let addr = info.client_address.clone();
-            // Where several nodes name the same address, another one may answer.
-            let is_meant = move |answer: &Value| answer["id"].as_u64().is_some_and(|id| id & NODE_ID_MASK == node_id);
-            asked.spawn_blocking(move || (node_id, ask(&addr).filter(is_meant)));
+            // If several nodes advertise the same address, the wrong one may respond.
+            let is_expected_node =
+                move |response: &Value| response["id"].as_u64().is_some_and(|id| id & NODE_ID_MASK == node_id);
+            requests.spawn_blocking(move || (node_id, fetch_metrics(&addr).filter(is_expected_node)));
         }
         let states = self.broker.replica_states().await;
-        let mut answers = vec![(me, Some(own.clone()))];
-        let deadline = tokio::time::Instant::now() + ANSWERS_TIMEOUT;
-        while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, asked.join_next()).await {
-            // A task that failed is a node without an answer.
-            answers.extend(answer.ok());
+        let mut responses = vec![(me, Some(own.clone()))];
+        let deadline = tokio::time::Instant::now() + ALL_NODES_TIMEOUT;
+        while let Ok(Some(response)) = tokio::time::timeout_at(deadline, requests.join_next()).await {
+            // If a task panicked, its node is shown as unreachable.
+            responses.extend(response.ok());
         }
-        let answer_of =
-            |node_id: u64| answers.iter().find(|(id, _)| *id == node_id).and_then(|(_, answer)| answer.as_ref());
+        let response_of =
+            |node_id: u64| responses.iter().find(|(id, _)| *id == node_id).and_then(|(_, response)| response.as_ref());
         let not_ready = status::not_ready(&self.broker);
         self.broker.log.metadata.view(|state| {
             let nodes: Vec<Value> =
-                known.iter().map(|(&id, info)| node(state, &states, &own, id, info, answer_of(id))).collect();
-            // Where groups keep their positions is nobody's topic.
-            let shown = || state.topics.iter().filter(|(name, _)| split_partition(name).0 != kafka::TOPIC);
+                known.iter().map(|(&id, info)| node_row(state, &states, &own, id, info, response_of(id))).collect();
+            // Hide the internal topic that stores committed offsets.
+            let shown = || state.partitions.iter().filter(|(name, _)| split_partition(name).0 != kafka::TOPIC);
             let topics: Vec<Value> =
-                shown().take(TOPICS_MAX).map(|(name, info)| self.topic(state, &states, name, info)).collect();
+                shown().take(ROWS_MAX).map(|(name, info)| self.partition_row(state, &states, name, info)).collect();
             json!({
                 "node_id": me,
                 "at_ms": now_ms(),
@@ -97,7 +98,7 @@ impl ClusterView {
                 },
                 "nodes": nodes,
                 "topics": topics,
-                "consumers": consumer_groups(&answers),
+                "consumers": consumer_groups(&responses),
                 "topics_total": shown().filter(|(name, _)| !name.contains('/')).count(),
                 "partitions_total": shown().count(),
                 "segments_total": own["walrus"]["segments"],
@@ -108,14 +109,15 @@ impl ClusterView {
         })
     }
 
-    fn topic(&self, state: &State, states: &ReplicaStates, name: &str, info: &PartitionInfo) -> Value {
+    fn partition_row(&self, state: &State, states: &ReplicaStates, name: &str, info: &PartitionInfo) -> Value {
         let last = info.last();
-        // A node without a copy of the open segment knows its start only, which looks like a topic that stands still and jumps.
-        let is_known = |topic: &Arc<Partition>| {
-            states.high_watermark(topic.id).is_some() || topic.chain().last().segment.is_some()
+        // Without a report from the leader or a local replica, this node knows only where the open segment starts.
+        // Showing that offset would make the partition appear to stall and then jump.
+        let is_known = |partition: &Arc<Partition>| {
+            states.high_watermark(partition.id).is_some() || partition.chain().last().segment.is_some()
         };
-        let topic = self.broker.log.partitions.get(name).filter(is_known);
-        let next_offset = topic.map(|topic| status::high_watermark(states, &topic));
+        let partition = self.broker.log.partitions.get(name).filter(is_known);
+        let next_offset = partition.map(|partition| status::high_watermark(states, &partition));
         json!({
             "topic": name,
             "leader": last.leader,
@@ -141,37 +143,45 @@ impl ClusterView {
     }
 }
 
-/// Groups of Kafka's consumers; each is named by the node that coordinates it.
-fn consumer_groups(answers: &[(u64, Option<Value>)]) -> Vec<Value> {
-    let of_node = |answer: &Value| answer["walrus"]["consumers"].as_array().cloned().unwrap_or_default();
-    let mut all: Vec<Value> = answers.iter().filter_map(|(_, answer)| answer.as_ref()).flat_map(of_node).collect();
-    // Those that are furthest behind are looked for.
+/// Merges the Kafka consumer groups that each node reports as their coordinator.
+fn consumer_groups(responses: &[(u64, Option<Value>)]) -> Vec<Value> {
+    let of_node = |response: &Value| response["walrus"]["consumers"].as_array().cloned().unwrap_or_default();
+    let mut all: Vec<Value> =
+        responses.iter().filter_map(|(_, response)| response.as_ref()).flat_map(of_node).collect();
+    // Keep the groups with the largest lag.
     all.sort_by_key(|row| std::cmp::Reverse(row["lag"].as_u64()));
-    all.truncate(TOPICS_MAX);
+    all.truncate(ROWS_MAX);
     all
 }
 
-/// One row of the table of nodes. `answer` is what the node says of itself, if it says anything.
-fn node(state: &State, states: &ReplicaStates, own: &Value, id: u64, info: &NodeInfo, answer: Option<&Value>) -> Value {
-    let leads = state.topics.values().filter(|topic| topic.last().leader == id).count();
+/// Builds one row of the node table. `response` holds the node's own metrics, if it responded.
+fn node_row(
+    state: &State,
+    states: &ReplicaStates,
+    own: &Value,
+    id: u64,
+    info: &NodeInfo,
+    response: Option<&Value>,
+) -> Value {
+    let leads = state.partitions.values().filter(|partition| partition.last().leader == id).count();
     let stores = |replicas: &[walrus_metadata::state::Replica]| replicas.iter().any(|replica| replica.node_id == id);
     let segments: usize = state
-        .topics
+        .partitions
         .values()
-        .map(|topic| topic.segments.iter().filter(|segment| stores(&segment.replicas)).count())
+        .map(|partition| partition.segments.iter().filter(|segment| stores(&segment.replicas)).count())
         .sum();
-    let of = |key: &str| answer.map_or(Value::Null, |answer| answer["walrus"][key].clone());
+    let of = |key: &str| response.map_or(Value::Null, |response| response["walrus"][key].clone());
     let applied = |metrics: &Value| metrics["last_applied"]["index"].as_u64();
     json!({
         "node_id": id,
         "client_address": info.client_address,
         "peer_address": info.peer_address,
-        "reachable": answer.is_some(),
+        "reachable": response.is_some(),
         "ready": of("ready"),
         "lagging_partitions": states.lagging_partitions(state, id).len(),
         "raft_role": role(own, id),
-        "raft_state": answer.map_or(Value::Null, |answer| answer["state"].clone()),
-        "applied": answer.and_then(applied),
+        "raft_state": response.map_or(Value::Null, |response| response["state"].clone()),
+        "applied": response.and_then(applied),
         "lease_left_ms": of("lease_left_ms"),
         "leads": leads,
         "segments": segments,
@@ -185,7 +195,7 @@ fn node(state: &State, states: &ReplicaStates, own: &Value, id: u64, info: &Node
     })
 }
 
-/// `voter` or `learner`, or nothing if Raft does not know the node (any more).
+/// Returns `voter` or `learner`, or `None` if the node is not in the Raft membership.
 fn role(own: &Value, id: u64) -> Option<&'static str> {
     let membership = &own["membership_config"]["membership"];
     let is_node = |raft_id: u64| raft_id & NODE_ID_MASK == id;
@@ -197,8 +207,8 @@ fn role(own: &Value, id: u64) -> Option<&'static str> {
     known.keys().filter_map(|key| key.parse().ok()).any(is_node).then_some("learner")
 }
 
-/// `METRICS` of another node. Blocks for [`NODE_TIMEOUT`] twice at most.
-fn ask(addr: &str) -> Option<Value> {
+/// Sends `METRICS` to another node. Blocks for at most twice [`NODE_TIMEOUT`].
+fn fetch_metrics(addr: &str) -> Option<Value> {
     let config =
         ClientConfig { connect_timeout: NODE_TIMEOUT, request_timeout: NODE_TIMEOUT, ..ClientConfig::new(addr) };
     let mut client = Client::with_config(config).ok()?;
@@ -210,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_is_found_through_the_generations_of_a_node() {
+    fn the_role_lookup_ignores_the_generation_in_a_raft_id() {
         let own = json!({ "membership_config": { "membership": {
             "configs": [[1, 65536 + 2]], "nodes": { "1": {}, "65538": {}, "3": {} },
         }}});

@@ -1,14 +1,14 @@
-//! The admin port: what a node shows to people and to monitoring, over HTTP.
+//! The admin port: an HTTP server for operators and monitoring.
 //!
-//! | path | what |
+//! | Path | Response |
 //! |---|---|
-//! | `/` | a page that shows the cluster, live |
-//! | `/status.json` | the same as data |
-//! | `/metrics` | counters and gauges in Prometheus' text format |
-//! | `/healthz` | 200 while the process serves |
-//! | `/readyz` | 200 while the node takes requests and holds all the data it should, else 503 and the reason |
+//! | `/` | A live status page for the cluster |
+//! | `/status.json` | The data behind that page |
+//! | `/metrics` | Counters and gauges in the Prometheus text format |
+//! | `/healthz` | 200 while the process is running |
+//! | `/readyz` | 200 if the node serves requests and its replicas have caught up, otherwise 503 and the reason |
 //!
-//! Read-only, without authentication: it listens on loopback unless `--admin-host` says otherwise.
+//! The port is read-only and has no authentication. It listens on loopback unless `--admin-host` is set.
 
 mod cluster;
 mod prometheus;
@@ -34,21 +34,21 @@ use walrus_common::platform::net::{TcpListener, TcpStream};
 use self::cluster::ClusterView;
 use crate::broker::{Broker, status};
 
-/// Connections served at once; further ones wait in the backlog.
+/// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
-/// Longest wait for the head of a request, and so for the next request of an idle connection.
+/// Timeout for receiving a request's headers, and therefore also the idle timeout.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a whole connection while the node starts.
+/// Maximum lifetime of a connection while the node is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection is closed after this long, whatever it does (a client that does not take its reply).
+/// Maximum lifetime of a connection, which bounds clients that never read their response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_mins(10);
-/// Most bytes of a request's head.
+/// Maximum size of a request's headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// Pause after a failed `accept` (out of descriptors): the next one would fail as well.
+/// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 const PAGE: &str = include_str!("page.html");
-/// The page needs its own style and script and this node's data; nothing else may run or load.
+/// The content security policy: the page may use only its inline style and script, and data from this node.
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
                            connect-src 'self'; img-src data:; base-uri 'none'; frame-ancestors 'none'";
 
@@ -61,19 +61,19 @@ pub async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
     Ok((listener, address))
 }
 
-/// Answers while the node starts: it may have much to recover, or wait for its cluster.
-pub async fn starting(listener: &TcpListener) -> Infallible {
-    let answer = |request: Request<Incoming>| async move {
+/// Serves `/healthz` during start-up, which may take long, and returns 503 for all other paths.
+pub async fn serve_while_starting(listener: &TcpListener) -> Infallible {
+    let handler = |request: Request<Incoming>| async move {
         Ok::<_, Infallible>(match request.uri().path() {
             "/healthz" => text(StatusCode::OK, "ok\n"),
-            _ => text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the node is starting; its log says more\n"),
+            _ => text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the node is starting; see its log for details\n"),
         })
     };
     loop {
         match listener.accept().await {
-            // One at a time, so it is not to wait for the next request.
+            // Connections are served one at a time, so keep-alive would block the others.
             Ok((stream, _)) => {
-                let connection = http().keep_alive(false).serve_connection(TokioIo::new(stream), service_fn(answer));
+                let connection = http().keep_alive(false).serve_connection(TokioIo::new(stream), service_fn(handler));
                 let _ = tokio::time::timeout(START_TIMEOUT, connection).await;
             }
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
@@ -81,8 +81,8 @@ pub async fn starting(listener: &TcpListener) -> Infallible {
     }
 }
 
-/// Serves until the broker stops altogether, so that a stop that waits for clients can be seen. What
-/// is being answered then is not waited for.
+/// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
+/// Requests in flight at that point are dropped.
 pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
     let admin = Arc::new(Admin { cluster: ClusterView::new(Arc::clone(&broker)), broker });
     let stopped = admin.broker.log.shutdown.stopped();
@@ -93,20 +93,20 @@ pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
 }
 
 async fn accept(listener: TcpListener, admin: &Arc<Admin>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        // The semaphore is never closed; if it were, there would be nothing left to serve.
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
+        // The semaphore is never closed.
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
                 let admin = Arc::clone(admin);
                 tokio::spawn(async move {
                     serve(stream, admin).await;
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "an admin connection could not be accepted");
+                tracing::warn!(%error, "failed to accept an admin connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -120,13 +120,13 @@ fn http() -> http1::Builder {
 }
 
 async fn serve(stream: TcpStream, admin: Arc<Admin>) {
-    let answer = |request: Request<Incoming>| {
+    let handler = |request: Request<Incoming>| {
         let admin = Arc::clone(&admin);
-        async move { Ok::<_, Infallible>(admin.answer(&request).await) }
+        async move { Ok::<_, Infallible>(admin.handle(&request).await) }
     };
-    let connection = http().serve_connection(TokioIo::new(stream), service_fn(answer));
+    let connection = http().serve_connection(TokioIo::new(stream), service_fn(handler));
     tokio::select! {
-        // How it ended is the client's business: a bad request was answered, a lost one is gone.
+        // Errors need no handling: hyper has responded to a bad request, or the client is gone.
         _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => {}
         () = admin.broker.log.shutdown.stopped() => {}
     }
@@ -138,7 +138,7 @@ struct Admin {
 }
 
 impl Admin {
-    async fn answer(&self, request: &Request<Incoming>) -> Reply {
+    async fn handle(&self, request: &Request<Incoming>) -> Reply {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return with_header(
                 text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n"),
@@ -150,8 +150,8 @@ impl Admin {
             "/" => page(),
             "/status.json" => reply(StatusCode::OK, "application/json", self.cluster.json().await),
             "/metrics" => {
-                let mut metrics = status::metrics_aside(&self.broker).await;
-                metrics["walrus"]["silent_nodes"] = self.broker.silent.look(&self.broker.log).await.len().into();
+                let mut metrics = status::spawn_metrics(&self.broker).await;
+                metrics["walrus"]["silent_nodes"] = self.broker.unreachable.check(&self.broker.log).await.len().into();
                 status::add_replica_metrics(&self.broker, &mut metrics["walrus"]).await;
                 reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", prometheus::render(&metrics).into())
             }
@@ -160,7 +160,7 @@ impl Admin {
                 None => text(StatusCode::OK, "ready\n"),
                 Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
             },
-            _ => text(StatusCode::NOT_FOUND, "there is /, /status.json, /metrics, /healthz and /readyz\n"),
+            _ => text(StatusCode::NOT_FOUND, "not found; try /, /status.json, /metrics, /healthz or /readyz\n"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Records by offset, from this node or another one.
+//! Reads records by offset, from a local replica if possible and otherwise from another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,43 +9,43 @@ use walrus_metadata::state::SegmentAt;
 use walrus_store::Segment;
 
 use super::forward::messages::BrokerRequest;
-use super::{Broker, BrokerResponse, Elsewhere, Origin, RequestContext, TRY_AGAIN};
+use super::{Broker, BrokerResponse, ForwardOutcome, Origin, RETRY_INTERVAL, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::reader::{Limits, Read, ReadError};
 use crate::log::partition::{Partition, Route, reader};
 use crate::log::read::read_elsewhere;
 
 impl Broker {
-    /// Carries out an [`BrokerRequest::Fetch`].
+    /// Handles a [`BrokerRequest::Fetch`].
     pub(super) async fn fetch(
         self: &Arc<Self>,
-        ask: &BrokerRequest<'_>,
-        topic: &Arc<Partition>,
+        request: &BrokerRequest<'_>,
+        partition: &Arc<Partition>,
         context: RequestContext,
     ) -> Result<BrokerResponse, BrokerError> {
-        let BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } = *ask else {
+        let BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } = *request else {
             return Ok(BrokerResponse::Done);
         };
         let reply_bytes_max = context.reply_bytes_max;
         let max_bytes = if context.origin == Origin::Node { max_bytes.min(reply_bytes_max) } else { max_bytes };
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
-        let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.log.config.fetch_wait_ms_max));
+        let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.log.config.max_fetch_wait_ms));
         let deadline = Instant::now() + wait;
-        let patience = deadline + Duration::from_millis(self.log.config.write_wait_ms);
-        let timed_out = || Instant::now() >= patience || self.log.lease.is_isolated();
+        let leader_deadline = deadline + Duration::from_millis(self.log.config.request_timeout_ms);
+        let timed_out = || Instant::now() >= leader_deadline || self.log.lease.is_isolated();
         loop {
-            let looked_at = topic.route_and_last();
-            let read = reader::read(&self.log.read_budget, topic, limits).await;
+            let observed = partition.route_and_last();
+            let read = reader::read(&self.log.read_budget, partition, limits).await;
             let at_tail = match &read {
                 Ok(read) => read.count == 0 && max_records > 0,
                 Err(error) => matches!(error, ReadError::PastTail(_)),
             };
-            if at_tail && !self.log.knows_tail(topic) {
-                // Another node may have gone on meanwhile.
+            if at_tail && !self.log.knows_tail(partition) {
+                // Another node may have committed newer records.
                 if timed_out() {
                     return Err(BrokerError::no_leader());
                 }
-                self.wait_for_tail(topic, looked_at).await;
+                self.wait_for_tail(partition, observed).await;
                 continue;
             }
             match read {
@@ -53,63 +53,63 @@ impl Broker {
                     if read.count > 0 || max_records == 0 || Instant::now() >= deadline {
                         return Ok(fetched(read, context));
                     }
-                    self.wait_for_data(topic, read.next_offset, deadline).await?;
+                    self.wait_for_data(partition, read.next_offset, deadline).await?;
                 }
-                Err(ReadError::PastTail(rejection) | ReadError::Refused(rejection)) => return Err(rejection),
+                Err(ReadError::PastTail(rejection) | ReadError::Rejected(rejection)) => return Err(rejection),
                 Err(ReadError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
                 Err(ReadError::Elsewhere { .. }) if context.origin == Origin::Node => {
                     return Ok(BrokerResponse::NotLeader);
                 }
                 Err(ReadError::Elsewhere { number, sealed: true, rejection }) => {
-                    return match read_elsewhere(&self.log, topic, number, limits, rejection).await {
+                    return match read_elsewhere(&self.log, partition, number, limits, rejection).await {
                         Ok(read) => Ok(BrokerResponse::Records(read)),
                         Err(ReadError::TooLarge { bytes }) => Ok(BrokerResponse::TooLarge { bytes }),
                         Err(error) => Err(error.into()),
                     };
                 }
                 Err(ReadError::Elsewhere { sealed: false, rejection, .. }) => {
-                    let route = topic.chain().route();
+                    let route = partition.chain().route();
                     if route == Route::Deleted {
-                        return Err(BrokerError::unknown_topic(&topic.name));
+                        return Err(BrokerError::unknown_topic(&partition.name));
                     }
                     let wait = deadline.saturating_duration_since(Instant::now());
                     let wait_ms = wait_ms.map(|_| wait.as_millis() as u64);
-                    let ask =
-                        BrokerRequest::Fetch { topic: &topic.name, offset, max_records, max_bytes, wait_ms, form };
+                    let request =
+                        BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms, form };
                     if let Route::Node(node_id) = route
-                        && let Elsewhere::Answered(answer) =
-                            self.pass_on(&ask, topic, node_id, reply_bytes_max, wait).await?
+                        && let ForwardOutcome::Answered(response) =
+                            self.forward_to_leader(&request, partition, node_id, reply_bytes_max, wait).await?
                     {
-                        return Ok(answer);
+                        return Ok(response);
                     }
                     if timed_out() {
-                        // What is damaged stays so.
-                        let is_damaged = rejection.kind == ErrorKind::Corrupt;
-                        return Err(if is_damaged { rejection } else { BrokerError::no_leader() });
+                        // Report corruption as such, because a retry would not help.
+                        let is_corrupt = rejection.kind == ErrorKind::Corrupt;
+                        return Err(if is_corrupt { rejection } else { BrokerError::no_leader() });
                     }
-                    let changed = topic.wait_for(|chain| (chain.route() != route).then_some(()));
-                    let _ = tokio::time::timeout(TRY_AGAIN, changed).await;
+                    let changed = partition.wait_for(|chain| (chain.route() != route).then_some(()));
+                    let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
                 }
             }
         }
     }
 
-    /// The first offset that is kept and the committed tail, if this node leads the topic. Only its leader knows the
-    /// tail: a record may be acknowledged that no other node has heard of.
-    pub fn offsets(&self, topic: &Partition) -> Option<(Offset, Offset)> {
+    /// Returns the log start offset and the high watermark, or `None` if this node is not the leader. Only the leader
+    /// knows the high watermark: followers learn of an acknowledged record later.
+    pub fn offsets(&self, partition: &Partition) -> Option<(Offset, Offset)> {
         let offsets = {
-            let chain = topic.chain();
+            let chain = partition.chain();
             let last = chain.last();
             let committed = last.segment.as_ref().map_or(0, Segment::committed);
             (chain.route() == Route::Here).then_some((chain.first_offset, last.base_offset + committed))
         };
-        offsets.filter(|_| self.log.knows_tail(topic))
+        offsets.filter(|_| self.log.knows_tail(partition))
     }
 
-    /// Waits until this node may know more than when it looked at the chain: the chain has come in step
-    /// with the metadata, or the lease runs again.
-    async fn wait_for_tail(&self, topic: &Partition, looked_at: (Route, SegmentAt)) {
-        let in_step = topic.changed_since(looked_at);
+    /// Waits until this node may know the high watermark: the partition has changed since it was `observed`, or the
+    /// lease has been renewed.
+    async fn wait_for_tail(&self, partition: &Partition, observed: (Route, SegmentAt)) {
+        let changed = partition.changed_since(observed);
         let leased = async {
             if self.log.lease.is_valid() {
                 std::future::pending::<()>().await;
@@ -118,34 +118,34 @@ impl Broker {
         };
         let either = async {
             tokio::select! {
-                () = in_step => {}
+                () = changed => {}
                 () = leased => {}
             }
         };
-        // Should both have been there before the wait began, nothing more would come.
-        let _ = tokio::time::timeout(TRY_AGAIN, either).await;
+        // The timeout covers a renewal that happened just before the wait began.
+        let _ = tokio::time::timeout(RETRY_INTERVAL, either).await;
     }
 
     async fn wait_for_data(
         &self,
-        topic: &Arc<Partition>,
+        partition: &Arc<Partition>,
         offset: Offset,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         tokio::select! {
-            () = reader::wait_past(topic, offset) => {}
+            () = reader::wait_past(partition, offset) => {}
             () = tokio::time::sleep_until(deadline) => {}
             () = self.log.lease.isolated() => {}
         }
-        match topic.chain().route() {
-            Route::Deleted => Err(BrokerError::unknown_topic(&topic.name)),
+        match partition.chain().route() {
+            Route::Deleted => Err(BrokerError::unknown_topic(&partition.name)),
             _ => Ok(()),
         }
     }
 }
 
-/// Records that were read here. A client's connection finds memory for them itself, since nothing has moved; another
-/// node has to be asked first.
+/// Wraps locally read records. A client's connection reserves memory for them afterwards, because a fetch can be
+/// repeated. Another node must reserve it first, so it gets `TooLarge` if its limit is too low.
 fn fetched(read: Read, context: RequestContext) -> BrokerResponse {
     let bytes = read.bytes();
     if context.origin == Origin::Node && bytes > context.reply_bytes_max {

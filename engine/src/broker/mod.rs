@@ -1,15 +1,17 @@
-//! What a node does for a request, in whatever protocol it came: any node accepts any request, and passes on what the
-//! leader of the topic must do.
+//! Protocol-independent request handling. Any node accepts any request, and forwards it if only the partition's leader
+//! can handle it.
 //!
 //! ```text
-//! server ──▶ ask ───────┬─▶ here: cursors, records by offset, descriptions
-//!                       └─▶ forward ──▶ the node that leads the topic ──▶ its ask
-//! server ──▶ scattered (appends) ─┬─▶ log::append
-//!                                 └─▶ forward ──▶ server::peers of that node ──▶ its log::append
+//! server ──▶ Broker::handle ─┬─▶ locally: cursors, fetches, descriptions
+//!                            └─▶ forward ──▶ server::peers on the leader ──▶ its Broker::handle
+//! server ──▶ route_appends ──┬─▶ log::append
+//!                            └─▶ forward ──▶ server::peers on the leader ──▶ its log::append
 //! ```
 
 mod fetch;
 pub mod forward;
+#[cfg(test)]
+mod golden;
 mod group_admin;
 mod partition_limit;
 mod partitions;
@@ -32,7 +34,7 @@ use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
 use self::partition_limit::PartitionLimit;
-use self::unreachable::SilentNodes;
+use self::unreachable::UnreachableNodes;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups;
 use crate::groups::cursors::CursorError;
@@ -44,108 +46,103 @@ use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
 use crate::metrics::Counters;
 
-/// Pause before a request is tried again while no change of the metadata says when.
-pub const TRY_AGAIN: Duration = Duration::from_millis(20);
-/// How long a write waits for buffers before it looks again who leads: a disk that hangs gives none back.
-pub const POOL_PATIENCE: Duration = Duration::from_millis(200);
+/// Delay before a retry when there is no metadata change to wait for.
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
+pub const WRITE_BUFFER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What a node needs to serve requests.
+/// The state that a node's connections share.
 pub struct Broker {
-    /// Topics and their records.
+    /// The partitions and their records.
     pub log: Arc<Log>,
-    /// Groups of readers.
+    /// The cursors of the text protocol's `GET` groups.
     pub groups: Arc<Groups>,
-    /// Groups of Kafka's consumers.
+    /// The coordinators of Kafka consumer groups.
     pub consumers: Arc<Coordinators>,
-    /// Passes requests on to other nodes.
+    /// Forwards requests to other nodes.
     pub forwards: Forwards,
-    /// Nodes that pass writes on to this one.
+    /// The nodes that forward writes to this one.
     pub senders: Senders,
-    /// Nodes that do not answer.
-    pub silent: SilentNodes,
+    /// Detects the nodes that do not respond to pings.
+    pub unreachable: UnreachableNodes,
     /// Limits the number of partitions that clients create.
     partition_limit: PartitionLimit,
     /// The last reports of all nodes on their replicas.
     replica_states: replica_states::Cache,
-    /// Clients that are served at once: what was configured, or fewer, if the process may not have so many
-    /// descriptors.
+    /// Maximum number of client connections: `--max-connections`, or less if the file descriptor limit requires it.
     pub connections_max: usize,
     /// Memory for requests.
     pub buffers: Arc<MemoryBudget>,
-    /// Memory for replies: as much again, so that clients that do not take theirs leave the others alone.
+    /// Memory for replies. It is a separate budget, so that clients that do not read cannot block incoming requests.
     pub replies: Arc<MemoryBudget>,
-    /// What the node counts.
     pub counters: Counters,
-    /// The topics are in step with the metadata for the first time.
-    pub settled: AtomicBool,
-    /// Counts up: the remainder picks the partition that a connection writes to.
+    /// True once the partitions have caught up with the metadata after start-up.
+    pub initialized: AtomicBool,
+    /// A counter that spreads writing connections over a topic's partitions.
     write_turn: AtomicUsize,
-    /// Likewise the partition that is read first.
+    /// A counter that selects the partition that a `GET` tries first.
     read_turn: AtomicUsize,
 }
 
-/// Who asks.
+/// The sender of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A client: the broker passes on what this node does not do itself.
+    /// A client. The broker forwards requests that it cannot handle locally.
     Client,
-    /// Another node, for its client: the broker answers `NotLeader` instead.
+    /// Another node, on behalf of its client. The broker responds with `NotLeader` instead of forwarding again.
     Node,
 }
 
-/// Who asks, and how large the reply may be.
+/// The sender of a request and its limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestContext {
-    /// Who.
     pub origin: Origin,
-    /// Most bytes of records for which there is memory where the reply is wanted.
+    /// Maximum bytes of records in the response. The client's connection has reserved this much memory.
     pub reply_bytes_max: usize,
-    /// Until when to wait for somebody to lead the topic; `None`: for as long as the settings say.
-    pub patience: Option<Instant>,
+    /// The deadline for finding a partition leader. `None` means `--request-timeout-ms` from now.
+    pub leader_deadline: Option<Instant>,
 }
 
-/// The reply to an [`BrokerRequest`].
+/// The response to a [`BrokerRequest`].
 #[derive(Debug)]
 pub enum BrokerResponse {
-    /// It was done.
+    /// The request succeeded and returns no data.
     Done,
     /// The next record of a group.
     Record {
-        /// Number of its partition.
+        /// The partition's index in its topic.
         partition: u32,
-        /// Its offset.
         offset: Offset,
-        /// Its bytes.
         payload: Bytes,
     },
     /// The group has read everything.
     NoRecord,
     /// A description, as JSON.
     Json(Bytes),
-    /// Records by offset.
+    /// The records of a fetch.
     Records(Read),
-    /// For another node: this one does not lead the topic.
+    /// This node does not lead the partition. Returned only to other nodes.
     NotLeader,
-    /// The asker has no memory for so large a reply. Nothing was done.
+    /// The response would exceed [`RequestContext::reply_bytes_max`]. The request had no effect.
     TooLarge {
-        /// Bytes of the records.
+        /// The size that the response needs.
         bytes: usize,
     },
 }
 
-/// What to do with a request that cannot be carried out here.
-enum Elsewhere {
+/// The result of forwarding a request to the leader.
+enum ForwardOutcome {
     Answered(BrokerResponse),
-    TryAgain,
+    Retry,
 }
 
 impl Broker {
-    /// Puts the parts together. Nothing runs yet.
+    /// Creates the broker. It starts no tasks.
     pub fn new(log: Log) -> Self {
         let budget = |bytes| Arc::new(MemoryBudget::new(log.config.read_buffer_bytes, bytes));
-        let connection_bytes = log.config.connection_bytes;
+        let request_memory_bytes = log.config.request_memory_bytes;
         let (buffers, replies, read_ahead) =
-            (budget(connection_bytes), budget(connection_bytes), budget(connection_bytes / 4));
+            (budget(request_memory_bytes), budget(request_memory_bytes), budget(request_memory_bytes / 4));
         let connections_max = log.config.max_connections.min(fd_limit::for_clients(fd_limit::limit()));
         let log = Arc::new(log);
         Broker {
@@ -153,105 +150,105 @@ impl Broker {
             consumers: Arc::new(Coordinators::new(Arc::clone(&log))),
             forwards: Forwards::new(log.peers.clone(), log.metadata.clone()),
             senders: Senders::default(),
-            silent: SilentNodes::default(),
+            unreachable: UnreachableNodes::default(),
             partition_limit: PartitionLimit::new(),
             replica_states: replica_states::Cache::default(),
             connections_max,
             buffers,
             replies,
             counters: Counters::default(),
-            settled: AtomicBool::new(false),
+            initialized: AtomicBool::new(false),
             write_turn: AtomicUsize::new(0),
             read_turn: AtomicUsize::new(0),
             log,
         }
     }
 
-    /// Carries out a request, here or on the node that leads the topic.
-    pub async fn ask(
+    /// Handles a request, locally or on the partition's leader.
+    pub async fn handle(
         self: &Arc<Self>,
-        ask: BrokerRequest<'_>,
+        request: BrokerRequest<'_>,
         context: RequestContext,
     ) -> Result<BrokerResponse, BrokerError> {
         let is_client = context.origin == Origin::Client;
-        if is_client && let BrokerRequest::Groups { topic } = ask {
+        if is_client && let BrokerRequest::Groups { topic } = request {
             return Box::pin(self.groups_of(topic, context)).await;
         }
-        let is_whole = is_client
+        let is_topic_wide = is_client
             && matches!(
-                ask,
+                request,
                 BrokerRequest::Next { .. } | BrokerRequest::Seek { .. } | BrokerRequest::DeleteGroup { .. }
             );
-        if is_whole && let Some(partitions) = self.all_partitions(ask.topic()).await? {
-            return self.ask_all(ask, partitions, context).await;
+        if is_topic_wide && let Some(partitions) = self.all_partitions(request.topic()).await? {
+            return self.handle_on_all_partitions(request, partitions, context).await;
         }
-        if let BrokerRequest::Seek { topic, group, to } = ask
+        if let BrokerRequest::Seek { topic, group, to } = request
             && is_client
             && Box::pin(self.seek_consumers(topic, group, to, context)).await?
         {
             return Ok(BrokerResponse::Done);
         }
-        match ask {
+        match request {
             BrokerRequest::Next { topic, .. }
             | BrokerRequest::Seek { topic, .. }
             | BrokerRequest::DeleteGroup { topic, .. }
             | BrokerRequest::Positions { topic, .. }
-            | BrokerRequest::SetPosition { topic, .. } => self.ask_leader(&ask, topic, context).await,
+            | BrokerRequest::SetPosition { topic, .. } => self.handle_on_leader(&request, topic, context).await,
             BrokerRequest::Fetch { topic, wait_ms, .. } => {
-                let topic = self.log.partition(topic).await?;
+                let partition = self.log.partition(topic).await?;
                 if wait_ms.is_none() {
-                    return self.fetch(&ask, &topic, context).await;
+                    return self.fetch(&request, &partition, context).await;
                 }
                 tokio::select! {
                     biased;
-                    answer = self.fetch(&ask, &topic, context) => answer,
+                    response = self.fetch(&request, &partition, context) => response,
                     () = self.log.shutdown.stopping() => {
-                        // Another node that asks for its client finds the next leader.
+                        // A forwarding node retries at the next leader.
                         if is_client { Err(BrokerError::stopping()) } else { Ok(BrokerResponse::NotLeader) }
                     }
                 }
             }
             BrokerRequest::State { topic } | BrokerRequest::Groups { topic } => {
-                self.describe(&ask, topic, context.origin).await
+                self.describe(&request, topic, context.origin).await
             }
         }
     }
 
-    /// Until when a request that begins now waits for somebody to lead.
-    fn patience(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.log.config.write_wait_ms)
+    /// Returns the leader deadline of a request that starts now.
+    fn default_deadline(&self) -> Instant {
+        Instant::now() + Duration::from_millis(self.log.config.request_timeout_ms)
     }
 
-    /// Has the node that leads the topic carry out a request; waits, within limits, while no node does.
-    async fn ask_leader(
+    /// Handles a request on the partition's leader, which may be this node. Waits until the deadline if there is none.
+    async fn handle_on_leader(
         self: &Arc<Self>,
-        ask: &BrokerRequest<'_>,
+        request: &BrokerRequest<'_>,
         name: &str,
         context: RequestContext,
     ) -> Result<BrokerResponse, BrokerError> {
-        let deadline = context.patience.unwrap_or_else(|| self.patience());
-        // The other node may wait for its lease, and then for a cursor to be stored: the record of a reply that comes too
-        // late is lost for its group.
-        let wait = match ask {
-            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.log.config.write_wait_ms),
+        let deadline = context.leader_deadline.unwrap_or_else(|| self.default_deadline());
+        // The leader may wait for its lease and then for the cursor to be stored. Allow for both, because the group
+        // never sees the record of a response that arrives too late.
+        let wait = match request {
+            BrokerRequest::Next { .. } => 2 * Duration::from_millis(self.log.config.request_timeout_ms),
             _ => Duration::ZERO,
         };
         loop {
-            let topic = self.log.partition(name).await?;
-            let (route, number) = topic.route_and_last();
+            let partition = self.log.partition(name).await?;
+            let (route, number) = partition.route_and_last();
             match (route, context.origin) {
-                (Route::Here, _) => match self.carry_out_here(ask, &topic, context.reply_bytes_max).await {
-                    Ok(answer) => return Ok(answer),
+                (Route::Here, _) => match self.handle_locally(request, &partition, context.reply_bytes_max).await {
+                    Ok(response) => return Ok(response),
                     Err(CursorError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
-                    Err(CursorError::Refused(rejection)) => return Err(rejection),
+                    Err(CursorError::Rejected(rejection)) => return Err(rejection),
                     Err(CursorError::NotHere) => {}
                 },
                 (Route::Deleted, _) => return Err(BrokerError::unknown_topic(name)),
                 (Route::Wait, _) => {}
                 (Route::Node(node_id), Origin::Client) => {
-                    match self.pass_on(ask, &topic, node_id, context.reply_bytes_max, wait).await? {
-                        Elsewhere::Answered(answer) => return Ok(answer),
-                        Elsewhere::TryAgain => {}
+                    match self.forward_to_leader(request, &partition, node_id, context.reply_bytes_max, wait).await? {
+                        ForwardOutcome::Answered(response) => return Ok(response),
+                        ForwardOutcome::Retry => {}
                     }
                 }
                 (Route::Node(_), Origin::Node) => return Ok(BrokerResponse::NotLeader),
@@ -259,79 +256,80 @@ impl Broker {
             if Instant::now() >= deadline {
                 return Err(BrokerError::no_leader());
             }
-            // A lease that runs again changes nothing in the metadata, so the wait is short.
-            let _ = tokio::time::timeout(TRY_AGAIN, topic.changed_since((route, number))).await;
+            // A renewed lease does not change the metadata, so poll as well.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, partition.changed_since((route, number))).await;
         }
     }
 
-    /// Carries out a request on a cursor or a group that this node owns.
-    async fn carry_out_here(
+    /// Handles a request for a cursor or a consumer group that this node owns.
+    async fn handle_locally(
         self: &Arc<Self>,
-        ask: &BrokerRequest<'_>,
-        topic: &Arc<Partition>,
+        request: &BrokerRequest<'_>,
+        partition: &Arc<Partition>,
         reply_bytes_max: usize,
     ) -> Result<BrokerResponse, CursorError> {
-        match *ask {
-            BrokerRequest::Seek { group, to, .. } => cursors::seek(&self.groups, topic, group, to).await?,
-            BrokerRequest::DeleteGroup { group, .. } => cursors::delete_group(&self.groups, topic, group).await?,
+        match *request {
+            BrokerRequest::Seek { group, to, .. } => cursors::seek(&self.groups, partition, group, to).await?,
+            BrokerRequest::DeleteGroup { group, .. } => cursors::delete_group(&self.groups, partition, group).await?,
             BrokerRequest::Next { group, .. } => {
-                let record = cursors::next(&self.groups, topic, group, reply_bytes_max).await?;
-                let partition = split_partition(&topic.name).1;
-                let answer = |(offset, payload)| BrokerResponse::Record { partition, offset, payload };
-                return Ok(record.map_or(BrokerResponse::NoRecord, answer));
+                let record = cursors::next(&self.groups, partition, group, reply_bytes_max).await?;
+                let number = split_partition(&partition.name).1;
+                let response = |(offset, payload)| BrokerResponse::Record { partition: number, offset, payload };
+                return Ok(record.map_or(BrokerResponse::NoRecord, response));
             }
-            BrokerRequest::Positions { group, .. } => return self.positions_here(topic, group).await,
+            BrokerRequest::Positions { group, .. } => return self.positions_here(partition, group).await,
             BrokerRequest::SetPosition { group, partition_id, offset, .. } => {
-                self.set_position_here(topic, group, partition_id, offset).await?;
+                self.set_position_here(partition, group, partition_id, offset).await?;
             }
             BrokerRequest::Fetch { .. } | BrokerRequest::State { .. } | BrokerRequest::Groups { .. } => {}
         }
         Ok(BrokerResponse::Done)
     }
 
-    /// Has the node that leads the topic carry out a request.
-    async fn pass_on(
+    /// Forwards a request to `node_id`, the partition's leader. `wait` is how long the request itself may block there.
+    async fn forward_to_leader(
         &self,
-        ask: &BrokerRequest<'_>,
-        topic: &Partition,
+        request: &BrokerRequest<'_>,
+        partition: &Partition,
         node_id: u64,
         reply_bytes_max: usize,
         wait: Duration,
-    ) -> Result<Elsewhere, BrokerError> {
+    ) -> Result<ForwardOutcome, BrokerError> {
         let outcome = tokio::select! {
-            outcome = self.forwards.ask(node_id, ask, reply_bytes_max, wait) => outcome,
-            () = forward::deposed(topic, node_id) => Err(ForwardError::Unknown),
+            outcome = self.forwards.send_request(node_id, request, reply_bytes_max, wait) => outcome,
+            () = forward::deposed(partition, node_id) => Err(ForwardError::Unknown),
         };
         match outcome {
-            Ok(Ok(BrokerResponse::NotLeader)) | Err(ForwardError::NotSent) => Ok(Elsewhere::TryAgain),
-            Ok(answer) => answer.map(Elsewhere::Answered),
-            // It may have moved a cursor; what changes nothing can be asked again.
-            Err(ForwardError::Unknown) => match ask {
+            Ok(Ok(BrokerResponse::NotLeader)) | Err(ForwardError::NotSent) => Ok(ForwardOutcome::Retry),
+            Ok(response) => response.map(ForwardOutcome::Answered),
+            // The request may have moved a cursor. Only idempotent requests are retried.
+            Err(ForwardError::Unknown) => match request {
                 BrokerRequest::Next { .. } | BrokerRequest::Seek { .. } | BrokerRequest::DeleteGroup { .. } => {
-                    Err(BrokerError::new(ErrorKind::Timeout, "the node that leads the topic did not answer"))
+                    Err(BrokerError::new(ErrorKind::Timeout, "the partition's leader did not respond"))
                 }
-                _ => Ok(Elsewhere::TryAgain),
+                _ => Ok(ForwardOutcome::Retry),
             },
         }
     }
 
-    /// Describes a topic. Its leader knows most; without one, what this node knows must do.
+    /// Handles `State` and `Groups`. Prefers the leader's view, and falls back to this node's.
     async fn describe(
         &self,
-        ask: &BrokerRequest<'_>,
+        request: &BrokerRequest<'_>,
         name: &str,
         origin: Origin,
     ) -> Result<BrokerResponse, BrokerError> {
-        let topic = self.log.partition(name).await?;
-        let route = topic.chain().route();
+        let partition = self.log.partition(name).await?;
+        let route = partition.chain().route();
         if let (Route::Node(node_id), Origin::Client) = (route, origin)
-            && let Ok(Elsewhere::Answered(answer)) = self.pass_on(ask, &topic, node_id, 0, Duration::ZERO).await
+            && let Ok(ForwardOutcome::Answered(response)) =
+                self.forward_to_leader(request, &partition, node_id, 0, Duration::ZERO).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
-        let described = match ask {
-            BrokerRequest::Groups { .. } => groups::describe(&self.log, &topic),
-            _ => status::topic_state(self, &topic),
+        let described = match request {
+            BrokerRequest::Groups { .. } => groups::describe(&self.log, &partition),
+            _ => status::partition_state(self, &partition),
         };
         described.map(|json| BrokerResponse::Json(json.into()))
     }

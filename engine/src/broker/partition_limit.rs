@@ -32,7 +32,7 @@ impl PartitionLimit {
         let limit = log.config.max_partitions;
         let fits = || {
             let in_flight = PARTITIONS_MAX as usize - self.in_flight.available_permits();
-            count as usize + in_flight + log.metadata.view(|state| state.topics.len()) <= limit
+            count as usize + in_flight + log.metadata.view(|state| state.partitions.len()) <= limit
         };
         if !fits() {
             // A topic may just have been deleted through another node.

@@ -38,7 +38,7 @@ impl Broker {
         let called_at = Instant::now();
         let has_lease = self.log.lease.is_valid();
         let unreachable = if has_lease {
-            self.silent.look(&self.log).await
+            self.unreachable.check(&self.log).await
         } else {
             // The other nodes are probably unreachable.
             Arc::new(self.log.metadata.view(|state| state.nodes.keys().copied().collect()))

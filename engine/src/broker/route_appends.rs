@@ -1,9 +1,10 @@
-//! Writes of one read for topics that different nodes lead.
+//! Routes a connection's writes to the leaders of their partitions.
 //!
-//! What this node leads is appended, the rest is sent to the leaders, one message a node, and everything is waited for
-//! before the connection goes on: so nothing newer of a topic is sent anywhere before everything older is settled.
-//! Records that a node rejects because it no longer leads are sent to the next leader. What a lost leader did not
-//! answer is never sent again: it may have been stored.
+//! Records for local partitions are appended directly. The rest is forwarded in one message per node. The connection
+//! waits for all responses before it continues, so a newer write never overtakes an older one for the same partition.
+//!
+//! Records that a node rejects because it is no longer the leader are retried at the next leader. Records that got no
+//! response are never retried, because they may have been stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,48 +17,48 @@ use walrus_metadata::state::SegmentAt;
 use walrus_store::SplitPolicy;
 
 use super::forward::ForwardError;
-use super::forward::messages::{Remainder, Written, put_group};
-use super::{Broker, POOL_PATIENCE, TRY_AGAIN, forward, topics};
+use super::forward::messages::{Remainder, WriteOutcome, put_group};
+use super::{Broker, RETRY_INTERVAL, WRITE_BUFFER_TIMEOUT, forward, topics};
 use crate::error::BrokerError;
 use crate::log::append::{Accepted, Blocked, try_append};
 use crate::log::partition::{Partition, Route};
 
-/// The writes, topic by topic.
+/// Routes the writes of one socket read, grouped by partition.
 pub struct AppendRouter<'a> {
-    groups: Vec<Group<'a>>,
+    groups: Vec<PartitionWrite<'a>>,
     deadline: Instant,
 }
 
-/// The records of one topic.
-struct Group<'a> {
-    topic: Result<Arc<Partition>, String>,
+/// The records for one partition.
+struct PartitionWrite<'a> {
+    partition: Result<Arc<Partition>, String>,
     take: SplitPolicy,
-    /// Not settled yet.
+    /// The records that have no outcome yet.
     rest: &'a [&'a [u8]],
-    /// Who led the topic, and which segment, when that was last tried. Whatever differs from it is worth
-    /// another try, also if it came while the answer was on its way.
+    /// The route and segment at the last attempt. Any change from it justifies an immediate retry, even a change that
+    /// happened while the response was in flight.
     tried: Option<(Route, SegmentAt)>,
     parts: Vec<Part>,
 }
 
-/// Records that were appended here, or settled elsewhere.
+/// The outcome of consecutive records.
 pub enum Part {
-    /// This node has appended them; they may not be committed yet.
+    /// This node has appended the records. They may not be committed yet.
     Here(Arc<Partition>, Accepted),
-    /// Another node has answered for them, or they were refused.
+    /// Another node has responded for the records, or they were rejected.
     Elsewhere {
-        /// Offset of the first of them.
+        /// Offset of the first record.
         first_offset: Offset,
-        /// How many they are.
+        /// Number of records.
         count: u32,
-        /// How many are stored, from the front.
+        /// Number of leading records that were stored.
         stored: u32,
-        /// Why the others are not.
+        /// The error for the remaining records.
         rejection: Option<BrokerError>,
     },
 }
 
-/// What a group can do next.
+/// The next step for a [`PartitionWrite`].
 enum Step {
     Done,
     Wait,
@@ -65,23 +66,35 @@ enum Step {
 }
 
 impl<'a> AppendRouter<'a> {
-    /// Nothing yet. What has found no leader within `limit` is refused.
+    /// Creates an empty router. Records that find no leader within `limit` are rejected.
     pub fn new(limit: Duration) -> Self {
         AppendRouter { groups: Vec::new(), deadline: Instant::now() + limit }
     }
 
-    /// Adds the records of one topic, or of a name that nobody registered.
-    pub fn add(&mut self, topic: Result<Arc<Partition>, String>, records: &'a [&'a [u8]]) {
-        self.groups.push(Group { topic, take: SplitPolicy::UpToLimit, rest: records, tried: None, parts: Vec::new() });
+    /// Adds the records for one partition. `Err` holds the name of a topic that has not been resolved yet.
+    pub fn add(&mut self, partition: Result<Arc<Partition>, String>, records: &'a [&'a [u8]]) {
+        self.groups.push(PartitionWrite {
+            partition,
+            take: SplitPolicy::UpToLimit,
+            rest: records,
+            tried: None,
+            parts: Vec::new(),
+        });
     }
 
-    /// Adds records that are stored together or not at all.
-    pub fn add_whole(&mut self, topic: &Arc<Partition>, records: &'a [&'a [u8]]) {
-        let topic = Ok(Arc::clone(topic));
-        self.groups.push(Group { topic, take: SplitPolicy::AllOrNone, rest: records, tried: None, parts: Vec::new() });
+    /// Adds records that must be stored atomically.
+    pub fn add_atomic(&mut self, partition: &Arc<Partition>, records: &'a [&'a [u8]]) {
+        let partition = Ok(Arc::clone(partition));
+        self.groups.push(PartitionWrite {
+            partition,
+            take: SplitPolicy::AllOrNone,
+            rest: records,
+            tried: None,
+            parts: Vec::new(),
+        });
     }
 
-    /// Stores everything, here and elsewhere; what is stored here may not be committed yet.
+    /// Appends or forwards all records until each has an outcome. Local appends may not be committed yet on return.
     pub async fn store(&mut self, broker: &Arc<Broker>) {
         loop {
             let mut by_node: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
@@ -101,14 +114,14 @@ impl<'a> AppendRouter<'a> {
                 continue;
             }
             if Instant::now() >= self.deadline || broker.log.lease.is_isolated() {
-                self.groups.iter_mut().for_each(|group| group.refuse(BrokerError::no_leader_for_append()));
+                self.groups.iter_mut().for_each(|group| group.reject(BrokerError::no_leader_for_append()));
                 return;
             }
             self.wait_for_change().await;
         }
     }
 
-    /// Sends each node what it leads; true if something came back that another node must take.
+    /// Forwards each node's groups concurrently. Returns true if some records must be retried.
     async fn send(&mut self, broker: &Arc<Broker>, by_node: BTreeMap<u64, Vec<usize>>) -> bool {
         let mut tasks = JoinSet::new();
         let mut unanswered: Vec<usize> = by_node.values().flatten().copied().collect();
@@ -116,17 +129,17 @@ impl<'a> AppendRouter<'a> {
             let mut message = Vec::new();
             for index in &indices {
                 let group = &self.groups[*index];
-                if let Ok(topic) = &group.topic {
-                    put_group(&mut message, &topic.name, topic.last_at(), group.take, group.rest);
+                if let Ok(partition) = &group.partition {
+                    put_group(&mut message, &partition.name, partition.last_at(), group.take, group.rest);
                 }
             }
-            // All are led by that node, so one of them tells.
-            let topic = indices.first().and_then(|index| self.groups[*index].topic.clone().ok());
+            // The node leads all these partitions, so watching one is enough to notice that it was deposed.
+            let partition = indices.first().and_then(|index| self.groups[*index].partition.clone().ok());
             let broker = Arc::clone(broker);
             tasks.spawn(async move {
                 let deposed = async {
-                    match topic {
-                        Some(topic) => forward::deposed(&topic, node_id).await,
+                    match partition {
+                        Some(partition) => forward::deposed(&partition, node_id).await,
                         None => std::future::pending().await,
                     }
                 };
@@ -141,96 +154,97 @@ impl<'a> AppendRouter<'a> {
         while let Some(done) = tasks.join_next().await {
             let Ok((indices, outcome)) = done else { continue };
             unanswered.retain(|index| !indices.contains(index));
-            moved |= self.note(&indices, outcome);
+            moved |= self.record_outcome(&indices, outcome);
         }
         // A task that panicked may have sent its groups.
         for index in unanswered {
-            self.groups[index].refuse(BrokerError::append_outcome_unknown());
+            self.groups[index].reject(BrokerError::append_outcome_unknown());
         }
         moved
     }
 
-    fn note(&mut self, indices: &[usize], outcome: Result<Vec<Written>, ForwardError>) -> bool {
+    fn record_outcome(&mut self, indices: &[usize], outcome: Result<Vec<WriteOutcome>, ForwardError>) -> bool {
         match outcome {
             Err(ForwardError::NotSent) => return true,
             Ok(all) if all.len() == indices.len() => {
                 let groups = indices.iter().zip(all);
-                return groups.fold(false, |moved, (index, written)| self.groups[*index].note(written) || moved);
+                return groups
+                    .fold(false, |moved, (index, written)| self.groups[*index].record_outcome(written) || moved);
             }
             Ok(_) | Err(ForwardError::Unknown) => {
                 for index in indices {
-                    self.groups[*index].refuse(BrokerError::append_outcome_unknown());
+                    self.groups[*index].reject(BrokerError::append_outcome_unknown());
                 }
             }
         }
         false
     }
 
-    /// Until the chain of one of the unsettled topics is another one than when it was tried. Not for
-    /// long: a lease may run again, or a node be reached again, without any change.
+    /// Waits until the first pending partition's route or segment differs from the last attempt. The wait is short,
+    /// because a renewed lease or a restored connection changes neither.
     async fn wait_for_change(&self) {
-        let mut unsettled = self.groups.iter().filter(|group| !group.rest.is_empty());
-        let tried = unsettled.find_map(|group| Some((group.topic.as_ref().ok()?, group.tried?)));
-        let Some((topic, seen)) = tried else { return tokio::time::sleep(TRY_AGAIN).await };
-        // Either way there is something to try.
-        let _ = tokio::time::timeout(TRY_AGAIN, topic.changed_since(seen)).await;
+        let mut pending = self.groups.iter().filter(|group| !group.rest.is_empty());
+        let tried = pending.find_map(|group| Some((group.partition.as_ref().ok()?, group.tried?)));
+        let Some((partition, seen)) = tried else { return tokio::time::sleep(RETRY_INTERVAL).await };
+        // Retry on a change and on a timeout alike.
+        let _ = tokio::time::timeout(RETRY_INTERVAL, partition.changed_since(seen)).await;
     }
 
-    /// What became of the records, group by group.
+    /// Returns the outcomes in the order in which the groups were added.
     pub fn into_parts(self) -> impl Iterator<Item = Part> {
         self.groups.into_iter().flat_map(|group| group.parts)
     }
 
-    /// Records that this node has taken itself.
+    /// Returns the number of records that this node has appended.
     pub fn stored_here(&self) -> u64 {
         let parts = self.groups.iter().flat_map(|group| &group.parts);
         parts.map(|part| if let Part::Here(_, accepted) = part { accepted.count } else { 0 }).sum()
     }
 }
 
-impl Group<'_> {
-    /// Appends what this node leads.
+impl PartitionWrite<'_> {
+    /// Appends as many records as possible locally, and returns what to do with the rest.
     async fn step(&mut self, broker: &Arc<Broker>) -> Step {
         while !self.rest.is_empty() {
-            let Ok(topic) = self.topic.clone() else {
+            let Ok(partition) = self.partition.clone() else {
                 self.look_up(broker).await;
                 continue;
             };
-            self.tried = Some(topic.route_and_last());
-            match try_append(&broker.log, &topic, self.rest, self.take) {
+            self.tried = Some(partition.route_and_last());
+            match try_append(&broker.log, &partition, self.rest, self.take) {
                 Ok(accepted) => {
                     self.rest = &self.rest[accepted.count as usize..];
-                    self.parts.push(Part::Here(topic, accepted));
+                    self.parts.push(Part::Here(partition, accepted));
                 }
                 Err(Blocked::Pool) => {
-                    // Without space, too: another node may lead by now.
-                    let _ = tokio::time::timeout(POOL_PATIENCE, broker.log.store.pool_available()).await;
+                    // Retry after the timeout too, because another node may be the leader by now.
+                    let _ = tokio::time::timeout(WRITE_BUFFER_TIMEOUT, broker.log.store.pool_available()).await;
                 }
                 Err(Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers) => {
                     return Step::Wait;
                 }
                 Err(Blocked::Elsewhere(node_id)) => return Step::Send(node_id),
-                Err(Blocked::Deleted) => self.topic = Err(topic.name.to_string()),
-                Err(Blocked::Refused(rejection)) => self.refuse(rejection),
+                Err(Blocked::Deleted) => self.partition = Err(partition.name.to_string()),
+                Err(Blocked::Rejected(rejection)) => self.reject(rejection),
             }
         }
         Step::Done
     }
 
     async fn look_up(&mut self, broker: &Arc<Broker>) {
-        let Err(name) = &self.topic else { return };
+        let Err(name) = &self.partition else { return };
         match topics::find_or_create(broker, name).await {
             Ok(()) => {
-                if let Some(topic) = broker.log.partitions.get(name) {
-                    self.topic = Ok(topic);
+                if let Some(partition) = broker.log.partitions.get(name) {
+                    self.partition = Ok(partition);
                 }
             }
-            Err(rejection) => self.refuse(rejection),
+            Err(rejection) => self.reject(rejection),
         }
     }
 
-    /// Everything that is not settled is refused.
-    fn refuse(&mut self, rejection: BrokerError) {
+    /// Rejects all records that have no outcome yet.
+    fn reject(&mut self, rejection: BrokerError) {
         let count = std::mem::take(&mut self.rest).len() as u32;
         if count > 0 {
             self.parts.push(Part::Elsewhere {
@@ -242,9 +256,9 @@ impl Group<'_> {
         }
     }
 
-    /// Takes a leader's answer; true if some records have to go elsewhere.
-    fn note(&mut self, written: Written) -> bool {
-        let Written { first_offset, stored, rest } = written;
+    /// Applies the leader's response. Returns true if some records must be retried at another leader.
+    fn record_outcome(&mut self, written: WriteOutcome) -> bool {
+        let WriteOutcome { first_offset, stored, rest } = written;
         let stored = stored.min(self.rest.len() as u32);
         if stored > 0 {
             self.parts.push(Part::Elsewhere { first_offset, count: stored, stored, rejection: None });
@@ -253,8 +267,8 @@ impl Group<'_> {
         match rest {
             Remainder::Nothing => false,
             Remainder::NotLeader => !self.rest.is_empty(),
-            Remainder::Refused(rejection) => {
-                self.refuse(rejection);
+            Remainder::Rejected(rejection) => {
+                self.reject(rejection);
                 false
             }
         }
@@ -267,21 +281,21 @@ mod tests {
     use crate::log::partition::AppendState;
     use crate::log::partition::tests::partition_named;
 
-    /// At a rollover the chain is often there before the old leader's answer is.
+    /// During a rollover, the new metadata often arrives before the old leader's response.
     #[tokio::test(start_paused = true)]
-    async fn a_change_while_the_answer_was_on_its_way_is_not_waited_for_again() {
-        let topic = partition_named("t");
-        topic.change(|chain| chain.writing = AppendState::Elsewhere(2));
+    async fn a_leader_change_during_a_request_triggers_an_immediate_retry() {
+        let partition = partition_named("t");
+        partition.change(|chain| chain.writing = AppendState::Elsewhere(2));
         let records: &[&[u8]] = &[b"record"];
         let mut writes = AppendRouter::new(Duration::from_secs(5));
-        writes.add(Ok(Arc::clone(&topic)), records);
-        writes.groups[0].tried = Some(topic.route_and_last());
+        writes.add(Ok(Arc::clone(&partition)), records);
+        writes.groups[0].tried = Some(partition.route_and_last());
 
         let began = Instant::now();
         writes.wait_for_change().await;
-        assert_eq!(began.elapsed(), TRY_AGAIN, "nothing has changed");
+        assert_eq!(began.elapsed(), RETRY_INTERVAL, "nothing has changed");
 
-        topic.change(|chain| chain.writing = AppendState::Elsewhere(3));
+        partition.change(|chain| chain.writing = AppendState::Elsewhere(3));
         let began = Instant::now();
         writes.wait_for_change().await;
         assert_eq!(began.elapsed(), Duration::ZERO, "node 3 can be tried at once");

@@ -1,4 +1,4 @@
-//! Changes of the cluster's topics and nodes that clients ask for.
+//! Handles the requests that change cluster metadata: creating, changing and deleting topics, and removing nodes.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::log::lifecycle::producer_replay;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-/// `REGISTER`: creates a topic, or checks that the existing one has the settings that are named. Its `Ok`
-/// says that the topic exists by then, so what this node merely remembers does not do.
+/// Handles `REGISTER`: creates a topic, or checks that the existing one has the given settings. `Ok` guarantees that
+/// the topic exists, so a topic found in the local metadata is confirmed by catching up first.
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
-    // Whoever asks for it first: each group belongs to one of so many partitions.
+    // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
     let settings = if name == kafka::TOPIC { kafka::topic_settings() } else { settings };
     if broker.log.partitions.get(name).is_some() {
         broker.log.catch_up().await?;
@@ -28,13 +28,13 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
         }
     }
     if settings.partitions.is_some_and(|partitions| partitions > PARTITIONS_MAX) {
-        let text = format!("a topic has at most {PARTITIONS_MAX} partitions");
+        let text = format!("a topic can have at most {PARTITIONS_MAX} partitions");
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
     if name.contains('/') {
         return Err(BrokerError::new(
             ErrorKind::BadRequest,
-            format!("there is no partition {name}, and none can be added"),
+            format!("partition {name} does not exist, and REGISTER cannot add partitions"),
         ));
     }
     if matches!(name, "." | "..") {
@@ -51,8 +51,8 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
     let (placement, others) = (Placement::default(), Vec::new());
     let command = Command::CreateTopic { name: name.to_owned(), config, placement, others, at_ms: now_ms() };
     let outcome = broker.log.metadata.propose(command).await?;
-    // Also if someone else was first: their topic may not have come this far yet.
-    broker.log.in_step().await;
+    // Wait even if another request created the topic first, because this node may not have opened it yet.
+    broker.log.wait_reconciled().await;
     if matches!(outcome, Outcome::Created(_)) { Ok(()) } else { check_settings(broker, name, settings) }
 }
 
@@ -61,7 +61,7 @@ pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> R
     if name == kafka::TOPIC { Ok(()) } else { broker.partition_limit.check(&broker.log, count).await }
 }
 
-/// What a topic gets that is made with these settings: this node's defaults for what they leave open.
+/// Builds a topic's config from `settings`, with this node's defaults for the missing values.
 pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
     let partitions = settings.partitions.unwrap_or(1);
     TopicConfig {
@@ -69,7 +69,7 @@ pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
         rotation: settings.rotation.unwrap_or(if partitions > 1 { Rotation::Balance } else { Rotation::Always }),
         compact: settings.compact.unwrap_or_default(),
         replicas: settings.replicas.unwrap_or(REPLICAS_DEFAULT),
-        durability: settings.durability.unwrap_or(broker.log.config.durability),
+        durability: settings.durability.unwrap_or(broker.log.config.default_durability),
         acks: settings.acks.unwrap_or_default(),
         segment_entries: settings.segment_entries.unwrap_or(broker.log.config.segment_entries),
         segment_bytes: settings.segment_bytes.unwrap_or(broker.log.config.segment_bytes),
@@ -80,7 +80,7 @@ pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
 
 fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
     let same = broker.log.metadata.view(|state| {
-        let config = &state.topics.get(name)?.config;
+        let config = &state.partitions.get(name)?.config;
         let same = |asked: Option<u64>, is: u64| asked.is_none_or(|asked| asked == is);
         let same_limit = |asked: Option<u64>, is: Option<u64>| asked.is_none() || asked == is;
         Some(
@@ -105,19 +105,20 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
     }
 }
 
-/// Adds partitions to a topic until it has so many.
+/// Increases a topic's partition count to `partitions`.
 pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
     let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
     let existing = topic.partitions();
     if partitions <= existing || partitions > PARTITIONS_MAX {
-        let text = format!("{name} has {existing} partitions; there can be more, up to {PARTITIONS_MAX}");
+        let text =
+            format!("{name} has {existing} partitions; the new count must be higher, and at most {PARTITIONS_MAX}");
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
     let _reserved = broker.partition_limit.reserve(&broker.log, partitions - existing).await?;
     let (name, placements, at_ms) = (name.to_owned(), Vec::new(), now_ms());
-    change(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
+    propose_and_apply(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
 }
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
@@ -129,35 +130,39 @@ fn reject_internal(name: &str) -> Result<(), BrokerError> {
     Err(BrokerError::new(ErrorKind::BadRequest, text))
 }
 
-/// Changes settings of a topic, for all its partitions.
+/// Changes a topic's config for all its partitions.
 pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
-    let found = broker.log.metadata.view(|state| state.topics.get(name).map(|topic| (topic.id, topic.configured)));
+    let found = broker.log.metadata.view(|state| state.partitions.get(name).map(|topic| (topic.id, topic.configured)));
     let (id, configured) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
-    change(broker, Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes }).await
+    propose_and_apply(
+        broker,
+        Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes },
+    )
+    .await
 }
 
-/// Deletes the records of a partition before `upto`, or all that there are; says which offset is the first one then. Only
-/// the leader knows how far that may be.
+/// Deletes a partition's records below `upto`, or all of them, and returns the new log start offset. Fails on any node
+/// but the leader, because only the leader knows the high watermark.
 pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -> Result<Offset, BrokerError> {
     reject_internal(name)?;
-    let topic = broker.log.partition(name).await?;
-    let (first, tail) = broker.offsets(&topic).ok_or_else(BrokerError::no_leader)?;
-    let upto = upto.unwrap_or_else(|| topic.chain().end_of_records(tail));
-    if upto > tail {
-        return Err(BrokerError::out_of_range(first, tail));
+    let partition = broker.log.partition(name).await?;
+    let (first, high_watermark) = broker.offsets(&partition).ok_or_else(BrokerError::no_leader)?;
+    let upto = upto.unwrap_or_else(|| partition.chain().end_of_records(high_watermark));
+    if upto > high_watermark {
+        return Err(BrokerError::out_of_range(first, high_watermark));
     }
-    producer_replay::learn_before_deletion(&broker.log, &topic).await?;
+    producer_replay::load_before_deletion(&broker.log, &partition).await?;
     tracing::info!(partition = name, before_offset = upto.0, "deleting records at a client's request");
-    change(broker, Command::DeleteRecords { partition_id: topic.id, upto }).await?;
+    propose_and_apply(broker, Command::DeleteRecords { partition_id: partition.id, upto }).await?;
     Ok(first.max(upto))
 }
 
-/// Returns once this node has followed the change.
-async fn change(broker: &Broker, command: Command) -> Result<(), BrokerError> {
+/// Proposes a metadata change and waits until this node's partitions reflect it.
+async fn propose_and_apply(broker: &Broker, command: Command) -> Result<(), BrokerError> {
     let outcome = broker.log.metadata.propose(command).await?;
-    broker.log.in_step().await;
+    broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {
         return Err(BrokerError::new(
             ErrorKind::NotReady,
@@ -167,10 +172,10 @@ async fn change(broker: &Broker, command: Command) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// `DELETE`: removes a topic and its files. After its `Ok` no node takes a write into that topic.
+/// Handles `DELETE`: removes a topic and its files. Once this returns `Ok`, no node accepts a write to the topic.
 pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError> {
     reject_internal(name)?;
-    // It may have been deleted, and another one of the same name created.
+    // The topic may have been deleted and recreated, so the local id may be stale.
     broker.log.catch_up().await?;
     let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
@@ -179,33 +184,33 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
     let Outcome::Deleted { leaders } = broker.log.metadata.propose(command).await? else {
         return Err(BrokerError::unknown_topic(name));
     };
-    broker.log.in_step().await;
-    let mut following = JoinSet::new();
+    broker.log.wait_reconciled().await;
+    let mut waits = JoinSet::new();
     for leader in leaders {
         let broker = Arc::clone(broker);
-        following.spawn(async move { wait_until_followed(&broker, leader).await });
+        waits.spawn(async move { wait_until_applied(&broker, leader).await });
     }
-    following.join_all().await;
+    waits.join_all().await;
     Ok(())
 }
 
-/// Returns once a node has followed everything that is applied here, or has no lease that is older: a
-/// lease counts only once everything that was in the log when it was granted is applied.
-async fn wait_until_followed(broker: &Arc<Broker>, node_id: u64) {
+/// Waits until `node_id` has applied everything that this node has applied, or its current lease has expired. A new
+/// lease is just as good, because it counts only once the node has applied the log up to the grant.
+async fn wait_until_applied(broker: &Arc<Broker>, node_id: u64) {
     if node_id == broker.log.config.node_id {
         return;
     }
-    let over = tokio::time::sleep(lease::WAITED);
+    let lease_expired = tokio::time::sleep(lease::WAITED);
     let index = *broker.log.metadata.applied().borrow();
-    let followed = async {
-        let answer = call(&broker.log, node_id, ReplicaRequest::Follow { index }, &Bytes::new()).await;
-        if !matches!(answer, Ok((ReplicaResponse::Pong, _))) {
+    let applied = async {
+        let response = call(&broker.log, node_id, ReplicaRequest::Follow { index }, &Bytes::new()).await;
+        if !matches!(response, Ok((ReplicaResponse::Pong, _))) {
             std::future::pending::<()>().await;
         }
     };
     tokio::select! {
-        () = followed => {}
-        () = over => {}
+        () = applied => {}
+        () = lease_expired => {}
     }
 }
 
@@ -223,23 +228,24 @@ pub async fn find_or_create(broker: &Broker, name: &str) -> Result<(), BrokerErr
 }
 
 impl Broker {
-    /// Removes a node from the cluster once other nodes hold what it held. If the node with this id leaves and comes
-    /// back while the request is on its way, it stays. `lost`: so is its disk, and nobody waits for it.
+    /// Starts removing a node, which leaves the cluster once other nodes hold its data. `lost` declares its disk lost
+    /// too, so that the cluster does not wait for it. Fails if the node rejoins with a new generation during the
+    /// request.
     pub async fn decommission(&self, node_id: u64, lost: bool) -> Result<(), BrokerError> {
         let generation = || self.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
-        let meant = generation();
+        let initial_generation = generation();
         self.log.metadata.catch_up().await?;
         let stays = |state: &State| state.members() > usize::from(!state.leaving.contains(&node_id));
         let Some(generation) = generation().filter(|_| self.log.metadata.view(stays)) else {
-            let text = format!("there is no node {node_id}, or it is the last one");
+            let text = format!("node {node_id} does not exist, or is the last node of the cluster");
             return Err(BrokerError::new(ErrorKind::BadRequest, text));
         };
         let command = Command::LeaveNode { node_id, generation, lost };
-        if meant == Some(generation) {
+        if initial_generation == Some(generation) {
             tracing::info!(node = node_id, disk_lost = lost, "decommissioning a node at a client's request");
         }
-        if meant != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
-            let text = "the node has just come back as another one, or all others are about to leave";
+        if initial_generation != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
+            let text = "the node has just rejoined with a new generation, or all other nodes are leaving";
             return Err(BrokerError::new(ErrorKind::NotReady, text));
         }
         Ok(())
@@ -255,38 +261,38 @@ mod tests {
 
     use crate::node::test_nodes::Running;
 
-    /// Node 3 knows the topic and hears nothing new.
+    /// Node 3 is stalled, so it still sees the topic after its deletion.
     #[test]
-    fn an_ok_of_register_says_that_the_topic_exists_now() {
+    fn register_does_not_trust_stale_metadata() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
         let nodes = Running::start_cluster(&dirs.each_ref().map(|dir| dir.path() as &Path));
         let one = || TopicSettings { replicas: Some(1), ..TopicSettings::default() };
         nodes[0].client().register("t", one()).expect("is registered");
-        nodes[2].client().state("t").expect("it is known there");
+        nodes[2].client().state("t").expect("node 3 knows the topic");
         let (mut deleting, mut registering) = (nodes[0].client(), nodes[2].client());
-        let held = nodes[2].hold_up();
+        let held = nodes[2].stall_metadata();
         deleting.delete("t").expect("is deleted");
         let registered = std::thread::spawn(move || registering.register("t", one()));
-        // An answer that does not wait for the news comes by then.
+        // A response based on stale metadata would arrive within this time.
         std::thread::sleep(Duration::from_millis(100));
         drop(held);
         registered.join().expect("no panic").expect("is registered");
         nodes[0].client().put("t", b"new").expect("the topic exists");
     }
 
-    /// The leader of the topic hears nothing new.
+    /// The partition's leader is stalled, so it does not apply the deletion.
     #[test]
-    fn after_the_ok_of_a_delete_no_node_takes_a_write_into_the_topic() {
+    fn no_node_accepts_a_write_after_delete_has_returned() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
         let nodes = Running::start_cluster(&dirs.each_ref().map(|dir| dir.path() as &Path));
         nodes[0]
             .client()
             .register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() })
-            .expect("is made");
-        let leader = nodes[0].broker().log.metadata.view(|state| state.topics["t"].last().leader) as usize - 1;
+            .expect("is registered");
+        let leader = nodes[0].broker().log.metadata.view(|state| state.partitions["t"].last().leader) as usize - 1;
         let (mut deleting, mut writing) = (nodes[(leader + 1) % 3].client(), nodes[leader].client());
-        writing.put("t", b"old").expect("is taken");
-        let held = nodes[leader].hold_up();
+        writing.put("t", b"old").expect("is stored");
+        let held = nodes[leader].stall_metadata();
         deleting.delete("t").expect("is deleted");
         let written = std::thread::spawn(move || writing.put("t", b"late"));
         std::thread::sleep(Duration::from_millis(100));

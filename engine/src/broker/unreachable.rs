@@ -1,4 +1,4 @@
-//! Nodes that do not answer now, for clients that would go to them.
+//! Detects unreachable nodes, so that clients are not directed to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,43 +13,44 @@ use crate::log::Log;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::ReplicaRequest;
 
-/// What was found out holds for so long, however many clients ask.
+/// How long the result of a check is cached.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Who has not answered by then is silent.
-const PATIENCE: Duration = Duration::from_millis(400);
+/// Timeout after which a node counts as unreachable.
+const PING_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// What the last look at the other nodes has shown.
+/// The cached result of the last check.
 #[derive(Default)]
-pub struct SilentNodes {
+pub struct UnreachableNodes {
     last: Mutex<Option<(Instant, Arc<BTreeSet<u64>>)>>,
 }
 
-impl SilentNodes {
-    /// The members that do not answer. None, if this node has no lease: then it may be the one that nobody hears.
-    pub async fn look(&self, log: &Arc<Log>) -> Arc<BTreeSet<u64>> {
-        // Held while the nodes are asked: whoever comes meanwhile gets the same answer.
+impl UnreachableNodes {
+    /// Returns the members that do not respond to a ping. Without a lease the set is empty, because this node may be
+    /// the one that is cut off.
+    pub async fn check(&self, log: &Arc<Log>) -> Arc<BTreeSet<u64>> {
+        // The lock is held during the pings, so that concurrent callers share one result.
         let mut last = self.last.lock().await;
-        if let Some((at, silent)) = &*last
+        if let Some((at, unreachable)) = &*last
             && at.elapsed() < MAX_AGE
         {
-            return Arc::clone(silent);
+            return Arc::clone(unreachable);
         }
-        let silent = if log.lease.is_valid() { Arc::new(ask_all(log).await) } else { Arc::default() };
-        *last = Some((Instant::now(), Arc::clone(&silent)));
-        silent
+        let unreachable = if log.lease.is_valid() { Arc::new(ping_all(log).await) } else { Arc::default() };
+        *last = Some((Instant::now(), Arc::clone(&unreachable)));
+        unreachable
     }
 }
 
-async fn ask_all(log: &Arc<Log>) -> BTreeSet<u64> {
-    let mut asked = JoinSet::new();
+async fn ping_all(log: &Arc<Log>) -> BTreeSet<u64> {
+    let mut requests = JoinSet::new();
     let others: Vec<u64> = log.metadata.view(|state| state.nodes.keys().copied().collect());
     for node_id in others.into_iter().filter(|node_id| *node_id != log.config.node_id) {
         let log = Arc::clone(log);
-        asked.spawn(async move {
-            let answer = timeout(PATIENCE, call(&log, node_id, ReplicaRequest::Ping, &Bytes::new())).await;
-            // One that refuses (its disk is full, or it has no lease just now) answers all the same.
-            (!matches!(answer, Ok(Ok(_)))).then_some(node_id)
+        requests.spawn(async move {
+            let response = timeout(PING_TIMEOUT, call(&log, node_id, ReplicaRequest::Ping, &Bytes::new())).await;
+            // A node that responds with an error (full disk, no lease) is still reachable.
+            (!matches!(response, Ok(Ok(_)))).then_some(node_id)
         });
     }
-    asked.join_all().await.into_iter().flatten().collect()
+    requests.join_all().await.into_iter().flatten().collect()
 }

@@ -1,12 +1,13 @@
-//! Groups of readers and their positions, on the node that leads the topic.
+//! Consumer groups. [`cursors`] serves the text protocol, and [`kafka`] serves Kafka clients.
+//!
+//! The leader of a partition owns its cursors:
 //!
 //! ```text
-//! next record ──▶ cursors ──▶ read ahead, or log::read
-//!                    │ has moved
+//! GET ──────────▶ cursors ──▶ read-ahead buffer, or log::read
+//!                    │ moved
 //!                    ▼
-//!                 commits (at most five a second) ──▶ metadata ◀── expiry (of unused groups)
+//!                 checkpoint (at most five per second) ──▶ metadata ◀── expiry (of unused groups)
 //! ```
-//! [`consumers`] has those of Kafka's clients, which share partitions among their members.
 
 use std::sync::{Arc, Mutex};
 
@@ -27,11 +28,9 @@ use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, SHARED_GROUP};
 use crate::memory::MemoryBudget;
 
-/// What reading in groups needs beside the log.
+/// The state that all cursors on a node share.
 pub struct Groups {
-    /// The log.
     pub log: Arc<Log>,
-    /// Commits positions.
     pub committer: Committer,
     /// Memory for records that cursors have read ahead.
     pub read_ahead: Arc<MemoryBudget>,
@@ -46,7 +45,7 @@ impl Groups {
     }
 
     /// Returns the cursor of a group, and creates it if `--max-cursors` allows that. The shared cursor is exempt.
-    fn cursor(&self, cursors: &Cursors, topic: &Partition, group: &str) -> Result<Arc<Cursor>, BrokerError> {
+    fn cursor(&self, cursors: &Cursors, partition: &Partition, group: &str) -> Result<Arc<Cursor>, BrokerError> {
         if let Some(cursor) = cursors.find(group) {
             return Ok(cursor);
         }
@@ -55,7 +54,7 @@ impl Groups {
             let text = format!("the cluster is limited to {limit} cursors; use DELETE-GROUP, or raise --max-cursors");
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
-        cursors.get(&self.log.metadata, topic.id, group)
+        cursors.get(&self.log.metadata, partition.id, group)
     }
 
     /// Returns the number of committed cursors. Counting visits every partition, so the result is cached for one commit
@@ -63,14 +62,14 @@ impl Groups {
     fn count_cursors(&self) -> usize {
         let mut cached = lock(&self.cursor_count);
         cached.take_if(|(_, counted_at)| counted_at.elapsed() >= COMMIT_INTERVAL);
-        let count = || self.log.metadata.view(|state| state.topics.values().map(|info| info.cursors.len()).sum());
+        let count = || self.log.metadata.view(|state| state.partitions.values().map(|info| info.cursors.len()).sum());
         cached.get_or_insert_with(|| (count(), Instant::now())).0
     }
 }
 
-/// `GROUPS`: each group with its committed offset, what it has not read yet, and since when it is idle.
-pub fn describe(log: &Log, topic: &Partition) -> Result<Vec<u8>, BrokerError> {
-    let (cursors, now_ms, (first, tail)) = (topic.cursors(), now_ms(), topic.acknowledged_bounds());
+/// Builds the JSON response to `GROUPS`: each group's committed offset, lag and idle time.
+pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<u8>, BrokerError> {
+    let (cursors, now_ms, (first, tail)) = (partition.cursors(), now_ms(), partition.acknowledged_bounds());
     let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| -> Value {
         let used_ms = cursors.used_ms(group).max(at.used_ms);
         json!({
@@ -81,8 +80,8 @@ pub fn describe(log: &Log, topic: &Partition) -> Result<Vec<u8>, BrokerError> {
         })
     };
     let groups = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(topic.id)?;
+        let (_, info) = state.partition_by_id(partition.id)?;
         Some(info.cursors.iter().map(|cursor| describe(info, cursor)).collect::<Value>())
     });
-    groups.map(|groups| groups.to_string().into_bytes()).ok_or_else(|| BrokerError::unknown_topic(&topic.name))
+    groups.map(|groups| groups.to_string().into_bytes()).ok_or_else(|| BrokerError::unknown_topic(&partition.name))
 }

@@ -1,8 +1,8 @@
 //! Determines the in-sync replicas (ISR) and the high watermark of every partition from the reports of all nodes.
 //!
-//! The metadata list where replicas belong, not what they hold. Each node therefore reports the partitions in which it
-//! lacks data ([`crate::log::lifecycle::readiness`]), and each leader reports the followers that lag in its open segment.
-//! The ISR is informational: commits and recovery use quorums and never read it.
+//! The metadata lists where replicas belong, not what they hold. Each node therefore reports the partitions in which it
+//! lacks data ([`crate::log::backlog`]), and each leader reports the followers that lag in its open
+//! segment. The ISR is informational: commits and recovery use quorums and never read it.
 //!
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
 //! sealed or open. It lists only replicas of the open segment, and may omit a leader that lacks sealed segments.
@@ -17,31 +17,16 @@ use walrus_common::types::{Offset, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Replica, SegmentInfo, State};
 
 use super::Log;
-use super::partition::Partition;
-use super::rpc::call;
 use super::rpc::messages::{LedPartition, NodeReport, ReplicaRequest, ReplicaResponse};
+use super::rpc::{call, report};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns this node's report.
-pub fn report(log: &Log) -> NodeReport {
-    let describe = |topic: &Arc<Partition>| {
-        let uid = topic.segment_uid();
-        let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
-        LedPartition { uid, high_watermark: topic.acknowledged_bounds().1, lagging }
-    };
-    NodeReport {
-        incarnation_id: log.metadata.incarnation_id(),
-        lagging: log.metadata.view(|state| log.backlog.lagging_partitions(state, &log.copies.me)),
-        led: log.partitions.all().iter().filter(|topic| topic.is_led_here()).map(describe).collect(),
-    }
-}
-
 /// The combined reports of the nodes that responded.
 #[derive(Debug, Default)]
 pub struct ReplicaStates {
-    /// By node id. The entries of `led` were moved out.
+    /// Reports by node id. Their `led` entries have been moved to the field below.
     nodes: BTreeMap<u64, NodeReport>,
     /// By partition id.
     led: HashMap<u64, LedPartition>,
@@ -77,23 +62,23 @@ impl ReplicaStates {
         led.sort_by_key(|partition| partition.uid);
         let led = led.into_iter().map(|partition| (partition.uid.partition_id, partition)).collect();
         let mut states = ReplicaStates { nodes, led, weakest: HashMap::new() };
-        let weakest = |topic: &PartitionInfo| {
+        let weakest = |partition: &PartitionInfo| {
             let healthy = |info: &SegmentInfo| {
-                let complete = info.replicas.iter().filter(|replica| !info.short.contains(&replica.node_id));
-                complete.filter(|replica| states.is_healthy(state, topic, replica)).count()
+                let complete = info.replicas.iter().filter(|replica| !info.incomplete.contains(&replica.node_id));
+                complete.filter(|replica| states.is_healthy(state, partition, replica)).count()
             };
-            let (_, sealed) = topic.segments.split_last()?;
-            Some((topic.id, sealed.iter().map(healthy).min()?))
+            let (_, sealed) = partition.segments.split_last()?;
+            Some((partition.id, sealed.iter().map(healthy).min()?))
         };
-        states.weakest = state.topics.values().filter_map(weakest).collect();
+        states.weakest = state.partitions.values().filter_map(weakest).collect();
         states
     }
 
     /// Returns whether the replica's disk exists and its current process reports no missing data in the partition.
-    fn is_healthy(&self, state: &State, topic: &PartitionInfo, replica: &Replica) -> bool {
+    fn is_healthy(&self, state: &State, partition: &PartitionInfo, replica: &Replica) -> bool {
         let incarnation_id = state.nodes.get(&replica.node_id).map(|node| node.incarnation_id);
         let report = self.nodes.get(&replica.node_id).filter(|report| Some(report.incarnation_id) == incarnation_id);
-        state.exists(replica) && report.is_some_and(|report| !report.lagging.contains(&topic.id))
+        state.exists(replica) && report.is_some_and(|report| !report.lagging.contains(&partition.id))
     }
 
     /// Returns the followers that lag in an open segment, or `None` if its leader has not reported on it.
@@ -101,34 +86,35 @@ impl ReplicaStates {
         self.led.get(&uid.partition_id).filter(|led| led.uid == uid).map(|led| led.lagging.as_slice())
     }
 
-    fn lags_in_open_segment(&self, topic: &PartitionInfo, node_id: u64) -> bool {
-        let uid = SegmentUid { partition_id: topic.id, number: topic.last().number };
+    fn lags_in_open_segment(&self, partition: &PartitionInfo, node_id: u64) -> bool {
+        let uid = SegmentUid { partition_id: partition.id, number: partition.last().number };
         self.lagging_followers(uid).is_some_and(|lagging| lagging.contains(&node_id))
     }
 
     /// Returns the node ids of a partition's in-sync replicas.
-    pub fn in_sync(&self, state: &State, topic: &PartitionInfo) -> Vec<u64> {
-        let healthy = topic.last().replicas.iter().filter(|replica| self.is_healthy(state, topic, replica));
+    pub fn in_sync(&self, state: &State, partition: &PartitionInfo) -> Vec<u64> {
+        let healthy = partition.last().replicas.iter().filter(|replica| self.is_healthy(state, partition, replica));
         let current =
-            healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(topic, *node_id));
-        current.take(self.weakest.get(&topic.id).copied().unwrap_or(usize::MAX)).collect()
+            healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(partition, *node_id));
+        current.take(self.weakest.get(&partition.id).copied().unwrap_or(usize::MAX)).collect()
     }
 
     /// Returns whether a partition has fewer in-sync replicas than it should have.
-    pub fn is_under_replicated(&self, state: &State, topic: &PartitionInfo) -> bool {
-        self.in_sync(state, topic).len() < state.wanted_copies(&topic.config)
+    pub fn is_under_replicated(&self, state: &State, partition: &PartitionInfo) -> bool {
+        self.in_sync(state, partition).len() < state.target_replicas(&partition.config)
     }
 
     /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
     pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: u64) -> Vec<&'a str> {
         let reported =
-            |topic: &PartitionInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&topic.id));
+            |partition: &PartitionInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&partition.id));
         // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
-        let is_replica = |topic: &PartitionInfo| {
-            topic.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica))
+        let is_replica = |partition: &PartitionInfo| {
+            partition.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica))
         };
-        let lags = |topic| reported(topic) || (self.lags_in_open_segment(topic, node_id) && is_replica(topic));
-        state.topics.iter().filter(|(_, topic)| lags(topic)).map(|(name, _)| name.as_str()).collect()
+        let lags =
+            |partition| reported(partition) || (self.lags_in_open_segment(partition, node_id) && is_replica(partition));
+        state.partitions.iter().filter(|(_, partition)| lags(partition)).map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns a partition's high watermark as its leader reported it.
@@ -140,20 +126,21 @@ impl ReplicaStates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::lifecycle::readiness::tests::{RUN_ID, cluster};
+    use crate::log::backlog::tests::{INCARNATION_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
     fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<u64, NodeReport>)) -> Vec<u64> {
-        let healthy = |node_id: &u64| (*node_id, NodeReport { incarnation_id: RUN_ID, ..NodeReport::default() });
+        let healthy =
+            |node_id: &u64| (*node_id, NodeReport { incarnation_id: INCARNATION_ID, ..NodeReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();
         change(&mut reports);
-        ReplicaStates::new(state, reports).in_sync(state, &state.topics["t"])
+        ReplicaStates::new(state, reports).in_sync(state, &state.partitions["t"])
     }
 
     #[test]
     fn a_replica_is_in_sync_only_if_neither_it_nor_its_leader_reports_a_lag() {
         let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
-        let partition_id = state.topics["t"].id;
+        let partition_id = state.partitions["t"].id;
         assert_eq!(in_sync(&state, |_| {}), [1, 2, 3]);
         assert_eq!(in_sync(&state, |reports| drop(reports.remove(&2))), [1, 3]);
         assert_eq!(in_sync(&state, |reports| reports.get_mut(&2).expect("exists").incarnation_id += 1), [1, 3]);
@@ -167,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weak_sealed_segment_on_other_nodes_shrinks_the_isr() {
+    fn an_under_replicated_sealed_segment_on_other_nodes_shrinks_the_isr() {
         assert_eq!(in_sync(&cluster(5, &[4, 5], &[1, 2, 3]), |_| {}), [1, 2]);
         assert_eq!(in_sync(&cluster(5, &[3, 4, 5], &[1, 2, 3]), |reports| drop(reports.remove(&5))), [1, 2]);
     }

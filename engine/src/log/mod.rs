@@ -1,14 +1,17 @@
-//! The log: topics as chains of segments, kept on several nodes.
+//! The replicated log. Each partition is a chain of segments, and each segment has its own replica set.
 //!
 //! ```text
-//! append ──▶ topic ──▶ store::Segment ──▶ disk
-//!                          └─▶ replication ──▶ other nodes
-//! read ────▶ topic ──▶ this node's copy, or calls ──▶ another node's
+//! append ──▶ partition ──▶ store::Segment ──▶ disk
+//!                              └─▶ replication ──▶ followers
+//! read ────▶ partition ──▶ the local replica, or rpc ──▶ a remote replica
 //!
-//! lifecycle: opens, closes, recovers, repairs and removes segments, as the metadata say
+//! lifecycle: opens, seals, recovers, repairs and deletes segments according to the metadata
 //! ```
 
 pub mod append;
+pub mod backlog;
+#[cfg(test)]
+mod golden;
 pub mod in_sync;
 pub mod lifecycle;
 pub mod partition;
@@ -30,13 +33,13 @@ use walrus_peer::Peers;
 use walrus_peer::pool::IdleConnections;
 use walrus_store::Store;
 
-use self::lifecycle::readiness::Backlog;
+use self::backlog::Backlog;
 use self::partition::Partition;
 use self::partition::producer_budget::ProducerBudget;
 use self::partition::reader::ReadBudget;
 use self::partition::registry::PartitionRegistry;
 use self::replication::leader::LedSegments;
-use self::replication::liveness::Silence;
+use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
 use self::replication::queue::ReplicaQueue;
 use self::replication::recoveries::Recoveries;
@@ -44,63 +47,60 @@ use crate::config::Config;
 use crate::error::BrokerError;
 use crate::shutdown::Shutdown;
 
-/// Reads of sealed segments at other nodes that are under way at a time.
+/// Maximum number of concurrent reads of sealed segments from other nodes.
 const FETCHES_MAX: usize = 64;
 
-/// What the rooms of the log share.
+/// The state that all modules of the log share.
 pub struct Log {
-    /// Settings.
     pub config: Config,
-    /// Records on this node.
+    /// Local segment storage.
     pub store: Store,
-    /// Topics, chains of segments, positions of groups.
+    /// The Raft-replicated metadata: partitions, their segments and cursors.
     pub metadata: Metadata,
-    /// May this node acknowledge now?
+    /// This node may acknowledge writes only while the lease is valid.
     pub lease: Lease,
     /// Connections to other nodes.
     pub peers: Peers,
-    /// The topics that this node knows of.
     pub partitions: Arc<PartitionRegistry>,
-    /// Bounds the memory of their producer tables.
+    /// Bounds the memory of the partitions' producer tables.
     pub producer_budget: ProducerBudget,
-    /// This node's copies of segments that are not sealed.
-    pub copies: Arc<LocalReplicas>,
-    /// Segments that this node leads and other nodes keep copies of.
+    /// The local replicas of unsealed segments.
+    pub replicas: Arc<LocalReplicas>,
+    /// The replicated segments that this node leads.
     pub led: Arc<LedSegments>,
-    /// Segments that this node recovers.
+    /// The segments that this node is recovering.
     pub recoveries: Recoveries,
-    /// What waits to be sent to other nodes, by node.
+    /// Outgoing replication queues by node id.
     pub queues: Mutex<HashMap<u64, Arc<ReplicaQueue>>>,
-    /// Connections that wait for the next [`calls::call`].
+    /// Idle connections for [`rpc::call`].
     pub idle: IdleConnections,
-    /// Nodes that answer no calls.
-    pub silence: Silence,
-    /// Turns to fetch records of sealed segments from other nodes: thousands of readers may want some at once, and their
-    /// memory is only counted once they have them.
+    /// Tracks the nodes that do not respond to requests.
+    pub liveness: Liveness,
+    /// Limits concurrent remote reads. Thousands of consumers may read at once, and their memory is charged only after
+    /// the records arrive.
     pub fetches: Semaphore,
     /// Memory for local reads and for decompression.
     pub read_budget: ReadBudget,
-    /// Metadata index with which the topics are in step.
+    /// The metadata index up to which the reconciler has updated the partitions.
     pub applied_here: watch::Sender<u64>,
-    /// Files that earlier runs left of removed segments are gone.
+    /// Set once the startup cleanup has deleted obsolete segment files.
     pub cleaned: AtomicBool,
     /// Segments that this node has yet to catch up with.
     pub backlog: Backlog,
-    /// How far the node has stopped.
     pub shutdown: Shutdown,
 }
 
 impl Log {
-    /// Puts the parts together. Nothing runs yet.
+    /// Creates the log. No task runs yet.
     pub fn new(config: Config, store: Store, metadata: Metadata) -> Self {
         let applied_here = watch::Sender::new(0);
-        metadata.followed_by(applied_here.subscribe());
+        metadata.track_reconciler(applied_here.subscribe());
         let partitions = Arc::<PartitionRegistry>::default();
         let me = Replica { node_id: config.node_id, disk_id: format!("{:032x}", store.disk_id()) };
         Log {
             producer_budget: ProducerBudget::new(config.producer_state_bytes),
             config,
-            copies: Arc::new(LocalReplicas::new(store.clone(), Arc::clone(&partitions), me)),
+            replicas: Arc::new(LocalReplicas::new(store.clone(), Arc::clone(&partitions), me)),
             store,
             lease: metadata.lease(),
             peers: metadata.peers(),
@@ -110,7 +110,7 @@ impl Log {
             recoveries: Recoveries::default(),
             queues: Mutex::default(),
             idle: IdleConnections::new(rpc::IDLE_MAX),
-            silence: Silence::default(),
+            liveness: Liveness::default(),
             fetches: Semaphore::new(FETCHES_MAX),
             read_budget: ReadBudget::default(),
             applied_here,
@@ -120,44 +120,45 @@ impl Log {
         }
     }
 
-    /// Disk id of the data directory, in hexadecimal.
+    /// Returns the data directory's disk id in hexadecimal.
     pub fn disk_id(&self) -> String {
-        self.copies.me.disk_id.clone()
+        self.replicas.me.disk_id.clone()
     }
 
-    /// Waits until the topics are in step with everything that is applied now.
-    pub async fn in_step(&self) {
+    /// Waits until the partitions reflect all metadata that this node has applied so far.
+    pub async fn wait_reconciled(&self) {
         let index = *self.metadata.applied().borrow();
         self.wait_applied(index).await;
     }
 
-    /// Waits until the topics are in step with the metadata at an index.
+    /// Waits until the partitions reflect the metadata up to `index`.
     pub async fn wait_applied(&self, index: u64) {
-        // An error cannot be: the sender lives as long as this.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.applied_here.subscribe().wait_for(|applied_here| *applied_here >= index).await;
     }
 
-    /// Returns once this node's topics hold everything that was committed before the call.
+    /// Waits until the partitions reflect all metadata that the cluster committed before this call.
     pub async fn catch_up(&self) -> Result<(), BrokerError> {
         self.metadata.catch_up().await?;
-        self.in_step().await;
+        self.wait_reconciled().await;
         Ok(())
     }
 
-    /// Is there nothing past the tail that this node has just looked at? Only the leader may say so, and
-    /// only if its lease runs *after* the look. A lease that runs again after a pause is younger than the
-    /// metadata that it came with, so these show whether the segment is still this run's own.
+    /// Returns true if this node is still the leader, so that no other node can have appended past its high watermark.
+    ///
+    /// Call this *after* reading the high watermark. A lease is renewed only after the metadata that came with it is
+    /// applied, so even after a pause, a valid lease means that the metadata shows who owns the segment.
     pub fn knows_tail(&self, partition: &Partition) -> bool {
-        let (at, run) = (partition.last_at(), self.metadata.incarnation_id());
+        let (at, incarnation_id) = (partition.last_at(), self.metadata.incarnation_id());
         let is_ours = |state: &State| {
             state.partition_by_id(at.uid.partition_id).is_some_and(|(_, info)| {
                 let last = info.last();
-                // While it is recovered, another node may open the next one at any moment.
+                // During a recovery, another node may open the next segment at any moment.
                 last.phase == Phase::Open
-                    && (last.number, last.epoch, last.leader_incarnation) == (at.uid.number, at.epoch, run)
+                    && (last.number, last.epoch, last.leader_incarnation) == (at.uid.number, at.epoch, incarnation_id)
             })
         };
-        self.lease.is_valid() && (injected_bugs::is_on(Bug::TailByLeaseAlone) || self.metadata.view(is_ours))
+        self.lease.is_valid() && (injected_bugs::is_on(Bug::HighWatermarkByLeaseOnly) || self.metadata.view(is_ours))
     }
 
     /// Returns true if the partition has no leader because its last segment is being recovered. Unlike a rollover, that
@@ -170,8 +171,7 @@ impl Log {
         })
     }
 
-    /// The topic of this name, or the refusal that says that there is none. Before it says so, this
-    /// node catches up with what was committed elsewhere.
+    /// Returns the partition with this name. Catches up with the cluster's metadata before reporting it as unknown.
     pub async fn partition(&self, name: &str) -> Result<Arc<Partition>, BrokerError> {
         if let Some(partition) = self.partitions.get(name) {
             return Ok(partition);

@@ -1,4 +1,4 @@
-//! Reading records from whichever node has them.
+//! Reads records from local or remote replicas, and searches them by timestamp.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -23,41 +23,47 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::memory::decompression::DecoderPermit;
 
-/// Bytes that a search looks at at a time.
+/// Number of bytes per read during a timestamp search.
 const SEARCH_BYTES: usize = 1 << 20;
-/// A node that holds records and has not answered for so long is left alone until the others were asked, too.
-const HOLDER_PATIENCE: Duration = Duration::from_millis(500);
+/// Timeout for the first attempt to read from a remote replica. After it, the other replicas are tried first.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// As [`read`], from whichever node has the records.
-pub async fn read_anywhere(log: &Arc<Log>, topic: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-    match read(&log.read_budget, topic, limits).await {
+/// Like [`read`], but falls back to other nodes for sealed segments.
+pub async fn read_anywhere(log: &Arc<Log>, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
+    match read(&log.read_budget, partition, limits).await {
         Err(ReadError::Elsewhere { number, sealed: true, rejection }) => {
-            read_elsewhere(log, topic, number, limits, rejection).await
+            read_elsewhere(log, partition, number, limits, rejection).await
         }
         result => result,
     }
 }
 
-/// Where to go on if the record at `offset` could not be read because it is damaged here, and no other copy reaches so far.
-/// `None`: another attempt may help.
-pub async fn behind_damage(log: &Arc<Log>, topic: &Partition, error: &ReadError, offset: Offset) -> Option<Offset> {
-    if !matches!(error, ReadError::Refused(rejection) if rejection.kind == ErrorKind::Corrupt) {
+/// Returns the offset after the corrupt records at `offset`, if no other replica reaches that far. Returns `None` if a
+/// retry may still succeed.
+pub async fn offset_after_corruption(
+    log: &Arc<Log>,
+    partition: &Partition,
+    error: &ReadError,
+    offset: Offset,
+) -> Option<Offset> {
+    if !matches!(error, ReadError::Rejected(rejection) if rejection.kind == ErrorKind::Corrupt) {
         return None;
     }
     let (number, segment, base_offset, offset) = {
-        let chain = topic.chain();
-        let (link, offset) = chain.locate(offset)?;
-        (link.number, link.segment.clone()?, link.base_offset, offset)
+        let chain = partition.chain();
+        let (entry, offset) = chain.locate(offset)?;
+        (entry.number, entry.segment.clone()?, entry.base_offset, offset)
     };
-    let find =
-        |state: &State| state.partition_by_id(topic.id)?.1.segments.iter().find(|info| info.number == number).cloned();
+    let find = |state: &State| {
+        state.partition_by_id(partition.id)?.1.segments.iter().find(|info| info.number == number).cloned()
+    };
     let info = log.metadata.view(find)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let index = offset - base_offset;
     for replica in info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id) {
-        let spec = segment_spec(topic.id, &topic.config(), &info).into();
+        let spec = segment_spec(partition.id, &partition.config(), &info).into();
         let ask = ReplicaRequest::Held { spec, disk_id: replica.disk_id.clone(), count };
-        // Whoever does not answer may have it.
+        // An unreachable replica may have the record.
         let Ok((ReplicaResponse::Held(held), _)) = call(log, replica.node_id, ask, &Bytes::new()).await else {
             return None;
         };
@@ -71,87 +77,90 @@ pub async fn behind_damage(log: &Arc<Log>, topic: &Partition, error: &ReadError,
     }
 }
 
-/// The first record whose time is `time_ms` or later, in milliseconds since 1970: its time and its offset.
+/// Returns the timestamp and offset of the first record at or after `time_ms`, in Unix milliseconds.
 pub async fn first_since(
     log: &Arc<Log>,
-    topic: &Arc<Partition>,
+    partition: &Arc<Partition>,
     time_ms: i64,
 ) -> Result<Option<(i64, Offset)>, BrokerError> {
-    let mut search = Search::begin(log, topic, time_ms);
+    let mut search = Search::begin(log, partition, time_ms);
     loop {
-        let read = match read_anywhere(log, topic, search.limits(topic).await).await {
-            // It has come to an end that is just moving on.
+        let read = match read_anywhere(log, partition, search.limits(partition).await).await {
+            // The search reached the open segment during a leader change.
             Err(ReadError::Elsewhere { sealed: false, rejection, .. }) if rejection.kind != ErrorKind::Corrupt => {
                 return Err(BrokerError::no_leader());
             }
             read => read?,
         };
-        if let ControlFlow::Break(found) = search.look_at(log, read).await {
+        if let ControlFlow::Break(found) = search.scan(log, read).await {
             return Ok(found);
         }
     }
 }
 
-/// A search for the first record of a time or later. Records bear the times that their producers gave them, so everything
-/// is read up to there, but for what was written too early to hold such a time:
+/// A search for the first record at or after a timestamp.
+///
+/// Producers choose the timestamps, so they are unordered and the search must scan. It skips the records that were
+/// appended too early to match, given how far producer clocks were ahead in each segment:
 ///
 /// ```text
 ///  segments      ░░░░░░░░░░ │ ░░░░░░░▓▓▓ │ ░░▓▓▓▓▓▓▓▓▓▓▓ … found
-///                left out     ▓ read: appended at `time_ms` − what producers were ahead there, or later
+///                ░ skipped    ▓ scanned: appended no earlier than `time_ms` minus the producers' lead
 /// ```
 pub struct Search {
     time_ms: i64,
     offset: Offset,
-    /// Where the segment ends that is being read.
+    /// End offset of the segment being scanned.
     end: Offset,
-    /// Those behind it.
+    /// The segments that remain to be scanned.
     left: VecDeque<Candidate>,
-    /// Has a decoder only while a read is repeated that needed one.
+    /// Holds a decoder only while a read that needed one is repeated.
     permit: DecoderPermit,
 }
 
 impl Search {
-    /// Looks for `time_ms`, in milliseconds since 1970.
-    pub fn begin(log: &Log, topic: &Partition, time_ms: i64) -> Self {
+    /// Starts a search for `time_ms`, in Unix milliseconds.
+    pub fn begin(log: &Log, partition: &Partition, time_ms: i64) -> Self {
         let since_ms = u64::try_from(time_ms).unwrap_or(0);
         let left = log.metadata.view(|state| {
-            let (_, info) = state.partition_by_id(topic.id)?;
+            let (_, info) = state.partition_by_id(partition.id)?;
             Some(Candidate::all(info, now_ms(), since_ms))
         });
         let mut left = left.unwrap_or_default();
         if let Some(last) = left.back_mut()
-            && let Some(open) = topic.led_segment().filter(|open| open.spec().uid.number == last.number)
+            && let Some(open) = partition.led_segment().filter(|open| open.spec().uid.number == last.number)
         {
             last.appended_ms = Candidate::appended_since(since_ms, Some(open.ahead_ms()));
         }
         Search { time_ms, offset: Offset::default(), end: Offset::default(), left, permit: DecoderPermit::default() }
     }
 
-    /// What to read next.
-    pub async fn limits(&mut self, topic: &Partition) -> Limits {
+    /// Returns the next read to perform.
+    pub async fn limits(&mut self, partition: &Partition) -> Limits {
         while self.offset >= self.end
             && let Some(next) = self.left.pop_front()
         {
             self.end = next.end;
             self.offset = self.offset.max(next.base_offset);
             if self.offset >= self.end {
-                // It was read together with the one before.
+                // The previous read already covered this segment.
                 continue;
             }
-            let Some(segment) = topic.segment(next.number) else { continue };
-            // If it cannot be told, its records will say why.
+            let Some(segment) = partition.segment(next.number) else { continue };
+            // After an error, scan from the start of the segment. That read reports any lasting problem.
             let first = exec::spawn_blocking(move || segment.first_since(next.appended_ms)).await;
             let first = next.base_offset + first.ok().and_then(Result::ok).unwrap_or_default();
-            // What is not committed yet cannot be read.
-            self.offset = self.offset.max(first.min(topic.tail()));
+            // Uncommitted records are not readable.
+            self.offset = self.offset.max(first.min(partition.tail()));
         }
-        let offset = self.offset.max(topic.bounds().0);
+        let offset = self.offset.max(partition.bounds().0);
         let (max_records, max_bytes, form) = (u64::MAX, SEARCH_BYTES, RecordFormat::Kafka);
         Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form }
     }
 
-    /// Looks at what was read. `Break`: the time and the offset of the record, or there is none.
-    pub async fn look_at(&mut self, log: &Log, read: Read) -> ControlFlow<Option<(i64, Offset)>> {
+    /// Scans the result of a read. Returns `Break` with the timestamp and offset of the match, or with `None` at the
+    /// end of the log.
+    pub async fn scan(&mut self, log: &Log, read: Read) -> ControlFlow<Option<(i64, Offset)>> {
         if read.count == 0 {
             return ControlFlow::Break(None);
         }
@@ -177,9 +186,10 @@ impl Search {
     }
 }
 
-/// The first record of a batch whose time is `time_ms` or later. If the batch cannot be uncompressed, that is its first.
+/// Returns the first record of a batch at or after `time_ms`. A batch that cannot be decompressed matches at its first
+/// offset.
 fn first_in_batch(
-    head: &kafka::Head,
+    head: &kafka::Header,
     batch: &[u8],
     time_ms: i64,
     decoder: &mut kafka::Decoder,
@@ -196,60 +206,61 @@ fn first_in_batch(
     }
 }
 
-/// Reads a sealed segment that this node has no sound copy of. If it should have one, it is mended.
+/// Reads a sealed segment from another node. If the local replica is corrupt, schedules its repair.
 pub async fn read_elsewhere(
     log: &Arc<Log>,
-    topic: &Partition,
+    partition: &Partition,
     number: u64,
     limits: Limits,
     rejection: BrokerError,
 ) -> Result<Read, ReadError> {
-    let read = read_sealed(log, topic, number, limits).await?;
-    // What is merely missing, the regular repair fetches.
+    let read = read_sealed(log, partition, number, limits).await?;
+    // Repair finds missing records by itself, so only corruption is reported.
     if read.is_some()
         && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
-        && let Some(link) = topic.chain().segments.iter().find(|link| link.number == number)
-        && link.segment.is_some()
+        && let Some(entry) = partition.chain().segments.iter().find(|entry| entry.number == number)
+        && entry.segment.is_some()
     {
-        let index = limits.offset.since(link.base_offset);
-        log.copies.note_damage(SegmentUid { partition_id: topic.id, number }, index);
+        let index = limits.offset.since(entry.base_offset);
+        log.replicas.record_corruption(SegmentUid { partition_id: partition.id, number }, index);
     }
-    read.ok_or(ReadError::Refused(rejection))
+    read.ok_or(ReadError::Rejected(rejection))
 }
 
-/// Reads records of a sealed segment from any other node that has them; `None` if none answers.
+/// Reads a sealed segment from any other replica. Returns `None` if none returns records.
 async fn read_sealed(
     log: &Arc<Log>,
-    topic: &Partition,
+    partition: &Partition,
     number: u64,
     limits: Limits,
 ) -> Result<Option<Read>, ReadError> {
-    // An error cannot be: nobody closes it.
+    // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
     let replicas: Vec<Replica> = log.metadata.view(|state| {
-        let segments = state.partition_by_id(topic.id).map(|(_, info)| info.segments.as_slice()).unwrap_or_default();
+        let segments =
+            state.partition_by_id(partition.id).map(|(_, info)| info.segments.as_slice()).unwrap_or_default();
         let segment = segments.iter().find(|segment| segment.number == number);
         segment.map(|segment| segment.replicas.clone()).unwrap_or_default()
     });
     let index = *log.metadata.applied().borrow();
-    let fetch = ReplicaRequest::Records { partition_id: topic.id, limits, index };
+    let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index };
     let mut to_ask: Vec<u64> = replicas.iter().map(|replica| replica.node_id).collect();
     to_ask.retain(|node_id| *node_id != log.config.node_id);
-    to_ask.sort_by_key(|node_id| log.silence.is_recent(*node_id));
-    // The second time for as long as it takes.
-    for patience in [HOLDER_PATIENCE, Duration::MAX] {
+    to_ask.sort_by_key(|node_id| log.liveness.failed_recently(*node_id));
+    // The second pass retries the slow nodes without the short timeout.
+    for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
             let nothing = Bytes::new();
             let asked = call(log, node_id, fetch.clone(), &nothing);
-            match tokio::time::timeout(patience, asked).await {
+            match tokio::time::timeout(timeout, asked).await {
                 Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
                     return Ok(Some(Read { next_offset, count, chunks: vec![records] }));
                 }
                 Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
                 Ok(_) => {}
-                // It may be paused, or just slow.
+                // The node may be paused or merely slow.
                 Err(_) => {
-                    log.silence.note(node_id, false);
+                    log.liveness.record(node_id, false);
                     to_ask.push(node_id);
                 }
             }

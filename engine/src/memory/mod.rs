@@ -1,4 +1,4 @@
-//! Budgets of memory, for all connections together, and read buffers to reuse.
+//! Memory budgets shared by all connections, and a pool of reusable read buffers.
 
 pub mod decompression;
 
@@ -8,35 +8,35 @@ use std::sync::{Arc, Mutex};
 
 use walrus_common::platform::lock::lock;
 
-/// Least length of a read buffer while memory is scarce: many clients may wait with a small request in theirs, for a leader
-/// say, and others are to be heard meanwhile.
-const SCARCE_BYTES: usize = 16 << 10;
-/// Read buffers that are kept for reuse.
-const FREE_MAX: usize = 64;
+/// Size of new read buffers while memory is scarce. Many clients may each hold a buffer with a small request that
+/// waits, for example for a leader, and the broker must still be able to read from the others.
+const SCARCE_BUFFER_BYTES: usize = 16 << 10;
+/// Maximum number of read buffers kept for reuse.
+const FREE_BUFFERS_MAX: usize = 64;
 
-/// The budget and the free read buffers.
+/// A limit on the total size of reservations and buffers.
 pub struct MemoryBudget {
     read_bytes: usize,
     limit_bytes: usize,
     used_bytes: AtomicUsize,
-    /// What somebody has beyond the limit.
-    beyond_bytes: AtomicUsize,
+    /// Size of the one buffer that may exceed the limit, or 0. See [`MemoryBudget::try_take_overdraft`].
+    overdraft_bytes: AtomicUsize,
     free: Mutex<Vec<Vec<u8>>>,
 }
 
 impl MemoryBudget {
-    /// Buffers of `read_bytes` each; all memory together below `limit_bytes`, but for one [`Buffer`] at a time.
+    /// Creates a budget of `limit_bytes` whose read buffers normally have `read_bytes` each.
     pub fn new(read_bytes: usize, limit_bytes: usize) -> Self {
-        let (used_bytes, beyond_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        MemoryBudget { read_bytes, limit_bytes, used_bytes, beyond_bytes, free: Mutex::new(Vec::new()) }
+        let (used_bytes, overdraft_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        MemoryBudget { read_bytes, limit_bytes, used_bytes, overdraft_bytes, free: Mutex::new(Vec::new()) }
     }
 
-    /// Bytes handed out now.
+    /// Returns the bytes in use, including the overdraft.
     pub fn used_bytes(&self) -> usize {
-        self.used_bytes.load(Ordering::Relaxed) + self.beyond_bytes.load(Ordering::Relaxed)
+        self.used_bytes.load(Ordering::Relaxed) + self.overdraft_bytes.load(Ordering::Relaxed)
     }
 
-    /// Is more than half of it handed out?
+    /// Returns true if more than half of the budget is in use.
     pub fn is_scarce(&self) -> bool {
         self.used_bytes() > self.limit_bytes / 2
     }
@@ -48,24 +48,24 @@ impl MemoryBudget {
         self.used_bytes() + bytes <= self.limit_bytes / 2
     }
 
-    /// Sets `bytes` of the budget aside, if it has that much left.
+    /// Reserves `bytes`. Returns `None` if that would exceed the limit.
     pub fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let taken = self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
             let used = used + bytes;
             (used <= self.limit_bytes).then_some(used)
         });
-        taken.ok().map(|_| Reservation { buffers: Arc::clone(self), bytes, is_beyond: false })
+        taken.ok().map(|_| Reservation { budget: Arc::clone(self), bytes, is_overdraft: false })
     }
 
     /// Reserves `bytes` even if that exceeds the limit, for state that already exists and cannot be rejected.
     pub fn force_reserve(self: &Arc<Self>, bytes: usize) -> Reservation {
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Reservation { buffers: Arc::clone(self), bytes, is_beyond: false }
+        Reservation { budget: Arc::clone(self), bytes, is_overdraft: false }
     }
 
-    /// A buffer of at least `min_bytes`, if the budget allows it.
+    /// Returns a read buffer of at least `min_bytes`, if the budget allows it.
     pub fn try_take(self: &Arc<Self>, min_bytes: usize) -> Option<Buffer> {
-        let usual = if self.is_scarce() { self.read_bytes.min(SCARCE_BYTES) } else { self.read_bytes };
+        let usual = if self.is_scarce() { self.read_bytes.min(SCARCE_BUFFER_BYTES) } else { self.read_bytes };
         self.try_take_exact(min_bytes.max(usual))
     }
 
@@ -73,16 +73,17 @@ impl MemoryBudget {
     pub fn try_take_exact(self: &Arc<Self>, length: usize) -> Option<Buffer> {
         let reservation = self.try_reserve(length)?;
         let reused = if length == self.read_bytes { self.lock_free().pop() } else { None };
-        // Zeroed once; later uses overwrite it.
+        // Only new buffers are zeroed. A reused one still holds old data, which reads overwrite.
         Some(Buffer { bytes: reused.unwrap_or_else(|| vec![0; length]), reservation })
     }
 
-    /// A buffer of `bytes`, more than none, beyond the budget; only one may have such a buffer at a time. It is for those who
-    /// have to finish before they give back what they hold, and would wait for each other for ever if what is left of the
-    /// budget is too little for each of them.
-    pub fn try_take_beyond(self: &Arc<Self>, bytes: usize) -> Option<Buffer> {
-        self.beyond_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
-        let reservation = Reservation { buffers: Arc::clone(self), bytes, is_beyond: true };
+    /// Returns a buffer of `bytes` (above 0) outside the budget, or `None` if another such buffer exists.
+    ///
+    /// This prevents a deadlock: connections with partial frames release their memory only when the frame is complete,
+    /// and the rest of the budget may be too small for any of them.
+    pub fn try_take_overdraft(self: &Arc<Self>, bytes: usize) -> Option<Buffer> {
+        self.overdraft_bytes.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed).ok()?;
+        let reservation = Reservation { budget: Arc::clone(self), bytes, is_overdraft: true };
         Some(Buffer { bytes: vec![0; bytes], reservation })
     }
 
@@ -91,15 +92,14 @@ impl MemoryBudget {
     }
 }
 
-/// A part of the budget; given back when dropped.
+/// A share of a [`MemoryBudget`], released on drop.
 pub struct Reservation {
-    buffers: Arc<MemoryBudget>,
+    budget: Arc<MemoryBudget>,
     bytes: usize,
-    is_beyond: bool,
+    is_overdraft: bool,
 }
 
 impl Reservation {
-    /// How much it is.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -107,12 +107,12 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let counted = if self.is_beyond { &self.buffers.beyond_bytes } else { &self.buffers.used_bytes };
+        let counted = if self.is_overdraft { &self.budget.overdraft_bytes } else { &self.budget.used_bytes };
         counted.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-/// A buffer of fixed length, counted in the budget.
+/// A fixed-length buffer that counts against a [`MemoryBudget`].
 pub struct Buffer {
     bytes: Vec<u8>,
     reservation: Reservation,
@@ -134,10 +134,10 @@ impl DerefMut for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let buffers = &self.reservation.buffers;
-        if self.bytes.len() == buffers.read_bytes {
-            let mut free = buffers.lock_free();
-            if free.len() < FREE_MAX {
+        let budget = &self.reservation.budget;
+        if self.bytes.len() == budget.read_bytes {
+            let mut free = budget.lock_free();
+            if free.len() < FREE_BUFFERS_MAX {
                 free.push(std::mem::take(&mut self.bytes));
             }
         }
@@ -150,36 +150,36 @@ mod tests {
 
     #[test]
     fn buffers_are_small_while_memory_is_scarce() {
-        let buffers = Arc::new(MemoryBudget::new(256 << 10, 1 << 20));
-        let taken: Vec<Buffer> = (0..5).map(|_| buffers.try_take(1).expect("there is room")).collect();
+        let budget = Arc::new(MemoryBudget::new(256 << 10, 1 << 20));
+        let taken: Vec<Buffer> = (0..5).map(|_| budget.try_take(1).expect("fits")).collect();
         let lengths: Vec<usize> = taken.iter().map(|buffer| buffer.len() >> 10).collect();
         assert_eq!(lengths, [256, 256, 256, 16, 16]);
-        assert_eq!(buffers.try_take(20 << 10).expect("there is room").len(), 20 << 10);
+        assert_eq!(budget.try_take(20 << 10).expect("fits").len(), 20 << 10);
     }
 
     #[test]
-    fn the_budget_is_never_exceeded_and_comes_back() {
-        let buffers = Arc::new(MemoryBudget::new(100, 250));
-        let first = buffers.try_take(1).expect("fits");
-        let second = buffers.try_take(150).expect("fits exactly");
-        assert_eq!((first.len(), second.len(), buffers.used_bytes()), (100, 150, 250));
-        assert!(buffers.try_take(1).is_none());
+    fn the_budget_is_never_exceeded_and_is_released_on_drop() {
+        let budget = Arc::new(MemoryBudget::new(100, 250));
+        let first = budget.try_take(1).expect("fits");
+        let second = budget.try_take(150).expect("fits exactly");
+        assert_eq!((first.len(), second.len(), budget.used_bytes()), (100, 150, 250));
+        assert!(budget.try_take(1).is_none());
         drop(second);
-        assert!(buffers.try_reserve(150).is_some());
+        assert!(budget.try_reserve(150).is_some());
         drop(first);
-        assert_eq!(buffers.used_bytes(), 0);
+        assert_eq!(budget.used_bytes(), 0);
     }
 
     #[test]
-    fn one_at_a_time_may_go_beyond_the_budget() {
-        let buffers = Arc::new(MemoryBudget::new(100, 250));
-        let within = buffers.try_take(250).expect("fits");
-        let beyond = buffers.try_take_beyond(300).expect("the first one");
-        assert!(buffers.try_take_beyond(1).is_none());
-        assert_eq!((beyond.len(), buffers.used_bytes()), (300, 550));
+    fn only_one_overdraft_buffer_exists_at_a_time() {
+        let budget = Arc::new(MemoryBudget::new(100, 250));
+        let within = budget.try_take(250).expect("fits");
+        let overdraft = budget.try_take_overdraft(300).expect("no other overdraft exists");
+        assert!(budget.try_take_overdraft(1).is_none());
+        assert_eq!((overdraft.len(), budget.used_bytes()), (300, 550));
         drop(within);
-        assert!(buffers.try_take(250).is_some(), "the budget is there for the others");
-        drop(beyond);
-        assert!(buffers.try_take_beyond(1).is_some());
+        assert!(budget.try_take(250).is_some(), "the overdraft does not use the budget");
+        drop(overdraft);
+        assert!(budget.try_take_overdraft(1).is_some());
     }
 }

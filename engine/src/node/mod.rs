@@ -1,8 +1,9 @@
-//! One node: puts the parts together, starts them in order, and stops them in the reverse order.
+//! Assembles a node from its parts, starts them in order and stops them in reverse order.
 //!
 //! ```text
-//! start   store (lock, files) → metadata → topics in step with it → listen → serve
-//! stop    leadership handed over → no new requests → owed replies sent → cursors committed → other nodes → metadata → store flushed
+//! start   open the store → open the metadata → open the partitions → serve clients
+//! stop    hand over leadership → stop reading requests → send pending replies → commit cursors
+//!         → stop serving peers → stop the metadata → fsync the store
 //! ```
 
 #[cfg(feature = "sim")]
@@ -33,45 +34,44 @@ use crate::log::lifecycle::{
 use crate::server::peers;
 use crate::{admin, broker, server};
 
-/// Longest wait, at a stop, for other nodes to take over what this one leads.
-const LEAVE_TIME: Duration = Duration::from_secs(5);
+/// How long a stopping node waits for other nodes to take over its partitions.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that fails sooner than this after its start would fail again.
-const WORKED: Duration = Duration::from_secs(10);
+/// Minimum uptime for an automatic restart. A node that fails sooner would probably fail again.
+const RESTART_MIN_UPTIME: Duration = Duration::from_secs(10);
 
-/// How long tasks of a node that has ended may still hold its data directory.
-const LET_GO: Duration = Duration::from_secs(10);
+/// How long a restart waits for tasks of the stopped node to release the data directory.
+const DIRECTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a node does not start, or ends.
+/// The reason why a node failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// A setting cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The data directory cannot be used.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The metadata cannot be used.
+    /// The metadata cannot be opened, or Raft has failed.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// A port cannot be used.
+    /// A port cannot be bound.
     #[error("cannot listen on {address}: {error}; choose another {flags}")]
     Listen {
-        /// The flags that choose it.
+        /// The flags that set the address.
         flags: &'static str,
-        /// `host:port` as it was asked for.
+        /// The configured `host:port`.
         address: String,
-        /// What the system said.
         error: std::io::Error,
     },
-    /// The start was broken off.
-    #[error("the start was given up")]
+    /// Start-up was interrupted.
+    #[error("start-up was aborted")]
     Aborted,
 }
 
-/// A running node. Stop it with [`Node::stop`]; a node that is merely dropped stops like a
-/// process that is killed, and loses nothing that it acknowledged.
+/// A running node. Stop it with [`Node::stop`]. Dropping it is like killing the process: the shutdown is not graceful,
+/// but no acknowledged record is lost.
 pub struct Node {
     broker: Arc<Broker>,
     address: SocketAddr,
@@ -79,46 +79,46 @@ pub struct Node {
     peer_address: String,
     /// Tasks that serve clients.
     tasks: Vec<JoinHandle<()>>,
-    /// Tasks that other nodes, and the tasks above, depend on, and the admin port.
+    /// Tasks that stop last: those that peers and `tasks` depend on, and the admin port.
     internal: Vec<JoinHandle<()>>,
 }
 
-/// How long a member of a cluster waits before it serves without a lease.
-const READY_PATIENCE: Duration = Duration::from_secs(2);
-/// Before what earlier runs have left is removed again, if that failed.
-const CLEAN_AGAIN: Duration = Duration::from_secs(1);
+/// How long a cluster member waits to become ready before it starts to serve clients without a lease.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between attempts to remove the leftovers of earlier incarnations.
+const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Recovers the data directory and begins to serve.
+    /// Recovers the data directory and starts serving.
     pub async fn start(config: Config) -> Result<Node, NodeError> {
         Self::start_on(config, Platform::default()).await
     }
 
-    /// As [`Node::start`], on a machine with other parts.
-    pub async fn start_on(config: Config, machine: Platform) -> Result<Node, NodeError> {
+    /// Like [`Node::start`], but with the given disk and clock, so that tests can inject faults.
+    pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
         config.validate()?;
         let address = host_port(&config.client_host, config.client_port);
-        // Before the recovery, which may take long: a taken port is found at once. Clients that
-        // come early wait in the backlog.
+        // Bind before recovery, which may take long, so that a port conflict is reported at once. Early clients wait in
+        // the listen backlog.
         let flags = "--client-host or --client-port";
-        let cannot = |error| NodeError::Listen { flags, address: address.clone(), error };
-        let listener = net::bind(&address).await.map_err(cannot)?;
-        let local = listener.local_addr().map_err(cannot)?;
+        let listen_error = |error| NodeError::Listen { flags, address: address.clone(), error };
+        let listener = net::bind(&address).await.map_err(listen_error)?;
+        let local = listener.local_addr().map_err(listen_error)?;
         let admin = open_admin_port(&config).await?;
         let peer_listener = bind_peers(&config).await?;
         let starting = async {
             match &admin {
-                Some((listener, _)) => admin::starting(listener).await,
+                Some((listener, _)) => admin::serve_while_starting(listener).await,
                 None => std::future::pending().await,
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, machine, local, peer_listener) => opened?,
+            opened = open(config, platform, local, peer_listener) => opened?,
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
-        say_limits(&broker);
-        say_address(&broker.log.config.client_address(local), &broker.log.metadata.peer_address());
+        log_limits(&broker);
+        warn_if_advertising_loopback(&broker.log.config.client_address(local), &broker.log.metadata.peer_address());
         let mut internal = vec![
             tokio::spawn(reconciler::run(Arc::clone(&broker.log))),
             tokio::spawn(watchdog::run(Arc::clone(&broker.log))),
@@ -133,19 +133,19 @@ impl Node {
             admin_address = Some(address);
             tracing::info!("status page: http://{address}/");
         }
-        // A node alone is ready in a moment, and nobody else could serve meanwhile. A member of a
-        // cluster may have to wait for others: until then it says so, and serves what it can.
-        let settled = tokio::spawn(settle(Arc::clone(&broker), local));
+        // A single node becomes ready quickly, so wait for that. A cluster member may depend on other nodes: after a
+        // timeout it logs the reason and serves what it can.
+        let initialized = tokio::spawn(initialize_or_abort(Arc::clone(&broker), local));
         let alone = broker.log.metadata.view(|state| match state.nodes.len() {
-            // A node that has just been let in knows of nobody yet, itself included.
+            // A node that has just joined has no metadata yet, not even about itself.
             0 => broker.log.config.join.is_empty(),
             nodes => nodes == 1,
         });
-        let patience = if alone { Duration::MAX } else { READY_PATIENCE };
-        if let Ok(settled) = tokio::time::timeout(patience, settled).await {
-            settled.unwrap_or(Err(NodeError::Aborted))?;
+        let timeout = if alone { Duration::MAX } else { READY_TIMEOUT };
+        if let Ok(initialized) = tokio::time::timeout(timeout, initialized).await {
+            initialized.unwrap_or(Err(NodeError::Aborted))?;
         } else {
-            let reason = status::not_ready(&broker).unwrap_or("topics are being opened");
+            let reason = status::not_ready(&broker).unwrap_or("partitions are being opened");
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
@@ -160,35 +160,34 @@ impl Node {
         Ok(Node { broker, address: local, admin_address, peer_address, tasks, internal })
     }
 
-    /// Where clients connect; useful with port 0.
+    /// Returns the bound address of the client port, which is useful with port 0.
     pub fn client_address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where the admin port is, if there is one.
+    /// Returns the bound address of the admin port, if it is enabled.
     pub fn admin_address(&self) -> Option<SocketAddr> {
         self.admin_address
     }
 
-    /// Where other nodes connect; useful with port 0.
+    /// Returns the address that other nodes connect to.
     pub fn peer_address(&self) -> &str {
         &self.peer_address
     }
 
-    /// What its parts share.
     #[cfg(test)]
     pub(crate) fn broker(&self) -> &Arc<Broker> {
         &self.broker
     }
 
-    /// A look into it.
+    /// Returns a handle through which the simulation inspects this node.
     #[cfg(feature = "sim")]
     pub fn probe(&self) -> probe::Probe {
         probe::Probe::new(&self.broker)
     }
 
-    /// Returns when the node cannot go on, and must be stopped: its cluster has found that its disk was lost, or
-    /// ([`MetadataError::Raft`]) Raft has given up, which another start mends.
+    /// Completes when the node cannot continue and must be stopped. Either the cluster has declared its disk lost, or
+    /// Raft has stopped ([`MetadataError::Raft`]), which a restart fixes.
     pub async fn failed(&self) -> MetadataError {
         tokio::select! {
             error = self.broker.log.metadata.claimed() => error,
@@ -196,7 +195,8 @@ impl Node {
         }
     }
 
-    /// Hands over what this node leads, while it still serves: its clients' requests are passed on.
+    /// Hands over the partitions that this node leads. It keeps serving meanwhile, and forwards requests to the new
+    /// leaders.
     async fn leave(&self) {
         if self.broker.log.metadata.view(|state| state.nodes.len() <= 1) {
             return;
@@ -205,38 +205,38 @@ impl Node {
         let left = async {
             loop {
                 let led: Vec<_> =
-                    self.broker.log.partitions.all().into_iter().filter(|topic| topic.is_led_here()).collect();
+                    self.broker.log.partitions.all().into_iter().filter(|partition| partition.is_led_here()).collect();
                 if led.is_empty() {
                     return;
                 }
                 rollover::hand_over(&self.broker.log, led).await;
-                self.broker.log.in_step().await;
+                self.broker.log.wait_reconciled().await;
             }
         };
-        // Without a lease there is no other node that could take over.
-        let cut_off = async {
+        // Without a lease this node cannot reach a majority, so the handover cannot succeed.
+        let lease_expired = async {
             while self.broker.log.lease.is_valid() {
-                tokio::time::sleep(broker::TRY_AGAIN).await;
+                tokio::time::sleep(broker::RETRY_INTERVAL).await;
             }
         };
         let in_time = async {
             tokio::select! {
                 () = left => true,
-                () = cut_off => false,
+                () = lease_expired => false,
             }
         };
-        if !tokio::time::timeout(LEAVE_TIME, in_time).await.unwrap_or(false) {
-            tracing::warn!("some topics could not be handed over; the others will recover them");
+        if !tokio::time::timeout(HANDOVER_TIMEOUT, in_time).await.unwrap_or(false) {
+            tracing::warn!("failed to hand over some partitions; the other nodes will recover them");
         }
     }
 
-    /// Stops: what was acknowledged is flushed, and reader positions are committed.
+    /// Stops gracefully: hands over leadership, commits cursors and fsyncs all acknowledged records.
     pub async fn stop(self) {
         self.leave().await;
-        self.broker.log.metadata.resign().await;
+        self.broker.log.metadata.transfer_leadership().await;
         self.broker.log.shutdown.stop();
         for task in self.tasks {
-            // A task that panicked has said so; the others still want to be stopped.
+            // A panic has already been reported, and the remaining tasks must still be stopped.
             let _ = task.await;
         }
         commit_moved(&self.broker.groups).await;
@@ -253,30 +253,30 @@ impl Node {
     }
 }
 
-/// How many clients there is room for; a warning if that is less than was asked for.
-fn say_limits(broker: &Broker) {
+/// Logs the connection limit, as a warning if the file descriptor limit keeps it below `--max-connections`.
+fn log_limits(broker: &Broker) {
     let (descriptors, connections_max) = (fd_limit::limit(), broker.connections_max);
     if connections_max < broker.log.config.max_connections {
         tracing::warn!(
             descriptors,
             connections_max,
-            "fewer clients than --max-connections can connect; raise the limit of open files (ulimit -Hn, LimitNOFILE=)"
+            "the open file limit allows fewer clients than --max-connections; raise it (ulimit -Hn, LimitNOFILE=)"
         );
     } else {
         tracing::info!(descriptors, connections_max, "limits");
     }
 }
 
-/// Clients of Kafka go where the nodes are said to be.
-fn say_address(address: &str, peer_address: &str) {
+/// Warns if a node that peers reach over the network advertises a loopback address, which Kafka clients would use.
+fn warn_if_advertising_loopback(address: &str, peer_address: &str) {
     let is_local = |address: &str| {
         address.starts_with("localhost:") || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
     };
     if is_local(address) && !is_local(peer_address) {
         tracing::warn!(
             address,
-            "Kafka's clients on other machines will look for this node on their own; \
-             --client-host 0.0.0.0 (or an address of this machine) lets them in"
+            "the advertised client address is loopback, so Kafka clients on other machines cannot connect; \
+             set --client-host to 0.0.0.0 or to an address of this machine"
         );
     }
 }
@@ -289,13 +289,13 @@ async fn open_admin_port(config: &Config) -> Result<Option<(TcpListener, SocketA
     listening.map(Some).map_err(|error| NodeError::Listen { flags, address, error })
 }
 
-/// The port for other nodes. A node that is told of no cluster does without if it is taken.
+/// Binds the peer port. Without `--join`, a failure is only a warning, because a single node does not need the port.
 async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeError> {
     let address = host_port(&config.raft_host, config.raft_port);
     match net::bind_detached(&address).await {
         Ok(listener) => Ok(Some(listener)),
         Err(error) if config.join.is_empty() => {
-            tracing::warn!(port = config.raft_port, %error, "no other node can join this one: the port for nodes cannot be used");
+            tracing::warn!(port = config.raft_port, %error, "failed to bind the peer port; no other node can join this one");
             Ok(None)
         }
         Err(error) => Err(NodeError::Listen { address, flags: "--raft-host or --raft-port", error }),
@@ -304,17 +304,17 @@ async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeErr
 
 async fn open(
     config: Config,
-    machine: Platform,
+    platform: Platform,
     client_address: SocketAddr,
     peer_listener: Option<DetachedListener>,
 ) -> Result<(Broker, PeerListener), NodeError> {
     let store_config = config.store_config();
-    let store = exec::spawn_blocking(move || Store::begin(store_config, machine.disk)).await;
+    let store = exec::spawn_blocking(move || Store::begin(store_config, platform.disk)).await;
     let store = store.map_err(|_| NodeError::Aborted)??;
     let port = peer_listener.as_ref().and_then(|listener| listener.local_addr().ok());
     let setup = Setup {
         dir: config.data_dir.join("metadata"),
-        clock: machine.clock,
+        clock: platform.clock,
         health: Arc::clone(store.health()),
         node_id: config.node_id,
         disk_id: format!("{:032x}", store.disk_id()),
@@ -323,7 +323,7 @@ async fn open(
         client_address: config.client_address(client_address),
         join: config.join.clone(),
         address_is_known: config.raft_port != 0,
-        mark: store.mark(),
+        stamp: store.stamp(),
         member: store.member(),
         election_ms: ELECTION_MS,
     };
@@ -333,52 +333,52 @@ async fn open(
     Ok((Broker::new(Log::new(config, store, metadata)), data_connections))
 }
 
-/// Gets ready, unless the node is stopped before.
-async fn settle(broker: Arc<Broker>, local: SocketAddr) -> Result<(), NodeError> {
-    let settled = tokio::select! {
-        settled = get_ready(&broker) => settled,
+/// Runs [`initialize`] and logs the result, unless the node is stopped first.
+async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(), NodeError> {
+    let initialized = tokio::select! {
+        initialized = initialize(&broker) => initialized,
         () = broker.log.shutdown.stopped() => return Err(NodeError::Aborted),
     };
-    match &settled {
+    match &initialized {
         Ok(()) => {
-            let (backend, topics) = (broker.log.store.backend(), broker.log.partitions.all().len());
-            tracing::info!(address = %local, backend, topics, "ready");
+            let (backend, partitions) = (broker.log.store.backend(), broker.log.partitions.all().len());
+            tracing::info!(address = %local, backend, partitions, "ready");
         }
-        Err(error) => tracing::error!(%error, "the node does not get ready"),
+        Err(error) => tracing::error!(%error, "failed to initialize the node"),
     }
-    settled
+    initialized
 }
 
-/// Waits until the cluster knows this run, and until the topics are in step with the metadata. A
-/// node alone also waits until what an earlier run left open is recovered.
-async fn get_ready(broker: &Arc<Broker>) -> Result<(), NodeError> {
+/// Waits until the cluster has registered this incarnation and the partitions reflect the metadata, then removes the
+/// leftovers of earlier incarnations. A single node also waits until its unsealed segments are recovered.
+async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
     let caught_up = broker.log.metadata.ready().await;
-    broker.log.in_step().await;
+    broker.log.wait_reconciled().await;
     let alone = broker.log.metadata.view(|state| state.nodes.len() <= 1);
     if alone {
-        for topic in broker.log.partitions.all() {
-            topic.wait_writable().await;
+        for partition in broker.log.partitions.all() {
+            partition.wait_writable().await;
         }
     }
-    broker.settled.store(true, Ordering::Relaxed);
+    broker.initialized.store(true, Ordering::Relaxed);
     loop {
         let cleaner = Arc::clone(broker);
         let cleaned = exec::spawn_blocking(move || removal::remove_leftovers(&cleaner.log, caught_up)).await;
         match cleaned.map_err(|_| NodeError::Aborted)? {
             Ok(()) => break,
-            // Nobody else could serve meanwhile: its operator is to know.
+            // On a single node, fail the start so that the operator notices.
             Err(error) if alone => return Err(error.into()),
-            // Repairs wait for it, too.
-            Err(error) => tracing::warn!(%error, "what earlier runs have left could not be removed yet"),
+            // Keep trying, because replica repair waits for this cleanup.
+            Err(error) => tracing::warn!(%error, "failed to remove the leftovers of earlier incarnations; retrying"),
         }
-        tokio::time::sleep(CLEAN_AGAIN).await;
+        tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
     }
     broker.log.cleaned.store(true, Ordering::Release);
     Ok(())
 }
 
-/// Runs a node until SIGTERM or SIGINT (Ctrl-C). A node that cannot go on after it has worked for a while is
-/// started anew.
+/// Runs a node until SIGTERM or SIGINT (Ctrl-C). If Raft fails after `RESTART_MIN_UPTIME` or later, restarts the node
+/// within the same process.
 pub async fn run(config: Config) -> Result<(), NodeError> {
     use tokio::signal::unix::{SignalKind, signal};
     fd_limit::raise_limit();
@@ -387,8 +387,8 @@ pub async fn run(config: Config) -> Result<(), NodeError> {
     let mut ended = None;
     loop {
         let node = tokio::select! {
-            node = start_again(&config, ended) => node?,
-            // Nothing was served yet, so there is nothing to bring to an end.
+            node = start_with_retry(&config, ended) => node?,
+            // No client has been served yet, so there is nothing to shut down.
             _ = term.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
         };
@@ -403,8 +403,8 @@ pub async fn run(config: Config) -> Result<(), NodeError> {
         tracing::info!("stopped");
         match failure {
             None => return Ok(()),
-            Some(error @ MetadataError::Raft(_)) if began.elapsed() >= WORKED => {
-                tracing::error!(%error, "the node starts anew");
+            Some(error @ MetadataError::Raft(_)) if began.elapsed() >= RESTART_MIN_UPTIME => {
+                tracing::error!(%error, "restarting the node");
                 ended = Some(Instant::now());
             }
             Some(error) => return Err(error.into()),
@@ -412,13 +412,14 @@ pub async fn run(config: Config) -> Result<(), NodeError> {
     }
 }
 
-/// Starts a node: the first of this process or, after one has `ended`, the next.
-async fn start_again(config: &Config, ended: Option<Instant>) -> Result<Node, NodeError> {
+/// Starts a node. If the previous one `ended` recently, retries while its tasks still lock the data directory.
+async fn start_with_retry(config: &Config, ended: Option<Instant>) -> Result<Node, NodeError> {
     loop {
         match Node::start(config.clone()).await {
-            Err(NodeError::Store(StoreError::InUse { .. })) if ended.is_some_and(|at| at.elapsed() < LET_GO) => {}
+            Err(NodeError::Store(StoreError::InUse { .. }))
+                if ended.is_some_and(|at| at.elapsed() < DIRECTORY_LOCK_TIMEOUT) => {}
             started => return started,
         }
-        tokio::time::sleep(broker::TRY_AGAIN).await;
+        tokio::time::sleep(broker::RETRY_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes in this process, for tests that look inside or hold one up.
+//! In-process nodes for unit tests that inspect or stall a node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::broker::Broker;
 use crate::config::Config;
 use crate::log::Log;
 
-/// Records in a segment.
+/// Records per segment.
 pub(crate) const RECORDS: u64 = 10;
 
-/// A node in this process, which ends without a word when it is dropped.
+/// An in-process node. Dropping it simulates a crash.
 pub(crate) struct Running {
     pub(crate) node: Node,
     pub(crate) runtime: Runtime,
@@ -30,7 +30,7 @@ impl Running {
         Running::start_on(Platform::default(), node_id, dir, join)
     }
 
-    fn start_on(machine: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
+    fn start_on(platform: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let config = Config {
             node_id,
@@ -39,27 +39,27 @@ impl Running {
             raft_port: 0,
             join: join.iter().map(|running| running.node.peer_address().to_owned()).collect(),
             segment_entries: RECORDS,
-            durability: Durability::Synced,
+            default_durability: Durability::Synced,
             ..Config::default()
         };
-        let node = runtime.block_on(Node::start_on(config, machine)).expect("the node starts");
+        let node = runtime.block_on(Node::start_on(config, platform)).expect("the node starts");
         Running { node, runtime }
     }
 
-    /// Starts nodes 1, 2, ... that all vote, each in one of the directories.
+    /// Starts nodes 1, 2, ..., one per directory, and waits until all are Raft voters.
     pub(crate) fn start_cluster(dirs: &[&Path]) -> Vec<Self> {
         Running::start_cluster_on(&vec![Platform::default(); dirs.len()], dirs)
     }
 
-    /// The same, each on one of the machines.
-    pub(crate) fn start_cluster_on(machines: &[Platform], dirs: &[&Path]) -> Vec<Self> {
+    /// Like [`Running::start_cluster`], with one platform per node.
+    pub(crate) fn start_cluster_on(platforms: &[Platform], dirs: &[&Path]) -> Vec<Self> {
         let mut nodes: Vec<Running> = Vec::new();
-        for (node_id, (machine, dir)) in (1..).zip(machines.iter().zip(dirs)) {
+        for (node_id, (platform, dir)) in (1..).zip(platforms.iter().zip(dirs)) {
             let first: Vec<&Running> = nodes.first().into_iter().collect();
-            let node = Running::start_on(machine.clone(), node_id, dir, &first);
+            let node = Running::start_on(platform.clone(), node_id, dir, &first);
             nodes.push(node);
         }
-        eventually("all vote", || {
+        eventually("all nodes are voters", || {
             let voters = |running: &Running| {
                 let metrics = running.broker().log.metadata.raft_metrics_json();
                 metrics["membership_config"]["membership"]["configs"][0].as_array().map_or(0, Vec::len)
@@ -81,35 +81,35 @@ impl Running {
         Client::connect(&self.node.client_address().to_string()).expect("connects")
     }
 
-    /// Keeps the node from learning anything new until what is returned is dropped.
-    pub(crate) fn hold_up(&self) -> Sender<()> {
+    /// Blocks the metadata thread, so that the node applies no changes until the returned sender is dropped.
+    pub(crate) fn stall_metadata(&self) -> Sender<()> {
         let (release, held) = channel();
         let (stopped, stops) = channel();
         self.broker().log.metadata.spawn(async move {
-            // The other end waits, and then holds `release`.
+            // The caller waits for this message, so the thread is stalled by the time it gets `release`.
             let _ = stopped.send(());
             let _ = held.recv();
         });
-        stops.recv().expect("its thread runs");
+        stops.recv().expect("the metadata thread runs");
         release
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It goes on for a moment otherwise, and the next run may begin in the same directory.
+        // Otherwise the metadata thread briefly outlives the node, and a restart may reuse its directory.
         self.broker().log.metadata.shutdown();
     }
 }
 
-/// Looks until there is something.
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls until `poll` returns a value. Panics after a minute.
+pub(crate) fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + Duration::from_mins(1);
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < deadline, "never happened: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

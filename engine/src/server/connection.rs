@@ -1,8 +1,8 @@
-//! One connection, whatever protocol is spoken on it: reads, sends what is owed in the order of the requests, and keeps
-//! the deadlines.
+//! The protocol-independent part of a client connection: reads requests, sends replies in request order and enforces
+//! timeouts.
 //!
-//! The connection's memory is bounded whatever the client does, and a client that neither sends nor takes what it should
-//! is cut off at a deadline.
+//! A connection's memory is bounded regardless of what the client does. A client that stops in the middle of a frame,
+//! stops reading its replies or stays idle is disconnected after a timeout.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -19,29 +19,29 @@ use walrus_common::platform::net::{TcpStream, reset_on_close};
 use super::input::{Filled, Input};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
-use crate::broker::{Broker, POOL_PATIENCE, TRY_AGAIN};
+use crate::broker::{Broker, RETRY_INTERVAL, WRITE_BUFFER_TIMEOUT};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::Blocked;
-use crate::log::lifecycle::producer_replay::learn;
+use crate::log::lifecycle::producer_replay::load;
 use crate::log::partition::Partition;
 
-/// Pause before something is tried again for which there was no memory.
+/// Delay before retrying when a memory budget is exhausted.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
-/// A client has the time of a frame for each piece of this size: a large one may come over a slow link.
+/// The frame timeout restarts after this many bytes, so that a large frame can arrive over a slow link.
 const STRIDE_BYTES: usize = 4 << 20;
-/// How long a client may take to read its last replies.
-const FAREWELL_TIME: Duration = Duration::from_secs(1);
+/// How long a closing connection waits for the client to read its last replies.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a connection ends.
+/// The reason why a connection ends abnormally.
 #[derive(Debug)]
 pub(super) enum Close {
     /// The socket failed, or a reply that has started cannot be completed.
     Io,
-    /// A deadline passed that the client should have met; it is not told.
+    /// The client timed out. It gets no error reply.
     Deadline,
-    /// The stream cannot be trusted any more; the client is told why.
-    Refused(BrokerError),
+    /// The client violated the protocol. It gets this error if the protocol can carry one.
+    Rejected(BrokerError),
     /// This node is isolated, and the client must move to another one. See [`crate::server::gate`].
     Isolated,
 }
@@ -52,103 +52,101 @@ impl From<io::Error> for Close {
     }
 }
 
-/// Who has ended it, without a fault.
+/// The reason why a connection ends normally.
 pub(super) enum End {
     /// The client has finished sending.
     Client,
-    /// The broker stops.
+    /// The broker is shutting down.
     Stop,
 }
 
-/// What comes next.
+/// The result of [`Channel::next`].
 pub(super) enum Event {
-    /// So many bytes were read.
-    Data {
-        /// How many.
-        bytes: usize,
-    },
-    /// Nothing is there at the moment.
+    /// New input was read.
+    Data { bytes: usize },
+    /// The socket has no data right now.
     Idle,
-    /// Nothing more will come.
+    /// No more input will be read.
     End(End),
 }
 
-/// The replies that a connection owes for requests it has taken, in their order.
+/// A connection's queue of replies to accepted requests, in request order.
 pub(super) trait PendingResponses: Default {
-    /// Nothing is owed.
+    /// Returns true if no reply is pending.
     fn is_empty(&self) -> bool;
-    /// So much is owed that no more should be read from the connection.
+    /// Returns true if the connection must stop reading requests until the queue shrinks.
     fn is_full(&self) -> bool;
-    /// Writes the replies of everything at the front that is settled. Ready when nothing is owed.
-    fn poll_answer(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()>;
-    /// Gives memory back while the connection is idle.
-    fn park(&mut self);
+    /// Writes the replies of the completed requests at the front of the queue to `out`. Ready when the queue is empty.
+    fn poll_responses(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()>;
+    /// Frees spare capacity while the connection is idle.
+    fn release_memory(&mut self);
 }
 
-/// What was read before it was known which protocol the client speaks.
-pub(super) struct Opening {
-    /// The first bytes.
+/// The bytes that were read to detect the protocol.
+pub(super) struct InitialBytes {
     pub bytes: Vec<u8>,
-    /// When the first one came.
+    /// When the first byte arrived.
     pub since: Instant,
 }
 
-/// The state of one connection. Its task is the only one that touches it.
+/// The socket, buffers and timers of one connection, owned by its task.
 pub(super) struct Channel<O> {
     stream: TcpStream,
     pub(super) broker: Arc<Broker>,
     input: Input,
     pub(super) output: Output,
     pub(super) pending_responses: O,
-    /// Bytes that the unfinished frame at the front of the input lacks.
+    /// Bytes still missing from the partial frame at the front of the input.
     pub(super) missing: usize,
-    /// When the unfinished frame began, or had its last [`STRIDE_BYTES`].
+    /// When the partial frame started, or last grew by [`STRIDE_BYTES`].
     frame_since: Option<Instant>,
-    /// How much of it there was then.
+    /// Size of the partial frame at `frame_since`.
     frame_bytes: usize,
     last_request: Instant,
-    /// A request is being carried out, so the client need not do anything.
+    /// True while a request is being handled, which suspends the frame and idle timeouts.
     serving: bool,
-    /// The client may take its time for a reply while others do not lack memory.
-    pub(super) is_patient: bool,
-    alarm: Pin<Box<Sleep>>,
+    /// If true, the client may leave a reply unread until the idle timeout, as long as reply memory is not scarce.
+    pub(super) allows_slow_reader: bool,
+    timer: Pin<Box<Sleep>>,
 }
 
 impl<O: PendingResponses> Channel<O> {
-    pub(super) fn new(stream: TcpStream, broker: Arc<Broker>, opening: Opening) -> Self {
+    pub(super) fn new(stream: TcpStream, broker: Arc<Broker>, initial: InitialBytes) -> Self {
         let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
         Channel {
             stream,
-            input: Input::of(opening.bytes),
+            input: Input::of(initial.bytes),
             output: Output::default(),
             pending_responses: O::default(),
             missing: 0,
-            frame_since: Some(opening.since),
+            frame_since: Some(initial.since),
             frame_bytes: 0,
             last_request: Instant::now(),
             serving: false,
-            is_patient: false,
-            alarm: Box::pin(tokio::time::sleep(idle)),
+            allows_slow_reader: false,
+            timer: Box::pin(tokio::time::sleep(idle)),
             broker,
         }
     }
 
-    /// From where the client connects; `None` if it has gone meanwhile.
+    /// Returns the client's IP address, or `None` if it has disconnected.
     pub(super) fn client_address(&self) -> Option<IpAddr> {
         self.stream.peer_addr().ok().map(|address| address.ip().to_canonical())
     }
 
-    /// Waits for what comes next, and sends replies meanwhile: at first only if there is nothing to read, if it is in a
-    /// `hurry`, which it then no longer is.
+    /// Waits for the next input event, and sends replies meanwhile.
+    ///
+    /// If `read_first` is set, available input is read before any reply is processed. The flag is cleared as soon as
+    /// there is no such input.
     pub(super) async fn next(
         &mut self,
         mut stopping: Pin<&mut impl Future<Output = ()>>,
-        hurry: &mut bool,
+        read_first: &mut bool,
     ) -> Result<Event, Close> {
-        // Short at first: the rest of a fast client's frame arrives within a millisecond or two.
+        // Start with a short delay: the rest of a fast client's frame arrives within a millisecond or two.
         let mut pause = Duration::from_millis(1);
         loop {
-            if !poll_fn(|cx| self.poll_readable(cx, stopping.as_mut(), hurry)).await? {
+            if !poll_fn(|cx| self.poll_readable(cx, stopping.as_mut(), read_first)).await? {
                 return Ok(Event::End(End::Stop));
             }
             match self.input.fill(&self.stream, &self.broker.buffers, self.missing)? {
@@ -157,12 +155,12 @@ impl<O: PendingResponses> Channel<O> {
                     return Ok(Event::Data { bytes });
                 }
                 Filled::WouldBlock => {
-                    self.park();
+                    self.release_memory();
                     return Ok(Event::Idle);
                 }
                 Filled::NoMemory => {
-                    self.forgive_waiting();
-                    self.settling(Box::pin(tokio::time::sleep(pause))).await?;
+                    self.reset_frame_timer();
+                    self.send_while(Box::pin(tokio::time::sleep(pause))).await?;
                     pause = (2 * pause).min(MEMORY_PAUSE);
                 }
                 Filled::End => return Ok(Event::End(End::Client)),
@@ -170,20 +168,20 @@ impl<O: PendingResponses> Channel<O> {
         }
     }
 
-    /// Ready with true once there is something to read, with false when the broker stops.
+    /// Returns true when the socket is readable, or false when the broker shuts down.
     fn poll_readable(
         &mut self,
         cx: &mut Context<'_>,
         stopping: Pin<&mut impl Future<Output = ()>>,
-        hurry: &mut bool,
+        read_first: &mut bool,
     ) -> Poll<Result<bool, Close>> {
-        if *hurry && self.may_read() && self.poll_input(cx)?.is_ready() {
+        if *read_first && self.may_read() && self.poll_input(cx)?.is_ready() {
             return Poll::Ready(Ok(true));
         }
-        *hurry = false;
+        *read_first = false;
         if !self.may_read() {
-            // Before the clock is looked at.
-            self.forgive_waiting();
+            // This must precede the timeout check in `poll_replies`.
+            self.reset_frame_timer();
         }
         self.poll_replies(cx)?;
         if stopping.poll(cx).is_ready() {
@@ -194,32 +192,32 @@ impl<O: PendingResponses> Channel<O> {
             return Poll::Ready(Ok(true));
         }
         if !may_read {
-            self.forgive_waiting();
+            self.reset_frame_timer();
         }
         Poll::Pending
     }
 
-    /// A client is not late with the rest of its frame while the broker does not read.
-    fn forgive_waiting(&mut self) {
+    /// Restarts the frame timeout. The client is not at fault for the time in which the broker does not read.
+    fn reset_frame_timer(&mut self) {
         if self.frame_since.is_some() {
             self.frame_since = Some(Instant::now());
         }
     }
 
-    /// Ready once [`Input::fill`] has something to say, be it that there is nothing at the moment.
+    /// Ready when [`Input::fill`] should be called, even if it will only report `WouldBlock`.
     fn poll_input(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.input.took_all() { Poll::Ready(Ok(())) } else { self.stream.poll_read_ready(cx) }
+        if self.input.socket_drained() { Poll::Ready(Ok(())) } else { self.stream.poll_read_ready(cx) }
     }
 
-    /// Is there room for the replies to more requests?
+    /// Returns true if there is capacity for the replies to more requests.
     fn may_read(&self) -> bool {
         !self.pending_responses.is_full() && !self.output.is_full()
     }
 
-    /// Answers what is settled, sends what the client takes, and looks at the clock.
+    /// Encodes the replies of completed requests, sends as much as the socket accepts and checks the timeouts.
     fn poll_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
-        // Pending or ready: in both cases everything possible is done and the task is registered.
-        let _ = self.pending_responses.poll_answer(cx, &self.broker.log, &mut self.output.small);
+        // The result is irrelevant: either way, all possible replies are written and the task will be woken.
+        let _ = self.pending_responses.poll_responses(cx, &self.broker.log, &mut self.output.small);
         if let Poll::Ready(sent) = self.output.poll_send(&self.stream, cx, &self.broker.replies) {
             sent?;
         }
@@ -232,27 +230,27 @@ impl<O: PendingResponses> Channel<O> {
 
     fn check_deadline(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         let Some(deadline) = self.deadline() else { return Ok(()) };
-        // Later deadlines leave the alarm alone: it is set anew when it goes off.
-        if deadline < self.alarm.deadline() {
-            self.alarm.as_mut().reset(deadline);
+        // Resetting the timer for every later deadline would be costly, so it is moved forward only when it fires.
+        if deadline < self.timer.deadline() {
+            self.timer.as_mut().reset(deadline);
         }
-        while self.alarm.as_mut().poll(cx).is_ready() {
+        while self.timer.as_mut().poll(cx).is_ready() {
             if deadline <= Instant::now() {
-                self.broker.counters.deadlines_missed.fetch_add(1, Ordering::Relaxed);
-                return Err(self.missed());
+                self.broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
+                return Err(self.timeout_reason());
             }
-            self.alarm.as_mut().reset(deadline);
+            self.timer.as_mut().reset(deadline);
         }
         Ok(())
     }
 
-    /// The next moment at which the client must have done something.
+    /// Returns the earliest time at which the client times out.
     fn deadline(&self) -> Option<Instant> {
         let frame = Duration::from_millis(self.broker.log.config.frame_timeout_ms);
         let idle = Duration::from_millis(self.broker.log.config.idle_timeout_ms);
         let unsent = self.output.blocked_since().map(|since| {
-            if self.is_patient && !self.broker.replies.is_scarce() {
-                // There will be another look.
+            if self.allows_slow_reader && !self.broker.replies.is_scarce() {
+                // Check again after one frame timeout, because memory may have become scarce by then.
                 (Instant::now() + frame).min(since + idle)
             } else {
                 since + frame
@@ -264,23 +262,23 @@ impl<O: PendingResponses> Channel<O> {
     }
 
     #[cold]
-    fn missed(&self) -> Close {
+    fn timeout_reason(&self) -> Close {
         if self.frame_since.is_some() && self.output.blocked_since().is_none() {
             let text = format!("the frame was not complete within {} ms", self.broker.log.config.frame_timeout_ms);
-            return Close::Refused(BrokerError::new(ErrorKind::BadRequest, text));
+            return Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text));
         }
         Close::Deadline
     }
 
-    /// Takes out what was read, so that requests can borrow from it while the rest changes. To be given back to
-    /// [`Channel::handled`].
+    /// Moves the input out, so that requests can borrow from it while the channel is mutated. Return it with
+    /// [`Channel::restore_input`].
     pub(super) fn take_input(&mut self) -> Input {
         self.serving = true;
         std::mem::take(&mut self.input)
     }
 
-    /// What is left in `input` waits for more. `frames`: there were whole ones, and they were handled.
-    pub(super) fn handled(&mut self, input: Input, frames: bool) {
+    /// Puts the unconsumed input back and updates the timeouts. `frames` is true if at least one frame was handled.
+    pub(super) fn restore_input(&mut self, input: Input, frames: bool) {
         self.serving = false;
         self.input = input;
         let bytes = self.input.bytes().len();
@@ -295,8 +293,8 @@ impl<O: PendingResponses> Channel<O> {
         }
     }
 
-    /// Waits for something while replies go on being sent.
-    pub(super) async fn settling<F: Future + Unpin>(&mut self, mut future: F) -> Result<F::Output, Close> {
+    /// Awaits `future` while continuing to send replies and to enforce timeouts.
+    pub(super) async fn send_while<F: Future + Unpin>(&mut self, mut future: F) -> Result<F::Output, Close> {
         poll_fn(|cx| {
             self.poll_replies(cx)?;
             Pin::new(&mut future).poll(cx).map(Ok)
@@ -304,8 +302,8 @@ impl<O: PendingResponses> Channel<O> {
         .await
     }
 
-    /// Waits until nothing is owed any more.
-    pub(super) async fn settle(&mut self) -> Result<(), Close> {
+    /// Waits until all pending requests have completed. Their replies may not have been sent yet.
+    pub(super) async fn drain(&mut self) -> Result<(), Close> {
         if self.pending_responses.is_empty() {
             return Ok(());
         }
@@ -316,8 +314,8 @@ impl<O: PendingResponses> Channel<O> {
         .await
     }
 
-    /// Waits until everything is answered and the client has taken it.
-    pub(super) async fn settle_and_send(&mut self) -> Result<(), Close> {
+    /// Waits until all pending requests have completed and all replies are sent.
+    pub(super) async fn drain_and_send(&mut self) -> Result<(), Close> {
         poll_fn(|cx| {
             self.poll_replies(cx)?;
             if self.pending_responses.is_empty() && self.output.is_empty() {
@@ -329,8 +327,8 @@ impl<O: PendingResponses> Channel<O> {
         .await
     }
 
-    /// Waits until there is room for more replies.
-    pub(super) async fn make_room(&mut self) -> Result<(), Close> {
+    /// Waits until there is capacity for more replies.
+    pub(super) async fn wait_for_capacity(&mut self) -> Result<(), Close> {
         if self.may_read() {
             return Ok(());
         }
@@ -341,7 +339,8 @@ impl<O: PendingResponses> Channel<O> {
         .await
     }
 
-    /// Makes room for a reply of so many bytes: others give memory back as their clients take their replies.
+    /// Waits until `memory` covers a reply of `bytes`. The inner result is `Overloaded` after the request timeout or on
+    /// shutdown.
     pub(super) async fn wait_for_memory(
         &mut self,
         memory: &mut ReplyMemory,
@@ -349,79 +348,79 @@ impl<O: PendingResponses> Channel<O> {
     ) -> Result<Result<(), BrokerError>, Close> {
         // A request that waits for memory must not hold any that others wait for.
         *memory = ReplyMemory::default();
-        let deadline = Instant::now() + Duration::from_millis(self.broker.log.config.write_wait_ms);
+        let deadline = Instant::now() + Duration::from_millis(self.broker.log.config.request_timeout_ms);
         loop {
             let grown = memory.grow(&self.broker, bytes);
             if grown.is_ok() || Instant::now() >= deadline || self.broker.log.shutdown.is_stopping() {
                 return Ok(grown);
             }
-            self.settling(Box::pin(tokio::time::sleep(MEMORY_PAUSE))).await?;
+            self.send_while(Box::pin(tokio::time::sleep(MEMORY_PAUSE))).await?;
         }
     }
 
-    /// Waits until an append may be tried again.
+    /// Waits until a blocked append can be retried. The inner error means that the append must fail instead.
     #[cold]
     pub(super) async fn unblock(
         &mut self,
-        topic: &Arc<Partition>,
+        partition: &Arc<Partition>,
         blocked: Blocked,
     ) -> Result<Result<(), BrokerError>, Close> {
-        let limit = Duration::from_millis(self.broker.log.config.write_wait_ms);
+        let limit = Duration::from_millis(self.broker.log.config.request_timeout_ms);
         match blocked {
             Blocked::NoLease | Blocked::RollingOver | Blocked::OtherSegment if self.broker.log.lease.is_isolated() => {
                 Ok(Err(BrokerError::isolated()))
             }
             Blocked::Pool => {
                 let store = self.broker.log.store.clone();
-                let space = async move { tokio::time::timeout(POOL_PATIENCE, store.pool_available()).await };
-                // Without space, too: another node may lead by now.
-                let _ = self.settling(Box::pin(space)).await?;
+                let space = async move { tokio::time::timeout(WRITE_BUFFER_TIMEOUT, store.pool_available()).await };
+                // Retry after the timeout too, because another node may be the leader by now.
+                let _ = self.send_while(Box::pin(space)).await?;
                 Ok(Ok(()))
             }
             Blocked::RollingOver | Blocked::OtherSegment => {
-                let waited = self.settling(Box::pin(tokio::time::timeout(limit, topic.wait_writable()))).await?;
+                let waited = self.send_while(Box::pin(tokio::time::timeout(limit, partition.wait_writable()))).await?;
                 Ok(waited.map_err(|_| BrokerError::no_leader_for_append()))
             }
             Blocked::NoLease => {
                 let broker = Arc::clone(&self.broker);
-                let led = topic.chain().route();
+                let led = partition.chain().route();
                 let may_go_on = async move {
-                    // Also if it runs again: the topics may not be in step with the metadata yet.
+                    // Sleep first even if the lease is valid again: the partition may not reflect the metadata yet.
                     loop {
-                        tokio::time::sleep(TRY_AGAIN).await;
+                        tokio::time::sleep(RETRY_INTERVAL).await;
                         let lease = &broker.log.lease;
-                        if lease.is_valid() || lease.is_isolated() || topic.chain().route() != led {
+                        if lease.is_valid() || lease.is_isolated() || partition.chain().route() != led {
                             return;
                         }
                     }
                 };
-                let waited = self.settling(Box::pin(tokio::time::timeout(limit, may_go_on))).await?;
+                let waited = self.send_while(Box::pin(tokio::time::timeout(limit, may_go_on))).await?;
                 Ok(waited.map_err(|_| BrokerError::no_leader_for_append()))
             }
             Blocked::UnknownProducers => {
-                let (broker, topic) = (Arc::clone(&self.broker), Arc::clone(topic));
-                self.settling(Box::pin(async move { learn(&broker.log, &topic).await })).await
+                let (broker, partition) = (Arc::clone(&self.broker), Arc::clone(partition));
+                self.send_while(Box::pin(async move { load(&broker.log, &partition).await })).await
             }
-            // The caller passes it on; nothing is to be waited for.
+            // The caller forwards the append, so there is nothing to wait for.
             Blocked::Elsewhere(_) => Ok(Ok(())),
-            Blocked::Deleted => Ok(Err(BrokerError::unknown_topic(&topic.name))),
-            Blocked::Refused(rejection) => Ok(Err(rejection)),
+            Blocked::Deleted => Ok(Err(BrokerError::unknown_topic(&partition.name))),
+            Blocked::Rejected(rejection) => Ok(Err(rejection)),
         }
     }
 
-    /// Gives memory back before a wait for the client.
-    fn park(&mut self) {
-        self.input.park();
-        self.output.park();
-        self.pending_responses.park();
+    /// Frees buffers before waiting for the client.
+    fn release_memory(&mut self) {
+        self.input.release_memory();
+        self.output.release_memory();
+        self.pending_responses.release_memory();
     }
 
-    /// Ends it in order: what is owed is sent.
+    /// Sends all pending replies and ends the connection normally.
     pub(super) async fn end(&mut self, end: End) -> Result<(), Close> {
-        self.settle_and_send().await?;
+        self.drain_and_send().await?;
         match end {
             // An idle client has already read its replies, so there is nothing to wait for.
-            End::Stop if self.last_request.elapsed() < FAREWELL_TIME => hang_up(&mut self.stream).await,
+            End::Stop if self.last_request.elapsed() < LINGER_TIMEOUT => close_gracefully(&mut self.stream).await,
             End::Stop | End::Client => Ok(()),
         }
     }
@@ -431,22 +430,23 @@ impl<O: PendingResponses> Channel<O> {
         reset_on_close(&self.stream);
     }
 
-    /// Ends it for a fault of the client, which may take what it is owed.
-    pub(super) async fn farewell(&mut self) -> Result<(), Close> {
+    /// Ends the connection after a protocol violation, once the client has had a chance to read its pending replies.
+    pub(super) async fn close_after_error(&mut self) -> Result<(), Close> {
         self.frame_since = None;
         self.last_request = Instant::now();
-        self.settle_and_send().await?;
-        hang_up(&mut self.stream).await
+        self.drain_and_send().await?;
+        close_gracefully(&mut self.stream).await
     }
 }
 
-/// Lets a client read its last replies: closing a socket with unread data in it would take them away.
-pub(super) async fn hang_up(stream: &mut TcpStream) -> Result<(), Close> {
+/// Shuts down the write side and discards input until the client closes or [`LINGER_TIMEOUT`] passes. Closing a socket
+/// with unread input sends a TCP reset, which can destroy replies that the client has not read yet.
+pub(super) async fn close_gracefully(stream: &mut TcpStream) -> Result<(), Close> {
     tokio::io::AsyncWriteExt::shutdown(stream).await?;
     let mut scratch = vec![0; 4096];
     let read_out =
         async { while tokio::io::AsyncReadExt::read(stream, &mut scratch).await.is_ok_and(|bytes| bytes > 0) {} };
-    // Whether it left by itself or had to be cut off makes no difference.
-    let _ = tokio::time::timeout(FAREWELL_TIME, read_out).await;
+    // The socket is closed either way.
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, read_out).await;
     Ok(())
 }

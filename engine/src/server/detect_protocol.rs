@@ -1,4 +1,4 @@
-//! Which protocol a client speaks: its first bytes tell.
+//! Detects a client's protocol from the first bytes that it sends.
 //!
 //! ```text
 //! text    │ u32 little-endian: length │ a letter ...
@@ -15,25 +15,23 @@ use tokio::time::Instant;
 use walrus_common::platform::net::TcpStream;
 use walrus_common::records::PREFIX_BYTES;
 
-use super::connection::Opening;
+use super::connection::InitialBytes;
 use super::kafka;
 use crate::broker::Broker;
 
-/// So many bytes always tell.
-const TELLING_BYTES: usize = PREFIX_BYTES + 1;
+/// Number of bytes that always suffices to detect the protocol.
+const DETECT_BYTES: usize = PREFIX_BYTES + 1;
 
-/// What a client speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// Our own protocol.
+    /// The Walrus text protocol.
     Text,
-    /// Kafka's.
     Kafka,
 }
 
-/// Only one language can begin so; `None`: more bytes have to come. Lengths that no language allows are left to ours,
-/// which says so.
-fn of(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
+/// Returns the protocol that begins with these bytes, or `None` if more are needed. A length that is invalid in both
+/// protocols counts as text, because that protocol can report the error.
+fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
     let length = first.first_chunk::<PREFIX_BYTES>()?;
     if kafka::frame_bytes(*length, kafka_bytes_max).is_none() {
         return Some(Protocol::Text);
@@ -44,29 +42,29 @@ fn of(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
     }
 }
 
-/// Waits for the first bytes of a connection. `None`: it has ended before, or taken too long.
-pub(super) async fn hear(stream: &TcpStream, broker: &Arc<Broker>) -> Option<(Protocol, Opening)> {
+/// Reads until the protocol is known. Returns `None` on end of stream, error, timeout or shutdown.
+pub(super) async fn detect(stream: &TcpStream, broker: &Arc<Broker>) -> Option<(Protocol, InitialBytes)> {
     let config = &broker.log.config;
     let (mut bytes, mut since) = (Vec::new(), Instant::now());
     let stopping = broker.log.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
-        if let Some(protocol) = of(&bytes, kafka::frame_bytes_max(config)) {
-            return Some((protocol, Opening { bytes, since }));
+        if let Some(protocol) = classify(&bytes, kafka::frame_bytes_max(config)) {
+            return Some((protocol, InitialBytes { bytes, since }));
         }
-        let patience_ms = if bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
+        let timeout_ms = if bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
         let readable = poll_fn(|cx| stream.poll_read_ready(cx));
         tokio::select! {
             ready = readable => ready.ok()?,
-            () = tokio::time::sleep_until(since + Duration::from_millis(patience_ms)) => {
-                broker.counters.deadlines_missed.fetch_add(1, Ordering::Relaxed);
+            () = tokio::time::sleep_until(since + Duration::from_millis(timeout_ms)) => {
+                broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
                 return None;
             }
             () = &mut stopping => return None,
         }
-        let mut more = [0; TELLING_BYTES];
-        let room = TELLING_BYTES - bytes.len();
-        match stream.try_read(&mut more[..room]) {
+        let mut more = [0; DETECT_BYTES];
+        let remaining = DETECT_BYTES - bytes.len();
+        match stream.try_read(&mut more[..remaining]) {
             Ok(0) => return None,
             Ok(read) => {
                 if bytes.is_empty() {
@@ -86,17 +84,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_few_bytes_as_possible_tell_the_language() {
-        let of = |first: &[u8]| of(first, 32 << 20);
-        assert_eq!(of(b""), None);
-        assert_eq!(of(b"\x04\0\0"), None);
-        assert_eq!(of(b"\x00\0\0\x23\0"), Some(Protocol::Kafka), "35 bytes of a request");
-        assert_eq!(of(b"\x04\0\0\0P"), Some(Protocol::Text));
-        assert_eq!(of(b"\x04\0\0\0"), Some(Protocol::Text), "64 MiB are too much for a request of Kafka's");
-        assert_eq!(of(b"\x01\0\0\0"), None, "16 MiB are not");
-        assert_eq!(of(b"\x01\0\0\0P"), Some(Protocol::Text));
+    fn the_protocol_is_detected_from_as_few_bytes_as_possible() {
+        let classify = |first: &[u8]| classify(first, 32 << 20);
+        assert_eq!(classify(b""), None);
+        assert_eq!(classify(b"\x04\0\0"), None);
+        assert_eq!(classify(b"\x00\0\0\x23\0"), Some(Protocol::Kafka), "a 35-byte Kafka request");
+        assert_eq!(classify(b"\x04\0\0\0P"), Some(Protocol::Text));
+        assert_eq!(classify(b"\x04\0\0\0"), Some(Protocol::Text), "64 MiB exceeds the Kafka request limit");
+        assert_eq!(classify(b"\x01\0\0\0"), None, "16 MiB is within the limit");
+        assert_eq!(classify(b"\x01\0\0\0P"), Some(Protocol::Text));
         for bad in [[0; 4], [0xff; 4], *b"GET "] {
-            assert_eq!(of(&bad), Some(Protocol::Text), "no frame of either begins so: ours says why");
+            assert_eq!(
+                classify(&bad),
+                Some(Protocol::Text),
+                "invalid in both protocols, so the text protocol reports it"
+            );
         }
     }
 }

@@ -42,7 +42,7 @@ mod tests {
     fn requests_to_a_stalled_single_node_wait_instead_of_being_rejected() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
-        let stall = node.hold_up();
+        let stall = node.stall_metadata();
         eventually("the lease expires", || (!node.log().lease.is_valid()).then_some(()));
         node.runtime.block_on(async {
             let mut gate = std::pin::pin!(super::wait_for_lease(node.log()));

@@ -1,11 +1,11 @@
-//! What was read from a connection and not handled yet.
+//! The read buffer of a connection.
 //!
 //! ```text
-//! buffer   │ handled │ frame │ frame │ part of a fr│ free ........... │
-//!                    ^start                        ^end
+//! buffer   │ handled │ frame │ frame │ partial frame │ free ........... │
+//!                    ^start                          ^end
 //! ```
-//! A connection holds a buffer only while there is data: between requests it costs nothing, and
-//! in the midst of a frame only as much as has come of it.
+//! A connection holds a buffer only while it has unhandled data. An idle connection uses no buffer, and a partial frame
+//! uses memory in proportion to the bytes received.
 //!
 //! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays
 //! in the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests
@@ -19,22 +19,19 @@ use walrus_common::platform::net::TcpStream;
 
 use crate::memory::{Buffer, MemoryBudget};
 
-/// Up to so many bytes of an unfinished frame are set aside, and the read buffer given back.
-const ASIDE_BYTES_MAX: usize = 16 << 10;
-/// Free space in which a read is worth its system call.
-const ROOM_BYTES_MIN: usize = 16 << 10;
+/// Maximum size of leftover input that is copied to the stash so that the read buffer can be released.
+const STASH_BYTES_MAX: usize = 16 << 10;
+/// Minimum free space for a read, unless the frame needs less. Smaller reads are not worth a system call.
+const READ_BYTES_MIN: usize = 16 << 10;
 
-/// How a read went.
+/// The result of [`Input::fill`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Filled {
-    /// There is something new.
-    Data {
-        /// How many bytes.
-        bytes: usize,
-    },
-    /// Nothing there at the moment.
+    /// New bytes were read.
+    Data { bytes: usize },
+    /// The socket has no data right now.
     WouldBlock,
-    /// The budget for buffers is used up.
+    /// The request memory budget is exhausted.
     NoMemory,
     /// The client has finished sending.
     End,
@@ -46,47 +43,47 @@ pub struct Input {
     buffer: Option<Buffer>,
     start: usize,
     end: usize,
-    /// The last read has taken all that there was: the next one says so without asking the kernel.
-    took_all: bool,
+    /// True if the last read emptied the socket, so that the next one can report `WouldBlock` without a system call.
+    socket_drained: bool,
     /// The buffer was taken for one frame, and is released after it.
     is_for_one_frame: bool,
-    /// An unfinished frame, or a few that come after a request that waits, while there is no buffer.
-    aside: Vec<u8>,
+    /// Holds the unhandled bytes while there is no buffer: a partial frame, or a few requests behind one that waits.
+    stash: Vec<u8>,
 }
 
 impl Input {
-    /// What was read elsewhere.
+    /// Creates an input that starts with bytes that were already read.
     pub fn of(bytes: Vec<u8>) -> Self {
-        Input { aside: bytes, ..Input::default() }
+        Input { stash: bytes, ..Input::default() }
     }
 
-    /// What is not handled yet.
+    /// Returns the unhandled bytes.
     pub fn bytes(&self) -> &[u8] {
-        self.buffer.as_ref().map_or(&self.aside, |buffer| &buffer[self.start..self.end])
+        self.buffer.as_ref().map_or(&self.stash, |buffer| &buffer[self.start..self.end])
     }
 
     /// Marks bytes at the front as handled.
     pub fn consume(&mut self, bytes: usize) {
         if self.buffer.is_none() {
-            self.aside.drain(..bytes);
+            self.stash.drain(..bytes);
             return;
         }
         self.start += bytes;
-        assert!(self.start <= self.end, "only what was read can be handled");
+        assert!(self.start <= self.end, "cannot consume more than was read");
     }
 
-    /// Has the last read taken all that there was, so that the next one will find nothing?
-    pub fn took_all(&self) -> bool {
-        self.took_all
+    /// Returns true if the last read emptied the socket.
+    pub fn socket_drained(&self) -> bool {
+        self.socket_drained
     }
 
-    /// Reads once. `missing` is how many bytes the unfinished frame still lacks.
+    /// Reads from the socket once. `missing` is the number of bytes that the partial frame still needs.
     pub fn fill(&mut self, stream: &TcpStream, buffers: &Arc<MemoryBudget>, missing: usize) -> io::Result<Filled> {
-        if std::mem::take(&mut self.took_all) {
+        if std::mem::take(&mut self.socket_drained) {
             return Ok(Filled::WouldBlock);
         }
-        if !self.make_room(stream, buffers, missing) {
-            self.park();
+        if !self.ensure_capacity(stream, buffers, missing) {
+            self.release_memory();
             return Ok(Filled::NoMemory);
         }
         let Some(buffer) = &mut self.buffer else { return Ok(Filled::NoMemory) };
@@ -94,7 +91,7 @@ impl Input {
             Ok((0, _)) => Ok(Filled::End),
             Ok((bytes, all)) => {
                 self.end += bytes;
-                self.took_all = all;
+                self.socket_drained = all;
                 Ok(Filled::Data { bytes })
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Filled::WouldBlock),
@@ -102,31 +99,33 @@ impl Input {
         }
     }
 
-    /// Gives the buffer back if there is nothing in it, or little enough to set aside.
-    pub fn park(&mut self) {
+    /// Releases the buffer if its unhandled bytes fit in the stash.
+    pub fn release_memory(&mut self) {
         let rest = self.end - self.start;
         if let Some(buffer) = &self.buffer
-            && rest <= ASIDE_BYTES_MAX
+            && rest <= STASH_BYTES_MAX
         {
-            self.aside = buffer[self.start..self.end].to_vec();
+            self.stash = buffer[self.start..self.end].to_vec();
             self.buffer = None;
             self.start = 0;
             self.end = 0;
         }
     }
 
-    /// Makes a buffer with room behind what it holds. A large frame's buffer grows as the frame
-    /// comes, so that an announced length alone reserves nothing, but for one frame beyond the budget.
-    fn make_room(&mut self, stream: &TcpStream, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
+    /// Ensures that there is a buffer with free space at its end. Returns false if the budget does not allow it.
+    ///
+    /// The buffer of a large frame grows as the frame arrives, so a declared length alone reserves no memory. The
+    /// exception is the single overdraft buffer.
+    fn ensure_capacity(&mut self, stream: &TcpStream, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
         if self.start == self.end && self.is_for_one_frame {
-            // Its frame is done, and others wait for their turn.
-            self.park();
+            // The frame has been handled, and other connections may be waiting for this memory.
+            self.release_memory();
         }
         let (length, rest) = (self.buffer.as_ref().map_or(0, |buffer| buffer.len()), self.bytes().len());
-        let wanted = missing.clamp(1, ROOM_BYTES_MIN);
+        let wanted = missing.clamp(1, READ_BYTES_MIN);
         if self.buffer.is_none() || rest + wanted > length {
             let bytes = (2 * length.max(rest)).min(rest + missing).max(rest + wanted);
-            let is_small = rest == 0 || rest + missing <= ASIDE_BYTES_MAX;
+            let is_small = rest == 0 || rest + missing <= STASH_BYTES_MAX;
             if (is_small || buffers.has_spare(bytes)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;
             }
@@ -134,10 +133,10 @@ impl Input {
             // the middle of a frame that the kernel cannot hold, one of them continues beyond the budget.
             let bytes = rest + missing.max(wanted);
             let complete = net::has_received(stream, missing).then(|| buffers.try_take_exact(bytes)).flatten();
-            let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_beyond(bytes) });
+            let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_overdraft(bytes) });
             return self.move_to(buffer, true);
         }
-        // To the front: a frame at most, and only when the buffer's end is near.
+        // Move the remainder to the front. That copies at most one frame, and only when little free space is left.
         if self.start > 0 && (rest == 0 || length - self.end < wanted.max(length / 2)) {
             if let Some(buffer) = &mut self.buffer {
                 buffer.copy_within(self.start..self.end, 0);
@@ -155,7 +154,7 @@ impl Input {
         buffer[..length].copy_from_slice(rest);
         self.buffer = Some(buffer);
         self.is_for_one_frame = is_for_one_frame;
-        self.aside = Vec::new();
+        self.stash = Vec::new();
         self.start = 0;
         self.end = length;
         true

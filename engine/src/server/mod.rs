@@ -1,12 +1,14 @@
-//! The ports: for clients, in the protocols that they speak, and for requests of other nodes.
+//! The network front end: the client port, which speaks two protocols, and the data connections from other nodes.
 //!
 //! ```text
-//! client ──▶ mod (accepts) ──▶ language ─┬─▶ text::Connection ───┬─▶ broker, log
+//! client ──▶ accept ──▶ detect_protocol ─┬─▶ text::Connection ───┬─▶ broker, log
 //!                                        └─▶ kafka::Connection ──┘
-//!                     channel: what every connection does (with input · output · reply_memory · stored_reply)
-//! node ────▶ peers ─┬─▶ forwarded requests of clients ──▶ broker
+//! node ────▶ peers ─┬─▶ forwarded client requests ──▶ broker
 //!                   └─▶ replication, recovery, repair ──▶ log
 //! ```
+//!
+//! Both protocols share the socket handling in `connection`, which builds on `input`, `output`, `reply_memory` and
+//! `stored_reply`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,22 +31,22 @@ mod text;
 use walrus_client::protocol::{ErrorCode, reply};
 use walrus_common::platform::net::{TcpListener, TcpStream};
 
-use self::connection::{Channel, hang_up};
+use self::connection::{Channel, close_gracefully};
 use self::detect_protocol::Protocol;
 use crate::broker::Broker;
 
-/// How long connections may take to send what they owe when the broker stops.
-const DRAIN_TIME: Duration = Duration::from_secs(5);
-/// Pause after a failed `accept` (out of descriptors): the next one would fail as well.
+/// How long connections may take to send their pending replies during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Clients for which there is no room and who have not said yet what they speak.
-const TURNED_AWAY_MAX: usize = 8;
-/// Who has said nothing for so long waits for the broker to speak, which no Kafka client does.
-const SILENCE_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of rejected connections that are kept open to detect their protocol.
+const REJECTING_MAX: usize = 8;
+/// A rejected client that sends nothing for this long is not a Kafka client, because those always send first.
+const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Accepts until the broker stops; then lets every connection settle and send what it owes.
+/// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.
 pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
-    let (mut connections, mut turned_away) = (JoinSet::new(), VecDeque::new());
+    let (mut connections, mut rejecting) = (JoinSet::new(), VecDeque::new());
     let stopping = broker.log.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
@@ -53,58 +55,60 @@ pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
                 Ok((stream, _)) if connections.len() < broker.connections_max => {
                     connections.spawn(serve(stream, Arc::clone(&broker)));
                 }
-                Ok((stream, _)) => turn_away(&mut turned_away, stream, &broker),
+                Ok((stream, _)) => reject_connection(&mut rejecting, stream, &broker),
                 Err(error) => {
-                    tracing::warn!(%error, "a connection could not be accepted");
+                    tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
-            // Finished tasks are taken out as they finish, so that the set stays as small as it is.
+            // Reap finished tasks, so that the size of the set is the number of open connections.
             Some(_) = connections.join_next() => {}
             () = &mut stopping => break,
         }
     }
     drop(listener);
     let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(DRAIN_TIME, drained).await.is_err() {
-        tracing::warn!("some clients did not take their last replies in time");
+    if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+        tracing::warn!("timed out sending the last replies to some clients");
     }
 }
 
 async fn serve(stream: TcpStream, broker: Arc<Broker>) {
     broker.counters.connections.fetch_add(1, Ordering::Relaxed);
-    // Without it replies come late, and that is all.
+    // A failure only adds latency.
     let _ = stream.set_nodelay(true);
-    if let Some((protocol, opening)) = detect_protocol::hear(&stream, &broker).await {
+    if let Some((protocol, initial)) = detect_protocol::detect(&stream, &broker).await {
         let broker = Arc::clone(&broker);
-        // How it ended is the client's business; errors of note were logged where they arose.
+        // Errors that matter were logged where they occurred.
         let _ = match protocol {
-            Protocol::Text => text::Connection::new(Channel::new(stream, broker, opening)).run().await,
-            Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(stream, broker, opening)).run()).await,
+            Protocol::Text => text::Connection::new(Channel::new(stream, broker, initial)).run().await,
+            Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(stream, broker, initial)).run()).await,
         };
     }
     broker.counters.connections.fetch_sub(1, Ordering::Relaxed);
 }
 
-/// There is no room for this client. It is told so in its language, or, if others come meanwhile, not at all: a client
-/// of Kafka takes the length of a text for a length of its own, and may ask its system for as much memory.
-fn turn_away(turned_away: &mut VecDeque<AbortHandle>, mut stream: TcpStream, broker: &Arc<Broker>) {
-    broker.counters.connections_refused.fetch_add(1, Ordering::Relaxed);
-    if turned_away.len() == TURNED_AWAY_MAX
-        && let Some(oldest) = turned_away.pop_front()
+/// Rejects a connection that exceeds the connection limit.
+///
+/// Only a text client gets an error reply. A Kafka client would misread the reply's little-endian length and might
+/// allocate that much memory. If too many rejections are in progress, the oldest connection is closed without a reply.
+fn reject_connection(rejecting: &mut VecDeque<AbortHandle>, mut stream: TcpStream, broker: &Arc<Broker>) {
+    broker.counters.connections_rejected.fetch_add(1, Ordering::Relaxed);
+    if rejecting.len() == REJECTING_MAX
+        && let Some(oldest) = rejecting.pop_front()
     {
         oldest.abort();
     }
     let broker = Arc::clone(broker);
-    let told = tokio::spawn(async move {
-        let heard = tokio::time::timeout(SILENCE_TIME, detect_protocol::hear(&stream, &broker)).await;
-        if matches!(heard, Err(_) | Ok(Some((Protocol::Text, _)))) {
+    let task = tokio::spawn(async move {
+        let detected = tokio::time::timeout(DETECT_TIMEOUT, detect_protocol::detect(&stream, &broker)).await;
+        if matches!(detected, Err(_) | Ok(Some((Protocol::Text, _)))) {
             let mut frame = Vec::new();
             reply::put_err(&mut frame, ErrorCode::Overloaded, "too many connections");
-            // Best effort: the new socket's buffer is empty, so this fits unless the client is gone.
+            // Best effort: the send buffer of a new socket is empty, so the reply fits.
             let _ = stream.try_write(&frame);
-            let _ = hang_up(&mut stream).await;
+            let _ = close_gracefully(&mut stream).await;
         }
     });
-    turned_away.push_back(told.abort_handle());
+    rejecting.push_back(task.abort_handle());
 }

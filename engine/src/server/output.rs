@@ -1,4 +1,4 @@
-//! Replies that are not sent yet. Many small ones become one write.
+//! The send buffer of a connection. It coalesces small replies into one write, and sends records without copying them.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -10,50 +10,50 @@ use walrus_common::platform::net::TcpStream;
 
 use crate::memory::{MemoryBudget, Reservation};
 
-/// From so many unsent bytes on, nothing more is read from the connection.
+/// Number of unsent bytes at which the connection stops reading requests.
 const FULL_BYTES: usize = 256 << 10;
-/// The same for a client that does not take its replies; so much is reserved for it.
+/// The same limit while the client is not reading. This much is then reserved from the reply budget.
 const BLOCKED_BYTES: usize = 64 << 10;
-/// The same if there was nothing left to reserve.
+/// The same limit while the client is not reading and no reservation could be made.
 const UNCOUNTED_BYTES: usize = 16 << 10;
 /// Bytes of records that stay in the output when the rest is withdrawn.
 const KEPT_RECORD_BYTES: usize = 4 << 10;
 /// A client that has accepted this much is reading, however slowly.
-const TAKEN_BYTES_MIN: usize = 64 << 10;
-/// A larger buffer is given back while the connection is idle.
+const PROGRESS_BYTES_MIN: usize = 64 << 10;
+/// Maximum buffer capacity that an idle connection keeps.
 const KEPT_IDLE_BYTES_MAX: usize = 256;
-/// A larger buffer is given back once it is empty.
+/// Maximum buffer capacity that is kept once everything is sent.
 const KEPT_BYTES_MAX: usize = 64 << 10;
-/// Pieces handed to one write.
+/// Maximum number of slices per vectored write.
 const SLICES_MAX: usize = 64;
 
 /// The output side of a connection.
 #[derive(Default)]
 pub struct Output {
-    /// Small replies; everything before `start` is sent.
+    /// Encoded small replies. The bytes before `start` are already sent.
     pub small: Vec<u8>,
     start: usize,
-    /// Records that go out after `small`, as they lie in the store.
+    /// Record data from the store, sent after `small` without copying.
     records: Vec<Bytes>,
-    /// Pieces of `records` before this one are sent.
+    /// Index of the first chunk of `records` that is not completely sent.
     next_record: usize,
-    /// What a large reply counts for, or small ones that the client does not take.
+    /// The reservation for a large reply, or for small replies that the client is not reading.
     memory: Option<Reservation>,
-    /// Since when the client has taken less than [`TAKEN_BYTES_MIN`].
+    /// When the socket blocked. Cleared once the client has accepted [`PROGRESS_BYTES_MIN`] or all of the output.
     blocked_since: Option<Instant>,
-    /// What it has taken since then.
-    taken_bytes: usize,
+    /// Bytes sent since `blocked_since`.
+    progress_bytes: usize,
     /// Bytes sent since the last [`Output::take_sent`].
     sent_bytes: u64,
 }
 
 impl Output {
-    /// Nothing is left to send.
+    /// Returns true if everything is sent.
     pub fn is_empty(&self) -> bool {
         self.start == self.small.len() && self.next_record == self.records.len()
     }
 
-    /// So much is left that no more requests should be taken.
+    /// Returns true if the connection must stop reading requests until more output is sent.
     pub fn is_full(&self) -> bool {
         let full_bytes = match (self.blocked_since, &self.memory) {
             (None, _) => FULL_BYTES,
@@ -63,31 +63,31 @@ impl Output {
         self.unsent_bytes() >= full_bytes || !self.records.is_empty()
     }
 
-    /// Of the small replies.
+    /// Returns the unsent bytes of small replies, not counting `records`.
     fn unsent_bytes(&self) -> usize {
         self.small.len() - self.start
     }
 
-    /// Since when the client has taken next to nothing, although there is something to take.
+    /// Returns the time since which the client has accepted almost none of the pending output.
     pub fn blocked_since(&self) -> Option<Instant> {
         self.blocked_since
     }
 
-    /// Bytes sent since this was asked last.
+    /// Returns the bytes sent since the last call.
     pub fn take_sent(&mut self) -> u64 {
         std::mem::take(&mut self.sent_bytes)
     }
 
-    /// Until everything is sent, it counts as `memory`.
+    /// Holds the reservation until all output is sent.
     pub fn hold(&mut self, memory: Option<Reservation>) {
         if memory.is_some() {
             self.memory = memory;
         }
     }
 
-    /// Sends these pieces after everything before. Small replies must wait until they are out.
+    /// Queues records behind the current output. The caller must add no small replies until they are sent.
     pub fn push_records(&mut self, records: Vec<Bytes>) {
-        assert!(self.records.is_empty(), "one list of records at a time");
+        assert!(self.records.is_empty(), "the previous records must be sent first");
         self.records = records.into_iter().filter(|piece| !piece.is_empty()).collect();
         self.next_record = 0;
     }
@@ -95,12 +95,12 @@ impl Output {
     /// Drops the unsent records except for a copy of their first few bytes, and releases their memory. Returns the
     /// number of bytes dropped.
     pub fn withdraw_records(&mut self) -> usize {
-        let mut room = KEPT_RECORD_BYTES;
+        let mut remaining = KEPT_RECORD_BYTES;
         let mut dropped_bytes = 0;
         for piece in self.records.drain(..).skip(self.next_record) {
-            let kept = piece.len().min(room);
+            let kept = piece.len().min(remaining);
             self.small.extend_from_slice(&piece[..kept]);
-            room -= kept;
+            remaining -= kept;
             dropped_bytes += piece.len() - kept;
         }
         self.next_record = 0;
@@ -108,7 +108,7 @@ impl Output {
         dropped_bytes
     }
 
-    /// Sends as much as the client takes. Ready when nothing is left; what is left counts in `budget`.
+    /// Sends as much as the socket accepts. Ready when all is sent. Output that stays blocked is charged to `budget`.
     pub fn poll_send(
         &mut self,
         stream: &TcpStream,
@@ -119,8 +119,8 @@ impl Output {
             match self.try_send(stream) {
                 Ok(bytes) => {
                     self.sent_bytes += bytes as u64;
-                    self.taken_bytes += bytes;
-                    if self.taken_bytes >= TAKEN_BYTES_MIN {
+                    self.progress_bytes += bytes;
+                    if self.progress_bytes >= PROGRESS_BYTES_MIN {
                         self.blocked_since = None;
                     }
                     self.advance(bytes);
@@ -128,7 +128,7 @@ impl Output {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if self.blocked_since.is_none() {
                         self.blocked_since = Some(Instant::now());
-                        self.taken_bytes = 0;
+                        self.progress_bytes = 0;
                     }
                     if self.memory.is_none() && (self.unsent_bytes() >= UNCOUNTED_BYTES || !self.records.is_empty()) {
                         // Without a reservation the connection stops reading requests earlier.
@@ -146,8 +146,8 @@ impl Output {
         Poll::Ready(Ok(()))
     }
 
-    /// Gives memory back while the connection is idle.
-    pub fn park(&mut self) {
+    /// Frees the buffer while the connection is idle.
+    pub fn release_memory(&mut self) {
         if self.is_empty() {
             self.small.clear();
             self.start = 0;

@@ -92,13 +92,13 @@ impl Part {
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
         let reply_bytes_max = self.bytes.max(2 * broker.log.config.max_frame_bytes);
-        let context = RequestContext { origin: Origin::Client, reply_bytes_max, patience: None };
+        let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None };
         let (mut chunks, mut bytes_left) = (Vec::new(), self.bytes);
         // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
         while bytes_left > 0 && count > 0 {
-            let ask =
+            let request =
                 BrokerRequest::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
-            let Ok(BrokerResponse::Records(read)) = broker.ask(ask, context).await else { return None };
+            let Ok(BrokerResponse::Records(read)) = broker.handle(request, context).await else { return None };
             if read.count == 0 {
                 return None;
             }
@@ -139,7 +139,7 @@ impl<O: PendingResponses> Channel<O> {
             advance(&mut parts, pushed_bytes - withdrawn_bytes);
             parts.iter_mut().for_each(Part::release);
             // The few bytes that stay in the output show when the client reads again, and keep its deadline running.
-            self.settle_and_send().await?;
+            self.drain_and_send().await?;
             if parts.is_empty() {
                 return Ok(());
             }
@@ -154,11 +154,13 @@ impl<O: PendingResponses> Channel<O> {
         let grace = GRACE_PER_MIB * reserved_bytes.div_ceil(1 << 20) as u32;
         let mut interval = grace;
         loop {
-            if let Ok(sent) = tokio::time::timeout(interval, self.settle_and_send()).await {
+            if let Ok(sent) = tokio::time::timeout(interval, self.drain_and_send()).await {
                 return sent.map(|()| false);
             }
             let blocked = self.output.blocked_since().map_or(Duration::ZERO, |since| since.elapsed());
-            if blocked >= grace && self.broker.replies.is_scarce() || blocked >= BLOCKED_TIMEOUT && self.is_patient {
+            if blocked >= grace && self.broker.replies.is_scarce()
+                || blocked >= BLOCKED_TIMEOUT && self.allows_slow_reader
+            {
                 return Ok(true);
             }
             // A reply that is still here fits in half of the budget, so it can be checked less often.
@@ -174,7 +176,7 @@ impl<O: PendingResponses> Channel<O> {
                 return Err(Close::Io);
             }
         }
-        self.settling(Box::pin(part.reload(&broker))).await?.ok_or_else(|| {
+        self.send_while(Box::pin(part.reload(&broker))).await?.ok_or_else(|| {
             tracing::info!("failed to read the rest of a slow client's reply again; closing the connection");
             Close::Io
         })

@@ -1,4 +1,4 @@
-//! The admin port: health, metrics, the status page and its data, and its limits.
+//! The admin port: health checks, metrics, the status page and request limits.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 
-use crate::support::{PATIENCE, TestBroker, config, eventually};
+use crate::support::{TestBroker, WAIT_TIMEOUT, config, eventually};
 
 fn broker() -> (TestBroker, SocketAddr) {
     let broker = TestBroker::start_with(|config| config.admin_port = Some(0));
@@ -14,11 +14,11 @@ fn broker() -> (TestBroker, SocketAddr) {
     (broker, admin)
 }
 
-/// Sends `request` and returns status code, head and body.
+/// Sends `request` and returns the status code, the lowercased headers and the body.
 fn http(admin: SocketAddr, request: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(admin).expect("connects");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout can be set");
-    stream.write_all(request.as_bytes()).expect("is sent");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+    stream.write_all(request.as_bytes()).expect("the request is sent");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("an answer, then the end");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
@@ -37,11 +37,11 @@ fn a_node_that_serves_is_healthy_and_ready() {
 }
 
 #[test]
-fn a_node_that_waits_for_its_cluster_says_so() {
+fn a_node_waiting_to_join_is_healthy_but_not_ready() {
     let dir = tempfile::tempdir().expect("temp dir");
     let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").port();
-    let nobody = vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-    let config = Config { node_id: 2, join: nobody, admin_port: Some(port), ..config(dir.path()) };
+    let absent = vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
+    let config = Config { node_id: 2, join: absent, admin_port: Some(port), ..config(dir.path()) };
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let starting = runtime.spawn(Node::start(config));
     let admin = SocketAddr::from(([127, 0, 0, 1], port));
@@ -54,7 +54,7 @@ fn a_node_that_waits_for_its_cluster_says_so() {
 }
 
 #[test]
-fn metrics_count_what_clients_do() {
+fn metrics_count_client_activity() {
     let (broker, admin) = broker();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -92,33 +92,36 @@ fn the_status_shows_nodes_and_topics() {
 }
 
 #[test]
-fn the_page_is_one_file_that_loads_nothing_else() {
+fn the_status_page_is_self_contained() {
     let (_broker, admin) = broker();
     let (status, head, page) = get(admin, "/");
     assert_eq!(status, 200);
     assert!(head.contains("content-type: text/html") && head.contains("default-src 'none'"), "{head}");
-    assert!(page.ends_with("</html>\n"), "the page is whole");
-    assert!(!page.contains("http://") && !page.contains("https://") && !page.contains(" src="), "nothing from outside");
+    assert!(page.ends_with("</html>\n"), "the page is truncated");
+    assert!(
+        !page.contains("http://") && !page.contains("https://") && !page.contains(" src="),
+        "the page loads external resources"
+    );
 }
 
 #[test]
-fn what_is_not_there_or_not_allowed_is_refused() {
+fn unknown_paths_and_invalid_requests_are_rejected() {
     let (_broker, admin) = broker();
     assert_eq!(get(admin, "/nothing").0, 404);
     let post = "POST /metrics HTTP/1.1\r\nhost: walrus\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     assert_eq!(http(admin, post).0, 405);
     assert_eq!(http(admin, "nonsense\r\n\r\n").0, 400);
     let endless = format!("GET / HTTP/1.1\r\nhost: walrus\r\nx: {}\r\n\r\n", "x".repeat(64 << 10));
-    assert_eq!(refusal(admin, &endless), 431);
-    assert_eq!(get(admin, "/healthz").0, 200, "and the port goes on");
+    assert_eq!(rejection(admin, &endless), 431);
+    assert_eq!(get(admin, "/healthz").0, 200, "the admin port still responds");
 }
 
-/// The status code of a refused request. The server does not wait for the rest of what it refuses,
-/// so the connection may be reset before the code could be read: that counts as 431.
-fn refusal(admin: SocketAddr, request: &str) -> u16 {
+/// Returns the status code for a rejected request. The server does not read the rest of such a request, so the
+/// connection may be reset before the response is read. That counts as 431.
+fn rejection(admin: SocketAddr, request: &str) -> u16 {
     let mut stream = TcpStream::connect(admin).expect("connects");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout can be set");
-    // Neither has to succeed.
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+    // A reset makes either call fail.
     let _ = stream.write_all(request.as_bytes());
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
@@ -126,14 +129,15 @@ fn refusal(admin: SocketAddr, request: &str) -> u16 {
     head.split(' ').nth(1).map_or(431, |code| code.parse().expect("a status code"))
 }
 
-/// A client that has just asked is given a second to close; as long, the stop can be watched.
+/// A recently active client gets one second to disconnect. That keeps the node in its shutdown phase long enough to
+/// observe it.
 #[test]
-fn a_node_that_is_being_stopped_says_so_and_is_still_healthy() {
+fn a_node_that_is_shutting_down_is_healthy_but_not_ready() {
     let (mut broker, admin) = broker();
     let mut client = broker.client();
     assert_eq!(client.call("REGISTER t"), "OK");
     let mut watcher = TcpStream::connect(admin).expect("connects");
-    watcher.set_read_timeout(Some(PATIENCE)).expect("a timeout can be set");
+    watcher.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     let (started, wait) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -142,16 +146,17 @@ fn a_node_that_is_being_stopped_says_so_and_is_still_healthy() {
         });
         wait.recv().expect("the stop begins");
         while ask(&mut watcher, "/readyz") == "HTTP/1.1 200 OK" {}
-        assert_eq!(ask(&mut watcher, "/healthz"), "HTTP/1.1 200 OK", "it still answers");
+        assert_eq!(ask(&mut watcher, "/healthz"), "HTTP/1.1 200 OK", "the node is still healthy");
         let (status, _, body) = get(admin, "/readyz");
         assert_eq!((status, body.as_str()), (503, "not ready: the node is being stopped\n"));
         drop(client);
     });
 }
 
-/// Asks on a connection that stays; returns the status line, empty if the connection has ended.
+/// Sends a request on a keep-alive connection. Returns the status line, or an empty string if the connection was
+/// closed.
 fn ask(stream: &mut TcpStream, path: &str) -> String {
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: walrus\r\n\r\n").expect("is sent");
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: walrus\r\n\r\n").expect("the request is sent");
     let mut answer = Vec::new();
     let mut chunk = [0; 1024];
     loop {
@@ -176,7 +181,7 @@ fn stopping_the_broker_frees_the_port() {
     let (mut broker, admin) = broker();
     let idle = TcpStream::connect(admin).expect("connects");
     broker.stop();
-    TcpStream::connect(admin).expect_err("nobody listens");
+    TcpStream::connect(admin).expect_err("the port is closed");
     drop(idle);
 }
 

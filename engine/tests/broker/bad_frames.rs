@@ -1,9 +1,9 @@
-//! Frames that cannot be trusted: one `ERR`, then the end. The broker serves everyone else.
+//! An invalid frame gets one `ERR` and closes its connection. Other clients are unaffected.
 
 use crate::support::{TestBroker, frame};
 
 #[test]
-fn length_zero() {
+fn a_zero_length_frame_closes_the_connection() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.send_bytes(&[0, 0, 0, 0]);
@@ -13,7 +13,7 @@ fn length_zero() {
 }
 
 #[test]
-fn length_above_the_limit_is_refused_before_its_body_comes() {
+fn an_oversized_frame_is_rejected_before_its_body_arrives() {
     let broker = TestBroker::start_with(|config| config.max_frame_bytes = 2000);
     let mut client = broker.client();
     client.send_bytes(&2001u32.to_le_bytes());
@@ -30,7 +30,7 @@ fn length_above_the_limit_is_refused_before_its_body_comes() {
 }
 
 #[test]
-fn what_came_before_a_bad_frame_is_stored_and_answered() {
+fn requests_before_a_bad_frame_are_stored_and_answered() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -45,7 +45,7 @@ fn what_came_before_a_bad_frame_is_stored_and_answered() {
 }
 
 #[test]
-fn a_frame_cut_short_by_the_end_of_the_stream_stores_nothing() {
+fn a_truncated_frame_stores_nothing() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -58,7 +58,7 @@ fn a_frame_cut_short_by_the_end_of_the_stream_stores_nothing() {
 }
 
 #[test]
-fn frames_in_pieces_of_every_size_are_put_together() {
+fn fragmented_frames_are_reassembled() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -66,7 +66,7 @@ fn frames_in_pieces_of_every_size_are_put_together() {
     for (n, piece) in stream.chunks(7).enumerate() {
         client.send_bytes(piece);
         if n % 3 == 0 {
-            // A reply to another connection shows that the broker has had time to read.
+            // A round trip on another connection gives the broker time to read this fragment separately.
             broker.client().call("PING");
         }
     }
@@ -75,7 +75,7 @@ fn frames_in_pieces_of_every_size_are_put_together() {
 }
 
 #[test]
-fn a_frame_larger_than_the_read_buffer() {
+fn a_frame_larger_than_the_read_buffer_is_stored() {
     let broker = TestBroker::start_with(|config| config.read_buffer_bytes = 4096);
     let mut client = broker.client();
     client.call("REGISTER t");

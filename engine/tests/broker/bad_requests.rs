@@ -1,9 +1,9 @@
-//! Requests that cannot be understood: an `ERR` each, and the connection goes on.
+//! An invalid request in a valid frame gets an `ERR`, and the connection stays open.
 
 use crate::support::{TestBroker, append_body, frame};
 
 #[test]
-fn each_is_refused_by_name_and_the_connection_goes_on() {
+fn malformed_requests_get_bad_request_and_the_connection_stays_open() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -41,7 +41,7 @@ fn each_is_refused_by_name_and_the_connection_goes_on() {
 }
 
 #[test]
-fn an_unknown_topic_is_unknown_to_every_verb() {
+fn every_verb_rejects_an_unknown_topic() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     for request in ["PUT nope x", "GET nope", "STATE nope", "FETCH nope 0 1", "SEEK nope g first", "DELETE nope"] {
@@ -53,7 +53,7 @@ fn an_unknown_topic_is_unknown_to_every_verb() {
 }
 
 #[test]
-fn auto_create_makes_the_topic_of_a_write_and_of_nothing_else() {
+fn only_writes_auto_create_a_topic() {
     let broker = TestBroker::start_with(|config| config.auto_create = true);
     let mut client = broker.client();
     assert!(client.call("GET a").starts_with("ERR UnknownTopic "));
@@ -82,7 +82,7 @@ fn a_payload_may_hold_every_byte_and_may_be_empty() {
 }
 
 #[test]
-fn a_refused_write_amid_others_leaves_their_order_alone() {
+fn a_rejected_write_does_not_reorder_the_other_writes() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER a");

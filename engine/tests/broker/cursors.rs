@@ -1,9 +1,9 @@
-//! Reader positions: shared and named groups, `SEEK`, and what a restart keeps.
+//! Cursors of the text protocol: the default group, named groups, `SEEK` and persistence.
 
 use crate::support::{TestBroker, eventually};
 
 #[test]
-fn groups_read_independently_and_the_shared_one_is_shared() {
+fn named_groups_are_independent_and_connections_share_the_default_group() {
     let broker = TestBroker::start();
     let (mut first, mut second) = (broker.client(), broker.client());
     first.call("REGISTER t");
@@ -28,7 +28,7 @@ fn a_record_put_after_empty_is_delivered() {
 }
 
 #[test]
-fn positions_survive_a_restart() {
+fn cursors_survive_a_restart() {
     let mut broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -42,7 +42,7 @@ fn positions_survive_a_restart() {
 }
 
 #[test]
-fn seek_goes_anywhere_between_first_and_tail_and_is_kept() {
+fn seek_accepts_any_offset_in_the_log_and_is_durable() {
     let mut broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -60,13 +60,13 @@ fn seek_goes_anywhere_between_first_and_tail_and_is_kept() {
 }
 
 #[test]
-fn delivery_goes_on_past_the_commit_interval_and_over_rollovers() {
+fn delivery_continues_across_checkpoints_and_rollovers() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t segment_entries=10");
     let started = std::time::Instant::now();
     let mut n = 0;
-    // Longer than two commit intervals, so that moves age while others are made.
+    // Run for more than two commit intervals, so that checkpoints happen while the cursor is moving.
     while started.elapsed() < std::time::Duration::from_millis(500) {
         assert_eq!(client.call(format!("PUT t {n}")), "OK");
         assert_eq!(client.call("GET t"), format!("OK {n}"));
@@ -74,9 +74,9 @@ fn delivery_goes_on_past_the_commit_interval_and_over_rollovers() {
     }
 }
 
-/// Their positions are too many for one command of the metadata.
+/// The cursors do not fit into a single metadata command.
 #[test]
-fn thousands_of_groups_with_long_names_move_at_once() {
+fn thousands_of_cursors_with_long_names_are_checkpointed() {
     const GROUPS: usize = 9_900;
     let mut broker = TestBroker::start();
     broker.client().call("REGISTER t");
@@ -89,24 +89,24 @@ fn thousands_of_groups_with_long_names_move_at_once() {
         }
     };
     all_get(&broker, "OK 0");
-    // A position that is not durable after a while delivers nothing more.
+    // A cursor stops delivering if its checkpoint is overdue, so this shows that checkpoints succeed.
     all_get(&broker, "OK 1");
     broker.restart();
     all_get(&broker, "OK 2");
-    // There is room for 10,000 groups, and always for those who name none.
+    // The limit is 10,000 groups. The default group is exempt.
     let mut client = broker.client();
     (GROUPS..10_000).for_each(|n| assert_eq!(client.call(format!("GET t {n}")), "OK 0"));
     assert!(client.call("GET t one-more").starts_with("ERR Overloaded"));
     assert_eq!(client.call("GET t"), "OK 0");
     (GROUPS..GROUPS + 2).for_each(|n| assert_eq!(client.call(format!("DELETE-GROUP t {n}")), "OK"));
-    // Once no commit is at their positions any more.
-    eventually("there is room again", || client.call("GET t one-more") == "OK 0");
+    // A deleted group counts against the limit until no checkpoint in flight refers to it.
+    eventually("a new group is accepted again", || client.call("GET t one-more") == "OK 0");
 }
 
-/// Positions and segments have locks of their own; once, a reader that took one twice met a rollover
-/// in between, and both waited for ever.
+/// Regression test. Cursors and segments have separate locks, and a reader that took one of them twice deadlocked with
+/// a rollover in between.
 #[test]
-fn readers_and_rollovers_do_not_wait_for_each_other() {
+fn readers_and_rollovers_do_not_deadlock() {
     const RECORDS: usize = 500;
     const READERS: usize = 4;
     let broker = TestBroker::start();

@@ -1,4 +1,4 @@
-//! What a node makes of a data directory in which something is missing, empty, older, or from another node.
+//! Starting a node on a data directory in which one part is missing, empty, stale or from another node.
 
 use std::fs;
 use std::path::Path;
@@ -6,23 +6,23 @@ use std::path::Path;
 use tokio::runtime::Runtime;
 use walrus_engine::node::{Node, NodeError};
 
-use crate::support::{Raw, config};
+use crate::support::{RawClient, config};
 
-/// What becomes of one part of the directory.
+/// How one part of the directory is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
+enum Damage {
     Missing,
     Empty,
-    /// As it was in the run before the last one.
+    /// Restored from the incarnation before the last one.
     Older,
-    /// Of another node with the same number.
+    /// Taken from another node with the same id.
     Foreign,
 }
 
-use Loss::{Empty, Foreign, Missing, Older};
+use Damage::{Empty, Foreign, Missing, Older};
 
-/// Each part, and in which of these cases the node does not start. Otherwise nothing is lost.
-const PARTS: [(&str, &[Loss]); 9] = [
+/// Each part of the directory, with the kinds of damage that must prevent a start. Other kinds must lose no records.
+const PARTS: [(&str, &[Damage]); 9] = [
     ("LOCK", &[]),
     ("store.json", &[Missing, Empty, Older, Foreign]),
     ("journal", &[Missing, Empty, Older, Foreign]),
@@ -30,17 +30,17 @@ const PARTS: [(&str, &[Loss]); 9] = [
     ("segments", &[Missing, Empty, Older, Foreign]),
     ("metadata", &[Missing, Empty, Older, Foreign]),
     ("metadata/log", &[Missing, Empty, Older, Foreign]),
-    // It says the same in every run.
+    // Its contents never change, so a stale version is harmless.
     ("metadata/cluster.json", &[Missing, Empty, Foreign]),
-    // There is none yet, and the log has everything.
+    // No snapshot exists yet, because the log has not been purged.
     ("metadata/snapshot", &[]),
 ];
 
-/// Runs a node, and leaves the directory as a kill would.
-fn run(dir: &Path, work: impl FnOnce(&mut Raw)) -> Result<(), NodeError> {
+/// Runs `work` against a node, then marks the directory as not shut down cleanly.
+fn run(dir: &Path, work: impl FnOnce(&mut RawClient)) -> Result<(), NodeError> {
     let runtime = Runtime::new().expect("runtime");
     let node = runtime.block_on(Node::start(config(dir)))?;
-    work(&mut Raw::connect(node.client_address()));
+    work(&mut RawClient::connect(node.client_address()));
     runtime.block_on(node.stop());
     let path = dir.join("store.json");
     let text = fs::read_to_string(&path).expect("reads").replace("\"clean\": true", "\"clean\": false");
@@ -61,7 +61,7 @@ fn copy(from: &Path, to: &Path) {
         fs::copy(from, to).expect("is copied");
         return;
     }
-    fs::create_dir_all(to).expect("is made");
+    fs::create_dir_all(to).expect("the path is created");
     for entry in fs::read_dir(from).expect("lists") {
         let entry = entry.expect("an entry");
         copy(&entry.path(), &to.join(entry.file_name()));
@@ -69,43 +69,43 @@ fn copy(from: &Path, to: &Path) {
 }
 
 fn remove(path: &Path) {
-    // There may be nothing.
+    // The path may not exist.
     let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
 }
 
 #[test]
-fn a_part_that_is_not_what_the_last_run_left_is_refused_or_does_no_harm() {
+fn an_inconsistent_directory_is_rejected_or_loses_nothing() {
     let root = tempfile::tempdir().expect("temp dir");
     let [data, older, foreign, aside] = ["data", "older", "foreign", "aside"].map(|name| root.path().join(name));
     put(&foreign, "of another node");
     put(&data, "first");
     copy(&data, &older);
     put(&data, "second");
-    for (part, refused) in PARTS {
-        for loss in [Missing, Empty, Older, Foreign] {
+    for (part, rejected) in PARTS {
+        for damage in [Missing, Empty, Older, Foreign] {
             let path = data.join(part);
             let was_there = path.exists();
             if was_there {
                 fs::rename(&path, &aside).expect("is put aside");
             }
-            match loss {
-                Empty if was_there && aside.is_dir() => fs::create_dir(&path).expect("is made"),
-                Empty if was_there => fs::write(&path, "").expect("is made"),
+            match damage {
+                Empty if was_there && aside.is_dir() => fs::create_dir(&path).expect("the path is created"),
+                Empty if was_there => fs::write(&path, "").expect("the path is created"),
                 Older if older.join(part).exists() => copy(&older.join(part), &path),
                 Foreign if foreign.join(part).exists() => copy(&foreign.join(part), &path),
                 _ => {}
             }
             let started = run(&data, |client| {
                 let records: Vec<Vec<u8>> = client.fetch_all("t", 0).into_iter().map(|(_, record)| record).collect();
-                assert_eq!(records, [b"first".to_vec(), b"second".to_vec()], "{part}: {loss:?}");
+                assert_eq!(records, [b"first".to_vec(), b"second".to_vec()], "{part}: {damage:?}");
             });
             match started {
-                Ok(()) => assert!(!refused.contains(&loss), "{part}: {loss:?}: it starts"),
+                Ok(()) => assert!(!rejected.contains(&damage), "{part}: {damage:?}: the node must not start"),
                 Err(error) => {
                     let text = error.to_string();
-                    assert!(refused.contains(&loss), "{part}: {loss:?}: {text}");
-                    assert!(text.contains("--join"), "{part}: {loss:?}: no remedy in: {text}");
-                    // The right one is put back, and nothing has happened.
+                    assert!(rejected.contains(&damage), "{part}: {damage:?}: {text}");
+                    assert!(text.contains("--join"), "{part}: {damage:?}: no remedy in: {text}");
+                    // Restore the original. The failed start must not have changed anything.
                     remove(&path);
                     fs::rename(&aside, &path).expect("is put back");
                 }

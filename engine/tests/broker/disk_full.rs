@@ -1,23 +1,23 @@
-//! A full disk: writes are refused, reads go on, and writing resumes when there is space.
+//! On a full disk, writes are rejected and reads continue. Writes resume once there is space.
 
 use std::sync::Arc;
 
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_store::disk::faulty::{Fault, FaultDisk};
 
-use crate::support::{Raw, TestBroker, eventually};
+use crate::support::{RawClient, TestBroker, eventually};
 
 #[test]
-fn refused_then_resumed() {
-    let place = tempfile::tempdir().expect("temp dir");
-    let Some(disk) = or_skip(SmallDisk::mount(place.path(), 48 << 20, 10_000)) else { return };
-    let mut broker = TestBroker::start_with(|config| config.data_dir = place.path().join("data"));
+fn writes_are_rejected_on_a_full_disk_and_resume_when_space_is_freed() {
+    let mount_point = tempfile::tempdir().expect("temp dir");
+    let Some(disk) = or_skip(SmallDisk::mount(mount_point.path(), 48 << 20, 10_000)) else { return };
+    let mut broker = TestBroker::start_with(|config| config.data_dir = mount_point.path().join("data"));
     let mut client = broker.client();
     assert_eq!(client.call("REGISTER t"), "OK");
-    disk.fill(16 << 20).expect("filled");
+    disk.fill(16 << 20).expect("the disk is filled");
     let body = |n: u32| [format!("PUT t {n:08}").into_bytes(), vec![b'x'; 200_000]].concat();
     let mut acked = 0;
-    let refusal = loop {
+    let rejection = loop {
         let reply = client.call(body(acked));
         if reply != "OK" {
             break reply;
@@ -25,11 +25,11 @@ fn refused_then_resumed() {
         acked += 1;
         assert!(acked < 1000, "the disk never fills");
     };
-    assert!(refusal.starts_with("ERR DiskFull "), "{refusal}");
+    assert!(rejection.starts_with("ERR DiskFull "), "{rejection}");
     assert!(acked > 20, "{acked}");
     let records = client.fetch_all("t", 0);
-    assert_eq!(records.len() as u32, acked, "reads go on");
-    disk.make_space().expect("space");
+    assert_eq!(records.len() as u32, acked, "reads continue");
+    disk.make_space().expect("space is freed");
     eventually("writes resume", || client.call(body(acked)) == "OK");
     broker.restart();
     let records = broker.client().fetch_all("t", 0);
@@ -40,44 +40,44 @@ fn refused_then_resumed() {
     broker.stop();
 }
 
-/// Writes until there is no space, with records that are all `ERR DiskFull` from then on.
-fn fill_topic(client: &mut Raw, topic: &str) {
+/// Writes 1 MB records until one is rejected with `ERR DiskFull`.
+fn fill_topic(client: &mut RawClient, topic: &str) {
     let body = [format!("PUT {topic} ").into_bytes(), vec![b'x'; 1_000_000]].concat();
-    let refusal = (0..1000).map(|_| client.call(&body)).find(|reply| reply != "OK").expect("the disk is small");
-    assert!(refusal.starts_with("ERR DiskFull "), "{refusal}");
+    let rejection = (0..1000).map(|_| client.call(&body)).find(|reply| reply != "OK").expect("the disk is small");
+    assert!(rejection.starts_with("ERR DiskFull "), "{rejection}");
 }
 
-fn applied(client: &mut Raw) -> u64 {
+fn applied(client: &mut RawClient) -> u64 {
     client.json("METRICS")["last_applied"]["index"].as_u64().expect("an index")
 }
 
 #[test]
 fn retention_frees_a_full_disk() {
-    let place = tempfile::tempdir().expect("temp dir");
-    let Some(disk) = or_skip(SmallDisk::mount(place.path(), 48 << 20, 10_000)) else { return };
+    let mount_point = tempfile::tempdir().expect("temp dir");
+    let Some(disk) = or_skip(SmallDisk::mount(mount_point.path(), 48 << 20, 10_000)) else { return };
     let mut broker = TestBroker::start_with(|config| {
-        config.data_dir = place.path().join("data");
-        // The topic is to fill the disk between two looks.
+        config.data_dir = mount_point.path().join("data");
+        // Long enough for the topic to fill the disk between two retention checks.
         config.monitor_check_ms = 1000;
     });
     let mut client = broker.client();
-    disk.fill(24 << 20).expect("filled");
+    disk.fill(24 << 20).expect("the disk is filled");
     assert_eq!(client.call("REGISTER t segment_bytes=1000000 retention_ms=1"), "OK");
     fill_topic(&mut client, "t");
-    eventually("what has expired makes space", || client.call("PUT t x") == "OK");
+    eventually("retention frees space", || client.call("PUT t x") == "OK");
     broker.stop();
 }
 
 #[test]
-fn a_broker_starts_on_a_full_disk_and_reads_and_a_deletion_makes_space() {
-    let place = tempfile::tempdir().expect("temp dir");
-    let Some(disk) = or_skip(SmallDisk::mount(place.path(), 48 << 20, 10_000)) else { return };
-    let mut broker = TestBroker::start_with(|config| config.data_dir = place.path().join("data"));
+fn a_broker_starts_on_a_full_disk_serves_reads_and_frees_space_by_deletion() {
+    let mount_point = tempfile::tempdir().expect("temp dir");
+    let Some(disk) = or_skip(SmallDisk::mount(mount_point.path(), 48 << 20, 10_000)) else { return };
+    let mut broker = TestBroker::start_with(|config| config.data_dir = mount_point.path().join("data"));
     let mut client = broker.client();
     assert_eq!(client.call("REGISTER t"), "OK");
     assert_eq!(client.call("PUT t first"), "OK");
     fill_topic(&mut client, "t");
-    disk.fill(usize::MAX).expect("filled");
+    disk.fill(usize::MAX).expect("the disk is filled");
     for _ in 0..2 {
         broker.restart();
         client = broker.client();
@@ -91,35 +91,35 @@ fn a_broker_starts_on_a_full_disk_and_reads_and_a_deletion_makes_space() {
     broker.stop();
 }
 
-/// The space of the data directory is not what counts.
+/// Free space must be checked on the file system of `segments/`, not on that of the data directory.
 #[test]
-fn segments_on_another_disk_that_is_full_are_refused_without_a_change_of_the_metadata() {
-    let place = tempfile::tempdir().expect("temp dir");
-    let segments = place.path().join("data/segments");
-    std::fs::create_dir_all(&segments).expect("a place to mount");
+fn a_full_segments_disk_rejects_writes_without_changing_the_metadata() {
+    let mount_point = tempfile::tempdir().expect("temp dir");
+    let segments = mount_point.path().join("data/segments");
+    std::fs::create_dir_all(&segments).expect("the mount point is created");
     let Some(disk) = or_skip(SmallDisk::mount(&segments, 48 << 20, 100)) else { return };
-    let mut broker = TestBroker::start_with(|config| config.data_dir = place.path().join("data"));
+    let mut broker = TestBroker::start_with(|config| config.data_dir = mount_point.path().join("data"));
     let mut client = broker.client();
     assert_eq!(client.call("REGISTER t"), "OK");
-    disk.fill(16 << 20).expect("filled");
+    disk.fill(16 << 20).expect("the disk is filled");
     fill_topic(&mut client, "t");
-    disk.fill(usize::MAX).expect("filled");
-    refuses_without_a_change(&mut client, "t", "ERR DiskFull ");
-    disk.make_space().expect("space");
+    disk.fill(usize::MAX).expect("the disk is filled");
+    assert_rejected_without_metadata_change(&mut client, "t", "ERR DiskFull ");
+    disk.make_space().expect("space is freed");
     eventually("writes resume", || client.call("PUT t x") == "OK");
-    // Now it has space, but no names for files.
-    disk.fill_files().expect("filled");
+    // Now the disk has free space but no free inodes.
+    disk.fill_files().expect("the disk is filled");
     assert_eq!(client.call("REGISTER other"), "OK");
-    refuses_without_a_change(&mut client, "other", "ERR DiskFull ");
-    assert_eq!(client.call("PUT t x"), "OK", "its file is there, and can grow");
-    disk.make_space().expect("space");
+    assert_rejected_without_metadata_change(&mut client, "other", "ERR DiskFull ");
+    assert_eq!(client.call("PUT t x"), "OK", "an existing file can still grow");
+    disk.make_space().expect("space is freed");
     eventually("writes resume", || client.call("PUT other x") == "OK");
     broker.stop();
 }
 
 #[test]
-fn whatever_is_used_up_refused_writes_change_no_metadata() {
-    for (errno, refusal) in
+fn writes_rejected_for_any_exhausted_resource_change_no_metadata() {
+    for (errno, rejection) in
         [(libc::EDQUOT, "ERR DiskFull "), (libc::ENOSPC, "ERR DiskFull "), (libc::EMFILE, "ERR Overloaded ")]
     {
         let disk = Arc::new(FaultDisk::default());
@@ -128,14 +128,14 @@ fn whatever_is_used_up_refused_writes_change_no_metadata() {
         assert_eq!(client.call("REGISTER t"), "OK");
         assert_eq!(client.call("PUT t x"), "OK");
         disk.set(Fault::Write { errno, after_bytes: 0 });
-        refuses_without_a_change(&mut client, "t", refusal);
+        assert_rejected_without_metadata_change(&mut client, "t", rejection);
         disk.set(Fault::None);
         eventually("writes resume", || client.call("PUT t x") == "OK");
         broker.stop();
     }
 }
 
-fn refuses_without_a_change(client: &mut Raw, topic: &str, refusal: &str) {
+fn assert_rejected_without_metadata_change(client: &mut RawClient, topic: &str, rejection: &str) {
     const ROUNDS: usize = 100;
     const ROUND: usize = 100;
     let before = applied(client);
@@ -143,9 +143,9 @@ fn refuses_without_a_change(client: &mut Raw, topic: &str, refusal: &str) {
         (0..ROUND).for_each(|_| client.send(format!("PUT {topic} x")));
         for _ in 0..ROUND {
             let reply = client.receive_text();
-            assert!(reply.starts_with(refusal), "{reply}");
+            assert!(reply.starts_with(rejection), "{reply}");
         }
     }
     let entries = applied(client) - before;
-    assert!(entries < 10, "{entries} entries for {} refused writes", ROUNDS * ROUND);
+    assert!(entries < 10, "{entries} Raft entries for {} rejected writes", ROUNDS * ROUND);
 }

@@ -1,7 +1,7 @@
-//! A data directory that an earlier version wrote opens, and goes on.
+//! A data directory written by an earlier version opens and stays usable.
 //!
-//! `data/written-before-partitions.tar.gz` is from revision 3861fd3, which knew neither partitions nor Kafka's batches
-//! and compressed no metadata. Its process was killed after these requests:
+//! `data/written-before-partitions.tar.gz` comes from revision 3861fd3, which had no partitions, Kafka batches or
+//! metadata compression. The process was killed after these requests:
 //!
 //! ```text
 //! REGISTER small segment_entries=10        PUT small 0 … 24       GET small (3 times)    GET small readers (12 times)
@@ -16,20 +16,20 @@ use tokio::runtime::Runtime;
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_engine::node::Node;
 
-use crate::support::{Raw, config};
+use crate::support::{RawClient, config};
 
 const ARCHIVE: &str = "tests/broker/data/written-before-partitions.tar.gz";
-/// Of the machine that it was written on, as it ran then.
+/// The boot id recorded in the archive.
 const BOOT_ID: &str = "025624cc-2e8a-4648-b43a-5c622600d294";
 
 #[test]
-fn a_directory_written_before_there_were_partitions_goes_on() {
+fn a_directory_written_before_partitions_existed_stays_usable() {
     let dir = tempfile::tempdir().expect("temp dir");
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(ARCHIVE);
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().expect("tar runs");
     assert!(unpacked.success());
     let data = dir.path().join("data");
-    // It was a crash of the process, not of the machine, wherever this runs.
+    // Substitute the current boot id, so that the node sees a process crash and not a power failure.
     let state = data.join("store.json");
     let text = std::fs::read_to_string(&state).expect("the store's state is there");
     std::fs::write(&state, text.replace(BOOT_ID, &RealDisk.boot_id())).expect("it can be changed");
@@ -45,7 +45,7 @@ fn a_directory_written_before_there_were_partitions_goes_on() {
         assert_eq!(client.call("REGISTER new partitions=3"), "OK");
         assert_eq!(client.call("PUT new/2 x"), "OK");
     });
-    // And once more, with what this version has written.
+    // Restart on the mix of old and new data.
     with_node(&data, |client| {
         assert_eq!(values(client, "small").last().map(String::as_str), Some("25"));
         assert_eq!(client.call("GET small readers"), "OK 13");
@@ -53,14 +53,14 @@ fn a_directory_written_before_there_were_partitions_goes_on() {
     });
 }
 
-fn with_node(data: &Path, work: impl FnOnce(&mut Raw)) {
+fn with_node(data: &Path, work: impl FnOnce(&mut RawClient)) {
     let runtime = Runtime::new().expect("runtime");
     let node = runtime.block_on(Node::start(config(data))).expect("the directory opens");
-    work(&mut Raw::connect(node.client_address()));
+    work(&mut RawClient::connect(node.client_address()));
     runtime.block_on(node.stop());
 }
 
-fn values(client: &mut Raw, topic: &str) -> Vec<String> {
+fn values(client: &mut RawClient, topic: &str) -> Vec<String> {
     let text = |(_, record)| String::from_utf8(record).expect("text");
     client.fetch_all(topic, 0).into_iter().map(text).collect()
 }

@@ -1,13 +1,13 @@
-//! Reading by offset.
+//! `FETCH`: reading by offset, size limits and long polling.
 
 use std::time::Instant;
 
 use walrus_client::{ClientConfig, Reader, ReaderConfig};
 
-use crate::support::{PATIENCE, TestBroker, eventually, frame, parse_fetched};
+use crate::support::{TestBroker, WAIT_TIMEOUT, eventually, frame, parse_fetched};
 
 #[test]
-fn limits_by_records_and_bytes() {
+fn fetch_honors_the_record_and_byte_limits() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t segment_entries=8");
@@ -24,9 +24,9 @@ fn limits_by_records_and_bytes() {
     assert_eq!(parse_fetched(&client.receive()), (0, Vec::new()));
 }
 
-/// The broker has closed its connection by then, and whatever was asked ahead is lost with it.
+/// The broker closes the idle connection, which discards the reader's prefetch requests.
 #[test]
-fn a_reader_that_pauses_goes_on_where_it_was() {
+fn a_reader_resumes_at_its_offset_after_an_idle_timeout() {
     let broker = TestBroker::start_with(|config| config.idle_timeout_ms = 50);
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -34,25 +34,25 @@ fn a_reader_that_pauses_goes_on_where_it_was() {
     let config = ReaderConfig { max_records: 1, ..ReaderConfig::default() };
     let mut reader = Reader::open(ClientConfig::new(broker.address().to_string()), "t", config).expect("connects");
     for offset in 0..3 {
-        assert_eq!(reader.next_batch().expect("goes on").first_offset(), offset);
+        assert_eq!(reader.next_batch().expect("the reader reconnects").first_offset(), offset);
         let is_alone = || broker.client().json("METRICS")["walrus"]["connections"] == 1;
-        eventually("the broker does not wait any longer", is_alone);
+        eventually("the broker closes the idle connection", is_alone);
     }
 }
 
 #[test]
-fn a_read_of_a_sealed_segment_stays_within_its_bytes() {
+fn a_read_of_a_sealed_segment_honors_the_byte_limit() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t segment_entries=100");
     (0..101).for_each(|n| assert_eq!(client.call(format!("PUT t {n:01000}")), "OK"));
-    // Each takes four bytes more, so that nine fit and ten do not.
+    // Each record has a four-byte length prefix, so only nine fit.
     client.send("FETCH t 0 1000 10000");
     assert_eq!(parse_fetched(&client.receive()).0, 9);
 }
 
 #[test]
-fn at_the_tail_it_is_empty_and_past_it_an_error() {
+fn a_fetch_at_the_end_is_empty_and_beyond_it_out_of_range() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -63,10 +63,10 @@ fn at_the_tail_it_is_empty_and_past_it_an_error() {
 }
 
 #[test]
-fn with_a_wait_it_returns_as_soon_as_there_is_data() {
+fn a_long_poll_returns_as_soon_as_there_is_data() {
     let broker = TestBroker::start();
     let (mut reader, mut writer) = (broker.client(), broker.client());
-    // Each record fills a segment, so waits end in the open segment and across a rollover.
+    // Each record fills a segment, so the long polls also span rollovers.
     writer.call("REGISTER t segment_entries=1");
     for n in 0..10 {
         reader.send(format!("FETCH t {n} 10 1000 30000"));
@@ -80,7 +80,7 @@ fn with_a_wait_it_returns_as_soon_as_there_is_data() {
 }
 
 #[test]
-fn a_waiting_reader_does_not_hold_up_the_shutdown() {
+fn a_long_poll_does_not_delay_shutdown() {
     let mut broker = TestBroker::start();
     let mut reader = broker.client();
     reader.call("REGISTER t");
@@ -90,14 +90,14 @@ fn a_waiting_reader_does_not_hold_up_the_shutdown() {
     assert!(started.elapsed().as_secs() < 5);
 }
 
-/// Each holds a connection for a minute; memory it needs only once there is something to read.
+/// A long poll holds its connection for a minute, but must reserve memory only once there is data.
 #[test]
-fn waiting_readers_leave_the_memory_to_others() {
+fn long_polls_hold_no_reply_memory_while_they_wait() {
     const READERS: usize = 16;
-    // Four read buffers, or as many replies of the size that a reader allows.
+    // The budget covers only four read buffers or four maximum-size replies.
     let broker = TestBroker::start_with(|config| {
         config.max_frame_bytes = 256 << 10;
-        config.connection_bytes = 1 << 20;
+        config.request_memory_bytes = 1 << 20;
     });
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -108,7 +108,7 @@ fn waiting_readers_leave_the_memory_to_others() {
     }
     let started = Instant::now();
     let sent = READERS * (frame(b"FETCH t 0 10 262144 60000").len() + frame(b"PING").len());
-    eventually("all of them are heard", || {
+    eventually("the broker has read all requests", || {
         client.json("METRICS")["walrus"]["bytes_in"].as_u64().expect("a number") >= sent as u64
     });
     assert_eq!(client.call("FETCH t 0 10"), "OK 0 0\n");
@@ -117,5 +117,5 @@ fn waiting_readers_leave_the_memory_to_others() {
         assert_eq!(parse_fetched(&reader.receive()), (1, vec![b"x".to_vec()]));
         assert_eq!(reader.receive_text(), "OK");
     }
-    assert!(started.elapsed() < PATIENCE / 2, "nobody had to wait for the end of another's wait");
+    assert!(started.elapsed() < WAIT_TIMEOUT / 2, "a reader was blocked by another long poll");
 }

@@ -1,39 +1,39 @@
-//! Groups can be listed and deleted, expire when nobody uses them, and are not made by looking.
+//! Cursor groups can be listed and deleted, expire when unused, and are not created by an empty `GET`.
 
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::{PATIENCE, Raw, TestBroker, eventually};
+use crate::support::{RawClient, TestBroker, WAIT_TIMEOUT, eventually};
 
-fn names(client: &mut Raw) -> Vec<String> {
+fn names(client: &mut RawClient) -> Vec<String> {
     let groups = client.json("GROUPS t");
     groups.as_array().expect("a list").iter().map(|group| group["group"].as_str().expect("a name").to_owned()).collect()
 }
 
 #[test]
-fn groups_are_listed_with_their_lag_and_a_deleted_one_begins_anew() {
+fn groups_are_listed_with_their_lag_and_a_deleted_group_starts_over() {
     let mut broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
     (0..5).for_each(|n| assert_eq!(client.call(format!("PUT t {n}")), "OK"));
     (0..3).for_each(|n| assert_eq!(client.call("GET t a"), format!("OK {n}")));
     assert_eq!(client.call("GET t b"), "OK 0");
-    eventually("both are stored", || names(&mut client) == ["a", "b"]);
+    eventually("both groups are listed", || names(&mut client) == ["a", "b"]);
     let first = &client.json("GROUPS t")[0];
     assert_eq!((&first["offset"], &first["lag"]), (&json!(3), &json!(2)));
     assert_eq!(client.call("DELETE-GROUP t a"), "OK");
     assert_eq!(names(&mut client), ["b"]);
     assert!(client.call("DELETE-GROUP t a").starts_with("ERR BadRequest"));
     assert_eq!(client.call("GET t a"), "OK 0");
-    assert_eq!(client.call("GET t b"), "OK 1", "the others go on");
+    assert_eq!(client.call("GET t b"), "OK 1", "other groups are unaffected");
     broker.restart();
     let mut client = broker.client();
     assert_eq!((client.call("GET t a"), client.call("GET t b")), ("OK 1".into(), "OK 2".into()));
 }
 
 #[test]
-fn who_finds_nothing_leaves_no_group_behind() {
+fn an_empty_get_creates_no_group() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -47,7 +47,7 @@ fn who_finds_nothing_leaves_no_group_behind() {
 }
 
 #[test]
-fn groups_expire_unless_they_are_used_and_finding_nothing_is_a_use() {
+fn unused_groups_expire_and_an_empty_get_counts_as_use() {
     const RETENTION: Duration = Duration::from_millis(400);
     let broker = TestBroker::start_with(|config| config.group_retention_ms = RETENTION.as_millis() as u64);
     let mut client = broker.client();
@@ -60,10 +60,10 @@ fn groups_expire_unless_they_are_used_and_finding_nothing_is_a_use() {
     while started.elapsed() < 3 * RETENTION || !expired {
         let before = std::mem::replace(&mut asked, Instant::now());
         let reply = client.call("GET t stays");
-        // On a busy machine this test may sleep for too long itself.
-        assert!(reply == "EMPTY" || before.elapsed() > RETENTION, "{reply}: the group has begun anew");
+        // On a busy machine, the test itself may pause for longer than the retention.
+        assert!(reply == "EMPTY" || before.elapsed() > RETENTION, "{reply}: the group expired while in use");
         expired = !names(&mut client).contains(&"leaves".to_owned());
-        assert!(started.elapsed() < PATIENCE, "it never expires");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "the unused group never expires");
     }
     assert_eq!(client.call("GET t leaves"), "OK x");
 }

@@ -1,5 +1,4 @@
-//! The real binary, killed or asked to stop in the midst of a pipelined load: every record that
-//! was acknowledged is there afterwards, in order.
+//! The real binary is killed or terminated under pipelined load. Every acknowledged record survives, in order.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Write};
@@ -7,12 +6,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
 use crate::process::Process;
-use crate::support::{PATIENCE, Raw, eventually, frame};
+use crate::support::{RawClient, WAIT_TIMEOUT, eventually, frame};
 
 /// Sends numbered records until the connection breaks; returns how many were acknowledged.
 fn load(address: SocketAddr, topic: &str, enough: &std::sync::Barrier) -> u64 {
     let stream = TcpStream::connect(address).expect("connects");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout can be set");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     let mut writer = stream.try_clone().expect("a second handle");
     let topic = topic.to_owned();
     let sending = std::thread::spawn(move || {
@@ -41,9 +40,9 @@ fn load(address: SocketAddr, topic: &str, enough: &std::sync::Barrier) -> u64 {
 fn everything_acknowledged_survives(signal: i32, expect_success: bool) {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut process = Process::start(dir.path());
-    let mut client = Raw::connect(process.address);
+    let mut client = RawClient::connect(process.address);
     let topics = ["a", "b"];
-    // One topic rolls over many times, the other never.
+    // Topic `a` rolls over many times, and topic `b` never does.
     assert_eq!(client.call("REGISTER a segment_entries=1500"), "OK");
     assert_eq!(client.call("REGISTER b"), "OK");
     let enough = std::sync::Barrier::new(topics.len() + 1);
@@ -57,7 +56,7 @@ fn everything_acknowledged_survives(signal: i32, expect_success: bool) {
     let status = process.child.wait().expect("the process ends");
     assert_eq!(status.success(), expect_success);
     let process = Process::start(dir.path());
-    let mut client = Raw::connect(process.address);
+    let mut client = RawClient::connect(process.address);
     for (topic, acked) in topics.iter().zip(acked) {
         let records = client.fetch_all(topic, 0);
         assert!(records.len() as u64 >= acked, "{topic}: {} records, {acked} acknowledged", records.len());
@@ -76,14 +75,14 @@ fn sigkill_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn sigterm_loses_nothing_and_is_a_success() {
+fn sigterm_loses_nothing_and_exits_successfully() {
     everything_acknowledged_survives(libc::SIGTERM, true);
 }
 
-/// The disk of the log is full, or whoever read it is gone.
+/// Standard error is on a full disk, or the process that read it has exited.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_log_that_cannot_be_written_harms_nobody() {
+fn a_failure_to_write_log_messages_does_not_affect_the_broker() {
     let dir = tempfile::tempdir().expect("temp dir");
     let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port");
     let child = Command::new(env!("CARGO_BIN_EXE_walrus"))
@@ -93,8 +92,8 @@ fn a_log_that_cannot_be_written_harms_nobody() {
         .spawn()
         .expect("the binary starts");
     let mut process = Process { child, address, log: String::new() };
-    eventually("it serves", || TcpStream::connect(address).is_ok());
-    let mut client = Raw::connect(address);
+    eventually("the broker listens", || TcpStream::connect(address).is_ok());
+    let mut client = RawClient::connect(address);
     assert_eq!((client.call("REGISTER t"), client.call("PUT t x")), ("OK".to_owned(), "OK".to_owned()));
     process.signal(libc::SIGTERM);
     assert!(process.child.wait().expect("it ends").success());

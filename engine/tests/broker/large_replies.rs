@@ -1,18 +1,18 @@
-//! Replies as large as clients like: the memory of all of them together stays within the budget.
+//! The total memory of large replies stays within the budget.
 
-use crate::support::{Raw, TestBroker, eventually, parse_fetched};
+use crate::support::{RawClient, TestBroker, eventually, parse_fetched};
 
 const FRAME_BYTES: usize = 8 << 20;
 const RECORD_BYTES: usize = 7 << 20;
-/// The smallest budget that may be set holds half of them.
+/// The smallest allowed budget holds half of these records.
 const RECORDS: u8 = 8;
 
-/// A topic `t` with a few large records, each of one byte that no other one has.
+/// Starts a broker whose topic `t` has large records, each filled with a distinct byte.
 fn broker_with_large_records() -> TestBroker {
     let broker = TestBroker::start_with(|config| {
         config.max_frame_bytes = FRAME_BYTES;
-        config.connection_bytes = 4 * FRAME_BYTES;
-        config.write_wait_ms = 60_000;
+        config.request_memory_bytes = 4 * FRAME_BYTES;
+        config.request_timeout_ms = 60_000;
     });
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -26,15 +26,15 @@ fn large_record(n: u8) -> Vec<u8> {
     vec![n; RECORD_BYTES]
 }
 
-fn buffer_bytes(observer: &mut Raw) -> u64 {
+fn buffer_bytes(observer: &mut RawClient) -> u64 {
     observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number")
 }
 
-/// Sends a request on as many connections as there are records, and reads nothing until every reply has started.
-fn ask_without_reading(broker: &TestBroker, request: &str) -> Vec<Raw> {
-    let mut clients: Vec<Raw> = (0..RECORDS).map(|_| broker.client()).collect();
+/// Sends `request` on one connection per record, and waits without reading until every reply has started.
+fn ask_without_reading(broker: &TestBroker, request: &str) -> Vec<RawClient> {
+    let mut clients: Vec<RawClient> = (0..RECORDS).map(|_| broker.client()).collect();
     for client in &mut clients {
-        // So little that a record does not fit between here and the broker.
+        // Small enough that a record does not fit into the socket buffers.
         socket2::SockRef::from(&client.stream).set_recv_buffer_size(64 << 10).expect("a buffer can be set");
         client.send(request);
     }
@@ -49,7 +49,7 @@ fn ask_without_reading(broker: &TestBroker, request: &str) -> Vec<Raw> {
 }
 
 #[test]
-fn a_get_without_memory_for_its_record_moves_nothing() {
+fn a_get_that_waits_for_memory_skips_no_record() {
     let broker = broker_with_large_records();
     let mut clients = ask_without_reading(&broker, "GET t");
     let mut found: Vec<u8> = clients.iter_mut().map(|client| delivered(&client.receive())).collect();
@@ -57,10 +57,10 @@ fn a_get_without_memory_for_its_record_moves_nothing() {
     assert_eq!(found, (0..RECORDS).collect::<Vec<_>>(), "each record once");
     assert_eq!(clients[0].call("GET t"), "EMPTY");
     let mut observer = broker.client();
-    eventually("the memory is given back", || buffer_bytes(&mut observer) < 1 << 20);
+    eventually("the memory is released", || buffer_bytes(&mut observer) < 1 << 20);
 }
 
-/// Which record it is.
+/// Checks the record in a `GET` reply and returns its number.
 fn delivered(reply: &[u8]) -> u8 {
     let record = reply.strip_prefix(b"OK ").expect("a record");
     assert_eq!(record, large_record(record[0]));
@@ -68,7 +68,7 @@ fn delivered(reply: &[u8]) -> u8 {
 }
 
 #[test]
-fn a_fetch_of_one_byte_counts_as_what_it_brings() {
+fn a_fetch_is_charged_for_its_actual_reply_size() {
     let broker = broker_with_large_records();
     let mut clients = ask_without_reading(&broker, "FETCH t 0 1 1");
     for client in &mut clients {
@@ -76,20 +76,20 @@ fn a_fetch_of_one_byte_counts_as_what_it_brings() {
     }
 }
 
-/// Groups are as many as clients like.
+/// Clients control the number of groups, so a limit per group would not be enough.
 #[test]
-fn what_cursors_read_ahead_is_bounded_and_given_back() {
+fn cursor_read_ahead_is_bounded_and_released() {
     const GROUPS: usize = 40;
     let broker = TestBroker::start_with(|config| {
         config.max_frame_bytes = 64 << 10;
-        config.connection_bytes = 1 << 20;
+        config.request_memory_bytes = 1 << 20;
     });
     let mut client = broker.client();
     client.call("REGISTER t");
     let records: Vec<String> = (0..200).map(|n| format!("{n:01000}")).collect();
     records.iter().for_each(|record| assert_eq!(client.call(format!("PUT t {record}")), "OK"));
     let read_ahead =
-        |client: &mut Raw| client.json("METRICS")["walrus"]["read_ahead_bytes"].as_u64().expect("a number");
+        |client: &mut RawClient| client.json("METRICS")["walrus"]["read_ahead_bytes"].as_u64().expect("a number");
     let mut most = 0;
     for record in &records[..3] {
         for group in 0..GROUPS {
@@ -98,6 +98,6 @@ fn what_cursors_read_ahead_is_bounded_and_given_back() {
         }
     }
     assert!((1..=256 << 10).contains(&most), "{most} bytes");
-    eventually("groups that stand still hold nothing", || read_ahead(&mut client) == 0);
+    eventually("idle groups release their read-ahead", || read_ahead(&mut client) == 0);
     assert_eq!(client.call("GET t g0"), format!("OK {}", records[3]));
 }

@@ -1,4 +1,4 @@
-//! Creating and deleting topics, restarting, and directories that are refused.
+//! Creating and deleting topics, shutdown, restarts and start-up errors.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -8,12 +8,12 @@ use walrus_engine::node::Node;
 use crate::support::{TestBroker, config, eventually, frame};
 
 #[test]
-fn registering_twice_is_fine_and_other_settings_are_not() {
+fn register_is_idempotent_and_rejects_conflicting_settings() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     assert_eq!(client.call("REGISTER t segment_entries=10 tier=synced"), "OK");
     assert_eq!(client.call("REGISTER t segment_entries=10 tier=synced"), "OK");
-    assert_eq!(client.call("REGISTER t"), "OK", "names no setting that differs");
+    assert_eq!(client.call("REGISTER t"), "OK", "omitted settings do not conflict");
     assert!(client.call("REGISTER t segment_entries=11").starts_with("ERR TopicExists "));
     assert!(client.call("REGISTER t retention_ms=5").starts_with("ERR TopicExists "));
     for name in [".", ".."] {
@@ -42,7 +42,7 @@ fn a_deleted_topic_is_gone_with_its_data_and_may_be_registered_again() {
 }
 
 #[test]
-fn deleting_in_the_midst_of_a_pipeline() {
+fn a_pipelined_delete_takes_effect_in_request_order() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -57,9 +57,9 @@ fn deleting_in_the_midst_of_a_pipeline() {
     assert_eq!(client.fetch_all("t", 0), [(0, b"c".to_vec())]);
 }
 
-/// A client that is in the midst of sending gets every reply that it is owed, and then the end.
+/// A client that is still sending receives all pending replies, followed by EOF.
 #[test]
-fn a_stop_does_not_take_the_last_replies_away() {
+fn shutdown_delivers_all_pending_replies() {
     let mut broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -73,17 +73,17 @@ fn a_stop_does_not_take_the_last_replies_away() {
     let burst: Vec<u8> = (0..1000).flat_map(|_| frame(b"PUT t x")).collect();
     let sender = std::thread::spawn(move || while sending.write_all(&burst).is_ok() {});
     let mut observer = broker.client();
-    eventually("much is on its way", || {
+    eventually("many requests are in flight", || {
         observer.json("METRICS")["walrus"]["records_in"].as_u64().expect("a number") > 100_000
     });
     drop(observer);
     broker.stop();
     let (ended, answered, reply_bytes) = reading.join().expect("it reads to the end");
-    assert_eq!(ended, Ok(()), "the end, not a reset, comes after the replies");
-    assert_eq!(reply_bytes, 6 * answered, "whole replies, all of them OK");
-    sender.join().expect("it is told that nobody takes more");
+    assert_eq!(ended, Ok(()), "the replies must be followed by EOF, not a reset");
+    assert_eq!(reply_bytes, 6 * answered, "every reply is a complete OK");
+    sender.join().expect("the sender stops when its write fails");
     broker.restart();
-    assert_eq!(broker.client().fetch_all("t", 0).len(), answered, "all that is stored was answered");
+    assert_eq!(broker.client().fetch_all("t", 0).len(), answered, "every stored record was acknowledged");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn restarts_keep_records_and_never_append_to_an_old_segment() {
         assert_eq!(state["sealed_segments"].as_object().map(serde_json::Map::len), Some(run as usize));
         broker.restart();
     }
-    // A run without records leaves no segment behind.
+    // A restart without any new records adds no sealed segment.
     broker.restart();
     let mut client = broker.client();
     assert_eq!(client.json("STATE t")["sealed_segments"].as_object().map(serde_json::Map::len), Some(4));
@@ -108,18 +108,18 @@ fn restarts_keep_records_and_never_append_to_an_old_segment() {
 
 fn start_error(dir: &Path) -> String {
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    runtime.block_on(Node::start(config(dir))).err().expect("is refused").to_string()
+    runtime.block_on(Node::start(config(dir))).err().expect("the start fails").to_string()
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn a_directory_in_use_is_rejected() {
     let broker = TestBroker::start();
     let error = start_error(broker.dir.path());
     assert!(error.contains("in use by another process") && error.contains("--data-dir"), "{error}");
 }
 
 #[test]
-fn a_directory_of_another_version_is_refused() {
+fn a_directory_with_an_unknown_format_version_is_rejected() {
     let mut broker = TestBroker::start();
     broker.stop();
     let path = broker.dir.path().join("metadata/log");
@@ -131,12 +131,12 @@ fn a_directory_of_another_version_is_refused() {
 }
 
 #[test]
-fn a_taken_port_is_refused() {
+fn a_port_in_use_is_rejected() {
     let broker = TestBroker::start();
     let dir = tempfile::tempdir().expect("temp dir");
     let mut config = config(dir.path());
     config.client_port = broker.address().port();
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    let error = runtime.block_on(Node::start(config)).err().expect("is refused").to_string();
+    let error = runtime.block_on(Node::start(config)).err().expect("the start fails").to_string();
     assert!(error.contains("cannot listen on") && error.contains("--client-port"), "{error}");
 }

@@ -1,20 +1,19 @@
-//! The broker from the outside: real TCP on a free port, one scenario a file. Where a scenario
-//! needs a process that can be killed, it runs the real binary.
+//! Black-box tests of the text protocol and the admin port, over real TCP. Most run the broker in this process; those
+//! that need to kill it run the real binary.
 
 mod support;
 
 mod admin;
 mod bad_frames;
 mod bad_requests;
+mod corruption;
 mod cursors;
-mod damage;
 mod data_directory;
-mod descriptors;
 mod disk_full;
 mod earlier_version;
+mod fd_limit;
 mod fetch;
 mod groups;
-mod hanging_disk;
 mod killed;
 mod large_replies;
 mod large_requests;
@@ -25,6 +24,8 @@ mod pipelining;
 mod power_loss;
 mod process;
 mod retention;
+mod revision_d547933;
 mod rollover;
 mod slow_clients;
+mod stalled_disk;
 mod status;

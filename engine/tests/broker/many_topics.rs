@@ -1,11 +1,11 @@
-//! A thousand topics: created together, written together, recovered together.
+//! A thousand topics are created, written and recovered in batches.
 
 use std::time::Instant;
 
 use crate::support::{TestBroker, frame};
 
 #[test]
-fn a_thousand_topics_start_again_quickly() {
+fn a_thousand_topics_recover_quickly_with_few_raft_entries() {
     let mut broker = TestBroker::start();
     std::thread::scope(|scope| {
         for part in 0..10 {

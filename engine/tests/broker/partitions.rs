@@ -1,4 +1,4 @@
-//! Topics of several partitions, as those see them who speak text.
+//! Topics with several partitions, as seen through the text protocol.
 
 use std::collections::BTreeSet;
 
@@ -34,12 +34,12 @@ fn each_connection_writes_to_one_partition_and_a_group_reads_all() {
     assert_eq!(read.len(), 40);
     assert_eq!(client.call("SEEK t readers first"), "OK");
     assert!(client.call("GET t readers").starts_with("OK "));
-    assert!(client.call("SEEK t readers 3").starts_with("ERR BadRequest each partition has offsets of its own"));
+    assert!(client.call("SEEK t readers 3").starts_with("ERR BadRequest offsets are per partition"));
     assert_eq!(client.call("SEEK t/3 readers 3"), "OK");
 }
 
 #[test]
-fn a_partition_has_a_name_and_goes_with_its_topic() {
+fn partitions_are_addressable_and_are_deleted_with_their_topic() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t partitions=3");
@@ -64,7 +64,7 @@ fn a_connection_stays_with_its_partition_through_rollovers() {
     let record = b"\x01\0\0\0x";
     for number in 0..500 {
         let appended = client.call([b"APPEND t\n".as_slice(), record].concat());
-        assert_eq!(appended, format!("OK {number} 1"), "in one partition they are numbered one by one");
+        assert_eq!(appended, format!("OK {number} 1"), "offsets are consecutive only within one partition");
         if number % 100 == 0 {
             assert!(client.call("PUT nowhere x").starts_with("ERR UnknownTopic"));
         }
@@ -72,12 +72,12 @@ fn a_connection_stays_with_its_partition_through_rollovers() {
 }
 
 #[test]
-fn a_group_is_deleted_wherever_it_has_read() {
+fn a_group_is_deleted_from_all_partitions() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t partitions=3");
     assert_eq!((client.call("PUT t/2 x"), client.call("GET t g")), ("OK".to_owned(), "OK x".to_owned()));
     assert_eq!(client.call("DELETE-GROUP t g"), "OK");
-    assert!(client.call("DELETE-GROUP t g").starts_with("ERR BadRequest"), "there is none any more");
-    assert_eq!(client.call("GET t g"), "OK x", "it begins anew");
+    assert!(client.call("DELETE-GROUP t g").starts_with("ERR BadRequest"), "the group is already deleted");
+    assert_eq!(client.call("GET t g"), "OK x", "the group starts over");
 }

@@ -1,12 +1,12 @@
-//! Many requests without waiting: replies in the order of the requests, records in the order of
-//! the writes, and other verbs in their place among them.
+//! Pipelined requests: replies keep the request order, records keep the write order, and other verbs take effect at
+//! their position in the stream.
 
 use std::io::Write;
 
 use crate::support::{TestBroker, append_body, frame};
 
 #[test]
-fn three_hundred_topics_in_one_stream() {
+fn one_stream_to_three_hundred_topics_keeps_the_order_of_each() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     for topic in 0..300 {
@@ -23,7 +23,7 @@ fn three_hundred_topics_in_one_stream() {
 }
 
 #[test]
-fn a_burst_for_many_topics_is_answered_though_nothing_follows_it() {
+fn a_burst_to_many_topics_is_acknowledged_without_further_requests() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     for topic in 0..200 {
@@ -31,7 +31,7 @@ fn a_burst_for_many_topics_is_answered_though_nothing_follows_it() {
     }
     let body = "x".repeat(700);
     let put = |n: usize| frame(format!("PUT t{} {n} {body}", n % 200).as_bytes());
-    // A megabyte at a time, of which each topic gets too little to be written before somebody waits for it.
+    // Each burst is about 1 MB. A topic's share is too small to be written until its acknowledgement is awaited.
     for round in 0..5 {
         let stream: Vec<u8> = (0..1600).flat_map(|n| put(round * 1600 + n)).collect();
         client.send_bytes(&stream);
@@ -93,7 +93,7 @@ fn eight_producers_in_one_topic_lose_nothing_and_keep_their_own_order() {
             scope.spawn(move || {
                 let stream: Vec<u8> =
                     (0..2000).flat_map(|n| frame(format!("PUT t {producer}:{n}").as_bytes())).collect();
-                writer.write_all(&stream).expect("the broker takes it");
+                writer.write_all(&stream).expect("the write succeeds");
             });
             scope.spawn(move || (0..2000).for_each(|_| assert_eq!(client.receive_text(), "OK")));
         }

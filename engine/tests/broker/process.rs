@@ -1,4 +1,4 @@
-//! The real binary, as a process of its own.
+//! Runs the real binary as a child process.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 pub struct Process {
     pub child: Child,
     pub address: SocketAddr,
-    /// What it had logged when it was ready.
+    /// The log up to the point at which the process became ready.
     pub log: String,
 }
 
@@ -21,7 +21,7 @@ impl Process {
         Self::start_by_with(Command::new(env!("CARGO_BIN_EXE_walrus")), dir, flags)
     }
 
-    /// As [`Process::start`], by a command that ends in running the binary with the arguments behind it.
+    /// Like [`Process::start`], but through a wrapper command that passes its arguments on to the binary.
     pub fn start_by(command: Command, dir: &Path) -> Self {
         Self::start_by_with(command, dir, &[])
     }
@@ -32,7 +32,7 @@ impl Process {
             .arg(dir)
             .args(flags)
             .env("RUST_LOG", "info")
-            // The log is no terminal, so there are no colours in it.
+            // Colors must be off even without this variable, because stderr is not a terminal.
             .env_remove("NO_COLOR")
             .stderr(Stdio::piped())
             .spawn()
@@ -46,20 +46,20 @@ impl Process {
                 break rest.split_whitespace().next().and_then(|word| word.parse().ok()).expect("an address");
             }
         };
-        // Someone must go on reading, or the log would block the broker.
+        // Keep draining the log, because a full pipe would block the broker.
         std::thread::spawn(move || std::io::copy(&mut output, &mut std::io::sink()));
         Process { child, address, log }
     }
 
     pub fn signal(&self, signal: i32) {
-        // SAFETY: the child was started above and not waited for yet, so its id is its own.
+        // SAFETY: the child has not been reaped, so its process id has not been reused.
         assert_eq!(unsafe { libc::kill(self.child.id().cast_signed(), signal) }, 0);
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Already gone in the good case.
+        // Both calls fail harmlessly if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,9 +1,9 @@
-//! Old segments go, by size or by age; readers are told where the topic begins now.
+//! Retention by size and by age, and how readers learn the new log start offset.
 
 use crate::support::{TestBroker, eventually};
 
 #[test]
-fn by_size() {
+fn retention_by_size_advances_the_log_start_offset() {
     let mut broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t segment_entries=10 retention_bytes=20000");
@@ -11,18 +11,18 @@ fn by_size() {
     assert_eq!(client.call("GET t slow"), "OK first");
     let body = [b"PUT t ".as_slice(), &[b'x'; 1000]].concat();
     (0..99).for_each(|_| assert_eq!(client.call(&body), "OK"));
-    // At most a quarter more than was asked for, with 68 bytes beside each record.
+    // At most 125% of the limit is retained, counting 68 bytes of overhead per record.
     eventually("old segments are removed", || client.json("STATE t")["first_offset"].as_u64() >= Some(77));
     let first = client.json("STATE t")["first_offset"].as_u64().expect("a number");
     assert!(client.call("FETCH t 0 1").starts_with(&format!("ERR OffsetOutOfRange {first} ")));
     assert_eq!(client.fetch_all("t", first).len() as u64, 100 - first);
-    assert!(client.call("GET t slow").starts_with("OK xxx"), "a cursor goes on where the topic begins");
+    assert!(client.call("GET t slow").starts_with("OK xxx"), "a lagging cursor resumes at the log start offset");
     broker.restart();
     assert_eq!(broker.client().json("STATE t")["first_offset"], first);
 }
 
 #[test]
-fn by_age_even_when_the_segment_is_not_full() {
+fn retention_by_age_removes_a_segment_that_is_not_full() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t retention_ms=100");
@@ -33,7 +33,7 @@ fn by_age_even_when_the_segment_is_not_full() {
 }
 
 #[test]
-fn by_size_as_much_is_kept_as_was_asked_for_whatever_the_size_of_a_segment() {
+fn retention_by_size_keeps_the_configured_amount_for_any_segment_size() {
     const KEPT: u64 = 1_000_000;
     let broker = TestBroker::start();
     let mut client = broker.client();

@@ -1,4 +1,4 @@
-//! Segments of ten records: full ones are sealed at once, and clients notice nothing.
+//! Full segments are sealed immediately, and clients see no errors.
 
 use crate::support::{TestBroker, append_body, eventually, frame};
 
@@ -8,7 +8,7 @@ fn the_tenth_record_seals_the_segment_and_state_shows_it() {
     let mut client = broker.client();
     client.call("REGISTER t segment_entries=10");
     (0..10).for_each(|n| assert_eq!(client.call(format!("PUT t {n}")), "OK"));
-    // As soon as the limit is reached, not at the next write.
+    // The rollover happens when the limit is reached, not at the next write.
     eventually("the first segment is sealed", || client.json("STATE t")["current_segment"] == 2);
     let state = client.json("STATE t");
     assert_eq!(state["sealed_segments"], serde_json::json!({ "1": 10 }));
@@ -42,7 +42,7 @@ fn a_pipelined_stream_runs_over_many_segments_without_an_error() {
 }
 
 #[test]
-fn an_append_larger_than_a_segment_stays_whole() {
+fn an_append_larger_than_a_segment_is_not_split() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t segment_entries=10");

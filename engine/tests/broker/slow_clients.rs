@@ -1,4 +1,4 @@
-//! Clients that are too slow, in sending or in taking: bounded memory, then the end.
+//! Clients that send or receive too slowly use bounded memory and are eventually disconnected.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use crate::support::{TestBroker, eventually, frame};
 
 #[test]
-fn a_frame_that_comes_byte_by_byte_is_cut_off_at_the_deadline() {
+fn a_frame_sent_byte_by_byte_times_out() {
     let broker = TestBroker::start_with(|config| config.frame_timeout_ms = 300);
     let mut client = broker.client();
     client.call("REGISTER t");
     let started = Instant::now();
     let slow = frame(&[b'x'; 10_000]);
-    // Each byte comes well within the deadline; the frame as a whole does not.
+    // Each byte arrives well within the timeout, but the whole frame does not.
     for byte in slow {
         if client.stream.write_all(&[byte]).is_err() || started.elapsed() > Duration::from_secs(20) {
             break;
@@ -27,7 +27,7 @@ fn a_frame_that_comes_byte_by_byte_is_cut_off_at_the_deadline() {
             break;
         }
     }
-    assert!(started.elapsed() < Duration::from_secs(20), "the client was never cut off");
+    assert!(started.elapsed() < Duration::from_secs(20), "the client was never disconnected");
     assert!(started.elapsed() >= Duration::from_millis(300));
     let mut observer = broker.client();
     assert_eq!(observer.call("PUT t others are served"), "OK");
@@ -35,7 +35,7 @@ fn a_frame_that_comes_byte_by_byte_is_cut_off_at_the_deadline() {
 }
 
 #[test]
-fn an_idle_connection_is_closed_after_its_time() {
+fn an_idle_connection_is_closed_after_the_idle_timeout() {
     let broker = TestBroker::start_with(|config| config.idle_timeout_ms = 100);
     let mut client = broker.client();
     assert_eq!(client.call("PING"), "OK");
@@ -43,7 +43,7 @@ fn an_idle_connection_is_closed_after_its_time() {
 }
 
 #[test]
-fn a_client_that_never_reads_is_held_back_and_then_cut_off() {
+fn a_client_that_never_reads_is_throttled_and_then_disconnected() {
     let broker = TestBroker::start_with(|config| config.frame_timeout_ms = 500);
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -52,37 +52,37 @@ fn a_client_that_never_reads_is_held_back_and_then_cut_off() {
         client.call([b"PUT t ".as_slice(), &large].concat());
     }
     client.stream.set_write_timeout(Some(Duration::from_secs(20))).expect("a timeout can be set");
-    // Replies a thousand times larger than the requests, and none is taken.
+    // The replies are far larger than the requests, and the client reads none of them.
     let request = frame(b"FETCH t 0 100");
     let mut sent = 0;
     while client.stream.write_all(&request).is_ok() && sent < 100_000 {
         sent += 1;
     }
     let mut observer = broker.client();
-    eventually("the client is cut off", || observer.json("METRICS")["walrus"]["deadlines_missed"] == 1);
-    eventually("its memory is given back", || {
+    eventually("the client is disconnected", || observer.json("METRICS")["walrus"]["deadlines_missed"] == 1);
+    eventually("the client's memory is released", || {
         observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64() < Some(2 << 20)
     });
 }
 
 #[test]
-fn writes_without_reading_replies_are_bounded_too() {
+fn pipelining_without_reading_replies_is_bounded() {
     let broker = TestBroker::start_with(|config| config.frame_timeout_ms = 500);
     let mut client = broker.client();
     client.call("REGISTER t");
     client.stream.set_write_timeout(Some(Duration::from_secs(20))).expect("a timeout can be set");
     let burst: Vec<u8> = (0..10_000).flat_map(|_| frame(b"PING")).collect();
-    // Requests smaller than their replies would fit many times over; the broker stops reading.
+    // Once the unread replies back up, the broker must stop reading requests.
     let mut bytes = 0;
     while client.stream.write_all(&burst).is_ok() {
         bytes += burst.len();
-        assert!(bytes < 2 << 30, "the broker takes requests without end");
+        assert!(bytes < 2 << 30, "the broker applies no backpressure");
     }
     assert_eq!(broker.client().call("PING"), "OK");
 }
 
 #[test]
-fn one_connection_too_many_is_told_so() {
+fn a_connection_beyond_the_limit_gets_overloaded() {
     let broker = TestBroker::start_with(|config| config.max_connections = 2);
     let (mut first, mut second) = (broker.client(), broker.client());
     assert_eq!(first.call("PING"), "OK");
@@ -91,7 +91,7 @@ fn one_connection_too_many_is_told_so() {
     assert!(third.receive_text().starts_with("ERR Overloaded "));
     third.expect_closed();
     drop(second);
-    eventually("a place is free again", || {
+    eventually("a new connection is accepted again", || {
         let mut next = broker.client();
         next.stream.write_all(&frame(b"PING")).is_ok() && {
             let mut reply = [0; 6];

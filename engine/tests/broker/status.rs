@@ -1,9 +1,9 @@
-//! `STATE`, `METRICS`, `TOPICS`: the fields that others rely on.
+//! The fields of `STATE`, `METRICS` and `TOPICS` that clients rely on.
 
 use crate::support::TestBroker;
 
 #[test]
-fn state_has_the_original_fields_and_ours() {
+fn state_has_the_fields_of_the_original_walrus_and_the_new_ones() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -19,7 +19,7 @@ fn state_has_the_original_fields_and_ours() {
 }
 
 #[test]
-fn metrics_have_the_shape_of_openraft_s() {
+fn metrics_have_the_format_of_openraft_metrics() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     client.call("REGISTER t");
@@ -34,7 +34,7 @@ fn metrics_have_the_shape_of_openraft_s() {
 }
 
 #[test]
-fn topics_are_listed_by_name_with_heads_and_tails() {
+fn topics_are_listed_by_name_with_their_offsets() {
     let broker = TestBroker::start();
     let mut client = broker.client();
     assert_eq!(client.call("TOPICS"), "[]");

@@ -1,4 +1,4 @@
-//! A broker to test, and a client that speaks in bytes.
+//! An in-process test broker and a low-level client for the text protocol.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,22 +13,22 @@ use walrus_engine::config::Config;
 use walrus_engine::node::{Node, NodeError};
 use walrus_store::StoreError;
 
-/// Longest wait for anything; reached only by a test that fails.
-pub const PATIENCE: Duration = Duration::from_mins(1);
+/// Timeout for every wait. Only a failing test reaches it.
+pub const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Settings for a test: a free port, a small pool.
+/// Returns a test configuration with free ports and a small write buffer.
 pub fn config(dir: &Path) -> Config {
     Config {
         data_dir: dir.to_owned(),
         client_port: 0,
         raft_port: 0,
-        pool_bytes: 24 << 20,
+        write_buffer_bytes: 24 << 20,
         monitor_check_ms: 50,
         ..Config::default()
     }
 }
 
-/// A broker in this process, on a directory of its own.
+/// A broker that runs in this process, with a temporary data directory.
 pub struct TestBroker {
     pub dir: TempDir,
     pub config: Config,
@@ -46,19 +46,19 @@ impl TestBroker {
         Self::start_as(change, Platform::default())
     }
 
-    /// On another disk than the real one.
+    /// Starts a broker that does its I/O through `disk`.
     pub fn start_on(disk: Arc<dyn Disk>) -> Self {
         Self::start_as(|_| {}, Platform { disk, ..Platform::default() })
     }
 
-    /// With other settings, on another machine.
-    pub fn start_as(change: impl FnOnce(&mut Config), machine: Platform) -> Self {
+    /// Starts a broker with a modified configuration on a custom platform.
+    pub fn start_as(change: impl FnOnce(&mut Config), platform: Platform) -> Self {
         let dir = tempfile::tempdir().expect("temp dir");
         let mut config = config(dir.path());
         change(&mut config);
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
-        let node = runtime.block_on(Node::start_on(config.clone(), machine)).expect("the broker starts");
+        let node = runtime.block_on(Node::start_on(config.clone(), platform)).expect("the broker starts");
         let address = node.client_address();
         TestBroker { dir, config, runtime, node: Some(node), address }
     }
@@ -71,8 +71,8 @@ impl TestBroker {
         self.node.as_ref().and_then(Node::admin_address)
     }
 
-    pub fn client(&self) -> Raw {
-        Raw::connect(self.address)
+    pub fn client(&self) -> RawClient {
+        RawClient::connect(self.address)
     }
 
     pub fn peer_address(&self) -> String {
@@ -85,7 +85,7 @@ impl TestBroker {
         }
     }
 
-    /// Stops and starts on the same directory, which a task of the node that has ended may still hold for a moment.
+    /// Restarts the broker on the same directory. Retries while a task of the old node still holds the directory lock.
     pub fn restart(&mut self) {
         self.stop();
         let mut started = None;
@@ -108,33 +108,33 @@ impl Drop for TestBroker {
     }
 }
 
-/// A connection that sends and receives bytes.
-pub struct Raw {
+/// A connection that sends and receives raw frames.
+pub struct RawClient {
     pub stream: TcpStream,
 }
 
-impl Raw {
+impl RawClient {
     pub fn connect(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).expect("connects");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout can be set");
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
         stream.set_nodelay(true).expect("nodelay can be set");
-        Raw { stream }
+        RawClient { stream }
     }
 
     pub fn send_bytes(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("the broker takes it");
+        self.stream.write_all(bytes).expect("the write succeeds");
     }
 
     pub fn send(&mut self, body: impl AsRef<[u8]>) {
         self.send_bytes(&frame(body.as_ref()));
     }
 
-    /// The body of the next reply.
+    /// Returns the body of the next reply.
     pub fn receive(&mut self) -> Vec<u8> {
         let mut prefix = [0; 4];
         self.stream.read_exact(&mut prefix).expect("a reply comes");
         let mut body = vec![0; u32::from_le_bytes(prefix) as usize];
-        self.stream.read_exact(&mut body).expect("the reply is whole");
+        self.stream.read_exact(&mut body).expect("the reply is complete");
         body
     }
 
@@ -142,7 +142,7 @@ impl Raw {
         String::from_utf8(self.receive()).expect("text")
     }
 
-    /// One request and its reply.
+    /// Sends one request and returns its reply as text.
     pub fn call(&mut self, body: impl AsRef<[u8]>) -> String {
         self.send(body);
         self.receive_text()
@@ -157,7 +157,7 @@ impl Raw {
         let mut byte = [0];
         match self.stream.read(&mut byte) {
             Ok(0) => {}
-            Ok(_) => panic!("another reply instead of the end"),
+            Ok(_) => panic!("expected EOF, but got another reply"),
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{error}"),
         }
     }
@@ -178,14 +178,14 @@ impl Raw {
     }
 }
 
-/// The bytes of one frame.
+/// Prefixes `body` with its length.
 pub fn frame(body: &[u8]) -> Vec<u8> {
     let mut frame = (body.len() as u32).to_le_bytes().to_vec();
     frame.extend_from_slice(body);
     frame
 }
 
-/// An `APPEND` of these records.
+/// Returns the body of an `APPEND` request.
 pub fn append_body(topic: &str, records: &[&[u8]]) -> Vec<u8> {
     let mut body = format!("APPEND {topic}\n").into_bytes();
     for record in records {
@@ -194,7 +194,7 @@ pub fn append_body(topic: &str, records: &[&[u8]]) -> Vec<u8> {
     body
 }
 
-/// Next offset and records of a `FETCH` reply.
+/// Parses a `FETCH` reply into the next offset and the records.
 pub fn parse_fetched(body: &[u8]) -> (u64, Vec<Vec<u8>>) {
     let line = body.iter().position(|&byte| byte == b'\n');
     let line = line.unwrap_or_else(|| panic!("not a FETCH reply: {}", String::from_utf8_lossy(body)));
@@ -211,11 +211,11 @@ pub fn parse_fetched(body: &[u8]) -> (u64, Vec<Vec<u8>>) {
     (words[1].parse().expect("an offset"), records)
 }
 
-/// Tries until it holds; fails the test when it never does.
+/// Polls until `holds` returns true. Panics after [`WAIT_TIMEOUT`].
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "never happened: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -1,4 +1,4 @@
-//! Any node takes any request: the quick start works on each, whoever leads.
+//! Every node accepts every request, regardless of which node is the leader.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `FETCH` where it is most easily answered wrongly: at the tail while segments end, and below what is kept.
+//! Edge cases of `FETCH`: at the high watermark during rollovers, and below the log start offset.
 
 use std::thread;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use crate::support::cluster::Cluster;
 use crate::support::eventually;
 
 const RECORDS: u64 = 1_000;
-/// A rollover every so many records.
+/// Forces frequent rollovers.
 const SEGMENT: &str = "segment_entries=10";
 
 #[test]
-fn readers_at_the_tail_notice_no_rollover() {
+fn tailing_readers_see_no_error_during_rollovers() {
     let cluster = Cluster::start(3);
     cluster.register("t", &[SEGMENT]);
     thread::scope(|scope| {
         for id in cluster.ids() {
-            // One that asks again and again, and one that waits.
+            // One reader polls, and the other long-polls.
             for wait in [Duration::ZERO, Duration::from_secs(5)] {
                 let client = cluster.client(id);
                 scope.spawn(move || follow(client, wait));
@@ -30,7 +30,7 @@ fn readers_at_the_tail_notice_no_rollover() {
     });
 }
 
-/// Reads everything from the tail; every answer is records, or nothing yet.
+/// Follows the log until it has read all records. Every fetch must succeed.
 fn follow(mut client: Client, wait: Duration) {
     let mut next = 0;
     while next < RECORDS {
@@ -44,14 +44,17 @@ fn follow(mut client: Client, wait: Duration) {
 }
 
 #[test]
-fn below_what_is_kept_every_node_says_so() {
+fn every_node_rejects_a_fetch_below_the_log_start_offset() {
     let cluster = Cluster::start_with(3, &["--monitor-check-ms", "100"]);
     cluster.register("t", &[SEGMENT, "retention_bytes=20000"]);
     let mut client = cluster.client(1);
     (0..100).for_each(|_| client.put("t", &[b'x'; 1000]).expect("PUT"));
     for id in cluster.ids() {
         eventually("old segments are removed", || (cluster.state(id, "t")["first_offset"].as_u64()? > 0).then_some(()));
-        let refusal = cluster.client(id).fetch("t", 0, 1, 1 << 20, Duration::ZERO).expect_err("it is gone");
-        assert_eq!(refusal.code(), Some(ErrorCode::OffsetOutOfRange), "node {id}: {refusal}");
+        let rejection = cluster
+            .client(id)
+            .fetch("t", 0, 1, 1 << 20, Duration::ZERO)
+            .expect_err("the offset is below the log start offset");
+        assert_eq!(rejection.code(), Some(ErrorCode::OffsetOutOfRange), "node {id}: {rejection}");
     }
 }

@@ -1,4 +1,4 @@
-//! Both followers are killed: nothing is acknowledged without them; they come back, and all goes on.
+//! Both followers are killed. The leader acknowledges nothing until they return.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::support::history::{Outcome, now};
 use crate::support::load::Load;
 
 #[test]
-fn both_followers_killed_and_back() {
+fn nothing_is_acknowledged_while_both_followers_are_down() {
     let mut cluster = Cluster::start(3);
     cluster.register("t", &[]);
     let load = Load::start(&cluster, "t");
@@ -16,7 +16,7 @@ fn both_followers_killed_and_back() {
     let followers: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
     followers.iter().for_each(|id| cluster.node_mut(*id).kill());
     let alone_from = now();
-    // Long enough for the leader's lease to end and for whoever might wrongly take over.
+    // Long enough for the leader's lease to expire and for a wrong takeover to happen.
     std::thread::sleep(Duration::from_secs(3));
     let alone_until = now();
     followers.iter().for_each(|id| cluster.start_node(*id));
@@ -24,8 +24,8 @@ fn both_followers_killed_and_back() {
     load.wait_acked(2_000);
     let history = load.finish();
     let wrong = history.sent.iter().filter(|sent| {
-        sent.asked_at > alone_from && sent.answered_at < alone_until && matches!(sent.outcome, Outcome::Acked(_))
+        sent.sent_at > alone_from && sent.completed_at < alone_until && matches!(sent.outcome, Outcome::Acked(_))
     });
-    assert_eq!(wrong.count(), 0, "acknowledged although one of three nodes was alone");
-    cluster.judge("t", history);
+    assert_eq!(wrong.count(), 0, "writes were acknowledged without a quorum");
+    cluster.verify("t", history);
 }

@@ -1,4 +1,4 @@
-//! All nodes end, at once, and start again: everything acknowledged is there, and all goes on.
+//! All nodes stop at once and restart. Every acknowledged record survives, and writes resume.
 
 use crate::support::cluster::Cluster;
 use crate::support::eventually;
@@ -6,7 +6,7 @@ use crate::support::history::History;
 use crate::support::load::Load;
 
 #[test]
-fn all_nodes_killed_at_once_under_load() {
+fn killing_all_nodes_under_load_loses_nothing() {
     let mut cluster = Cluster::start(3);
     cluster.register("t", &["segment_entries=1500"]);
     let load = Load::start(&cluster, "t");
@@ -16,11 +16,11 @@ fn all_nodes_killed_at_once_under_load() {
     cluster.wait_healthy();
     load.wait_acked(2_000);
     let history = load.finish();
-    cluster.judge("t", history);
+    cluster.verify("t", history);
 }
 
 #[test]
-fn all_nodes_stopped_in_order_and_started_again() {
+fn a_graceful_shutdown_of_all_nodes_loses_nothing() {
     let mut cluster = Cluster::start(3);
     cluster.register("t", &["segment_entries=1500"]);
     let mut history = History::default();
@@ -31,14 +31,17 @@ fn all_nodes_stopped_in_order_and_started_again() {
         let leader = cluster.leader(1, "t");
         let next = cluster.state(leader, "t")["next_offset"].as_u64().expect("an offset");
         cluster.ids().iter().for_each(|id| cluster.node(*id).ask_to_stop());
-        cluster.ids().iter().for_each(|id| assert!(cluster.node_mut(*id).wait().success(), "node {id} stops well"));
+        cluster
+            .ids()
+            .iter()
+            .for_each(|id| assert!(cluster.node_mut(*id).wait().success(), "node {id} must exit successfully"));
         cluster.ids().iter().for_each(|id| cluster.start_node(*id));
         cluster.wait_healthy();
-        let sealed = eventually("what was open is sealed", || {
+        let sealed = eventually("the previously open segment is sealed", || {
             let state = cluster.state(1, "t");
             (state["phase"] == "open").then(|| state["last_sealed_entry_offset"].as_u64())
         });
-        assert_eq!(sealed, Some(next), "an orderly stop keeps every record");
+        assert_eq!(sealed, Some(next), "a graceful shutdown keeps every record");
     }
-    cluster.judge("t", history);
+    cluster.verify("t", history);
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use walrus_client::protocol::ErrorCode;
 use walrus_client::{Client, ClientConfig, Reader, ReaderConfig};
 
-use crate::frames::{numbered, produce_request};
+use crate::frames::{idempotent_batch, produce_request};
 use crate::support::cluster::Cluster;
 use crate::support::eventually;
 use crate::support::history::{History, Id, Outcome, Sent, encode, now};
@@ -78,10 +78,10 @@ fn kafka_workers(cluster: &Cluster, topic: &str, victim: u64) -> [Worker; 3] {
     let (mut producer, mut consumer, mut committer) = (client(), client(), client());
     let (mut sequence, mut first_attempt, mut offset) = (0, None, 0);
     let produce = move |history: &mut History| {
-        let (id, asked_at) = (Id { producer: PRODUCER, sequence }, *first_attempt.get_or_insert_with(now));
-        let offset = producer.produce(numbered(&[encode(id)], (PRODUCER.into(), 0, sequence as i32)))?;
+        let (id, sent_at) = (Id { producer: PRODUCER, sequence }, *first_attempt.get_or_insert_with(now));
+        let offset = producer.produce(idempotent_batch(&[encode(id)], (PRODUCER.into(), 0, sequence as i32)))?;
         let outcome = Outcome::Acked(Some(offset));
-        history.sent.push(Sent { id, connection: 0, asked_at, answered_at: now(), outcome });
+        history.sent.push(Sent { id, connection: 0, sent_at, completed_at: now(), outcome });
         (sequence, first_attempt) = (sequence + 1, None);
         Some(())
     };
@@ -131,7 +131,7 @@ fn clients_of_an_isolated_node_move_to_the_majority() {
     let histories: Vec<History> = workers.into_iter().map(Worker::finish).collect();
     let mut history = load.finish();
     histories.into_iter().for_each(|other| history.merge(other));
-    cluster.judge("t", history);
+    cluster.verify("t", history);
 }
 
 /// Asserts that the node answers `ApiVersions` and then resets the connection instead of answering `request`.
@@ -156,7 +156,7 @@ fn a_node_without_a_majority_serves_only_committed_records_and_its_own_status() 
 
     let address = cluster.node(survivor).client_address();
     assert_reset(&address, &kafka::MetadataRequest::default(), 8);
-    assert_reset(&address, &produce_request("t", numbered(&[b"x"], (1, 0, 0)), -1), 7);
+    assert_reset(&address, &produce_request("t", idempotent_batch(&[b"x"], (1, 0, 0)), -1), 7);
     assert_reset(&address, &kafka::FetchRequest::default(), 11);
     assert_reset(&address, &kafka::ListOffsetsRequest::default(), 5);
     assert_reset(&address, &kafka::FindCoordinatorRequest::default(), 2);

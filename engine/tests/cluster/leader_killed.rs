@@ -1,13 +1,13 @@
-//! The leader of a topic is killed under load: nothing acknowledged is lost, and writes flow again.
+//! A partition leader is killed under load. No acknowledged record is lost, and writes resume.
 
 use crate::support::cluster::Cluster;
 use crate::support::under_load::UnderLoad;
 
-/// Two seconds are the aim (lease 1 s); a test machine that does other things gets twice as long.
+/// The target is two seconds with a one-second lease. The test allows twice that for busy machines.
 const PAUSE_MS_MAX: u64 = 4_000;
 
 #[test]
-fn a_leader_killed_under_load() {
+fn writes_resume_after_the_partition_leader_is_killed() {
     let cluster = Cluster::start(3);
     let raft_leader = cluster.raft_leader();
     let topic = cluster.register_led_by(&[], |leader| leader != raft_leader);
@@ -15,7 +15,7 @@ fn a_leader_killed_under_load() {
 }
 
 #[test]
-fn a_leader_killed_that_leads_raft_as_well() {
+fn writes_resume_when_the_killed_partition_leader_is_also_the_raft_leader() {
     let cluster = Cluster::start(3);
     let raft_leader = cluster.raft_leader();
     let topic = cluster.register_led_by(&[], |leader| leader == raft_leader);
@@ -25,25 +25,25 @@ fn a_leader_killed_that_leads_raft_as_well() {
 fn kill_the_leader_of(cluster: Cluster, topic: &str) {
     let mut under_load = UnderLoad::start_on(cluster, topic);
     let leader = under_load.leader();
-    under_load.loses_for_a_while(leader);
-    assert_ne!(under_load.leader(), leader, "another node leads");
-    under_load.recovers();
-    let pause_ms = under_load.judge().longest_pause_ms();
+    under_load.kill_and_restart(leader);
+    assert_ne!(under_load.leader(), leader, "the leader must have changed");
+    under_load.wait_for_recovery();
+    let pause_ms = under_load.verify().longest_pause_ms();
     assert!(pause_ms <= PAUSE_MS_MAX, "writes paused for {pause_ms} ms");
 }
 
 #[test]
 #[ignore = "long: every node is killed in turn, several times"]
-fn every_node_killed_in_turn_while_segments_roll_over() {
+fn killing_every_node_in_turn_during_rollovers_loses_nothing() {
     let mut under_load = UnderLoad::start(Cluster::start(3), &["segment_entries=500"]);
-    under_load.in_turn([1, 2, 3].repeat(3), UnderLoad::loses_for_a_while);
-    under_load.judge();
+    under_load.in_turn([1, 2, 3].repeat(3), UnderLoad::kill_and_restart);
+    under_load.verify();
 }
 
 #[test]
-#[ignore = "long: the Raft leader is killed again and again"]
-fn the_raft_leader_killed_again_and_again() {
+#[ignore = "long: the Raft leader is killed repeatedly"]
+fn killing_the_raft_leader_repeatedly_loses_nothing() {
     let mut under_load = UnderLoad::start(Cluster::start(3), &["segment_entries=2000"]);
-    under_load.in_turn(0..5, |under_load, _| under_load.loses_for_a_while(under_load.cluster.raft_leader()));
-    under_load.judge();
+    under_load.in_turn(0..5, |under_load, _| under_load.kill_and_restart(under_load.cluster.raft_leader()));
+    under_load.verify();
 }

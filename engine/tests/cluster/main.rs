@@ -1,10 +1,9 @@
-//! Real clusters: several `walrus` processes, one scenario a file, each reading like its description.
+//! Fault-injection tests on clusters of real `walrus` processes, one scenario per file.
 //!
-//! While faults happen, producers and readers work on all nodes and write down every request and
-//! reply ([`support::history`]). Afterwards [`support::checker`] decides from that alone whether the
-//! cluster kept its promises.
+//! While faults are injected, producers and readers use all nodes and record every request and response in a
+//! [`support::history`]. Afterwards, [`support::checker`] verifies the guarantees against that history.
 //!
-//! Scenarios that take long are ignored by `cargo test`; `make cluster-test` runs all.
+//! `cargo test` ignores the slow scenarios; `make cluster-test` runs them too.
 #![cfg(target_os = "linux")]
 
 #[path = "../kafka/frames.rs"]
@@ -12,13 +11,13 @@
 mod frames;
 #[path = "../support/loopback.rs"]
 mod loopback;
+#[path = "../support/serial.rs"]
+mod serial;
 #[path = "../support/signal.rs"]
 mod signal;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod support;
-#[path = "../support/turn.rs"]
-mod turn;
 
 mod any_node;
 mod dead_node;
@@ -27,13 +26,12 @@ mod empty_disk;
 mod fetch;
 mod followers_killed;
 mod full_stop;
-mod hanging_disk;
 mod idle;
 mod isolated_node;
 mod leader_killed;
+mod network_partitions;
 mod one_node;
 mod original_clients;
-mod partitions;
 mod paused_leader;
 mod power_cuts;
 mod power_loss;
@@ -44,5 +42,6 @@ mod rolling_restart;
 mod rollover_pause;
 mod rotation;
 mod soak;
+mod stalled_disk;
 mod status_page;
 mod wrong_clock;

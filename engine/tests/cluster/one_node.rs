@@ -1,10 +1,10 @@
-//! A cluster of one, killed under load: the smallest case, with the same evidence and the same judge.
+//! A single node is killed under load, and its history is checked like that of any cluster.
 
 use crate::support::cluster::Cluster;
 use crate::support::load::Load;
 
 #[test]
-fn a_single_node_killed_under_load() {
+fn killing_a_single_node_under_load_loses_nothing() {
     let mut cluster = Cluster::start(1);
     cluster.register("t", &["segment_entries=700"]);
     let load = Load::start(&cluster, "t");
@@ -16,5 +16,5 @@ fn a_single_node_killed_under_load() {
     }
     load.wait_acked(1_500);
     let history = load.finish();
-    cluster.judge("t", history);
+    cluster.verify("t", history);
 }

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Clients as they were written for the original Walrus, against a cluster of this one.
+"""Runs clients written for the original Walrus against a cluster of this one.
 
     original_clients.py --walrus PATH [--short]
 
-They know a socket, the frame, and REGISTER, PUT, GET, STATE and METRICS; everything else is found
-out from replies. The cluster is started, killed and stopped by scripts/cluster.py, with ten records
-a segment: leaders rotate over the nodes 1, 2, 3, and everything is read back in order, through
-stops and starts of single nodes and of all.
+The clients use only a socket, the frame format, and REGISTER, PUT, GET, STATE and METRICS. scripts/cluster.py runs the
+cluster with ten records per segment. The test checks that leadership rotates over nodes 1, 2 and 3, and that every
+record is read back in order across restarts of single nodes and of the whole cluster.
 """
 
 import argparse
@@ -24,12 +23,12 @@ from pathlib import Path
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts/cluster.py"
 SEGMENT_RECORDS = 10
 NODES = [1, 2, 3]
-PATIENCE_S = 60
+WAIT_TIMEOUT_S = 60
 REPLY_TIMEOUT_S = 20
 
 
 class Cluster:
-    """The cluster, through the script that people use."""
+    """Controls the cluster through scripts/cluster.py."""
 
     def __init__(self, walrus: str, directory: str):
         self.offset = free_offset()
@@ -44,7 +43,7 @@ class Cluster:
 
 
 def free_offset() -> int:
-    """A port offset at which nobody listens."""
+    """Returns a port offset at which all required ports are free."""
     while True:
         offset = random.randrange(1000, 20000)
         try:
@@ -63,7 +62,7 @@ class Client:
         self.port, self.socket = port, None
 
     def call(self, request: bytes) -> bytes | None:
-        """The reply, or None if there was none: then nobody knows what became of the request."""
+        """Returns the reply, or None if the connection failed and the outcome is unknown."""
         try:
             if self.socket is None:
                 self.socket = socket.create_connection(("127.0.0.1", self.port), timeout=REPLY_TIMEOUT_S)
@@ -95,10 +94,10 @@ class Scenario:
         self.read_so_far = 0
 
     def until(self, what: str, attempt):
-        """Tries until something comes out."""
-        deadline = time.monotonic() + PATIENCE_S
+        """Polls until `attempt` returns a value other than None."""
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while (result := attempt()) is None:
-            assert time.monotonic() < deadline, f"never happened: {what}"
+            assert time.monotonic() < deadline, f"timed out waiting until {what}"
             time.sleep(0.02)
         return result
 
@@ -109,9 +108,9 @@ class Scenario:
         return self.until(f"node {number} answers STATE", ask)
 
     def put(self, count: int, numbers: list[int]) -> None:
-        """Stores so many more records, each on the next of these nodes."""
+        """Stores `count` more records, rotating over the nodes in `numbers`."""
         stored = 0
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while stored < count:
             assert time.monotonic() < deadline, f"only {stored} of {count} records could be stored"
             record = f"record {self.sent} with spaces\n".encode()
@@ -127,9 +126,9 @@ class Scenario:
                 time.sleep(0.02)
 
     def get_all(self, numbers: list[int], repeats: bool) -> None:
-        """Reads on with the shared cursor, each record on the next node, up to the last acknowledged."""
+        """Reads with the default cursor up to the last acknowledged record, rotating over the nodes in `numbers`."""
         turn = 0
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while self.read_so_far < len(self.acked):
             assert time.monotonic() < deadline, f"{self.read_so_far} of {len(self.acked)} records were delivered"
             reply = self.clients[numbers[turn % len(numbers)]].call(b"GET logs")
@@ -147,7 +146,7 @@ class Scenario:
                 assert again or record in self.unknown, f"expected {self.acked[self.read_so_far]}, got {record}"
 
     def check_state(self) -> dict:
-        """All nodes describe the same chain, in the original's fields, with leaders that rotate."""
+        """Checks that all nodes report the same, consistent segments in the fields of the original Walrus."""
         state = self.until("all nodes describe the same chain", self.same_state)
         sealed = {int(number): count for number, count in state["sealed_segments"].items()}
         leaders = {int(number): leader for number, leader in state["segment_leaders"].items()}
@@ -163,7 +162,7 @@ class Scenario:
         return states[0] if states[0] == states[1] == states[2] else None
 
     def check_metrics(self) -> None:
-        """Exactly one node leads Raft, and all agree who."""
+        """Checks that all nodes agree on exactly one Raft leader."""
         def agreed():
             replies = [self.clients[number].call(b"METRICS") for number in NODES]
             if not all(reply and reply.startswith(b"{") for reply in replies):
@@ -175,12 +174,12 @@ class Scenario:
             leaders = {one["current_leader"] for one in metrics}
             leading = [one for one in metrics if one["state"] == "Leader"]
             return True if len(leading) == 1 and leaders == {leading[0]["id"]} else None
-        self.until("one Raft leader, known to all", agreed)
+        self.until("all nodes agree on a Raft leader", agreed)
 
 
 def first_start(scenario: Scenario) -> None:
     assert scenario.clients[1].call(b"REGISTER logs") == b"OK"
-    assert scenario.clients[2].call(b"REGISTER logs") == b"OK", "the same again is fine, on any node"
+    assert scenario.clients[2].call(b"REGISTER logs") == b"OK", "REGISTER is idempotent on any node"
     scenario.check_metrics()
     scenario.put(45, NODES)
     assert not scenario.unknown, f"requests failed on a healthy cluster: {scenario.unknown}"
@@ -194,7 +193,7 @@ def first_start(scenario: Scenario) -> None:
     assert scenario.clients[1].call(b"PUT nowhere x").startswith(b"ERR UnknownTopic")
 
 
-def single_nodes_go_and_come(scenario: Scenario) -> None:
+def restart_single_nodes(scenario: Scenario) -> None:
     for number in NODES:
         for how in ("kill", "stop"):
             others = [other for other in NODES if other != number]
@@ -208,7 +207,7 @@ def single_nodes_go_and_come(scenario: Scenario) -> None:
             scenario.get_all(NODES, repeats=True)
 
 
-def all_nodes_go_and_come(scenario: Scenario) -> None:
+def restart_all_nodes(scenario: Scenario) -> None:
     scenario.put(7, NODES)
     scenario.cluster.run("down")
     status = scenario.cluster.run("status")
@@ -222,7 +221,7 @@ def all_nodes_go_and_come(scenario: Scenario) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--walrus", required=True)
-    parser.add_argument("--short", action="store_true", help="only what needs no restart")
+    parser.add_argument("--short", action="store_true", help="skip the restart scenarios")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(arguments.walrus, directory)
@@ -231,8 +230,8 @@ def main() -> None:
             scenario = Scenario(cluster)
             first_start(scenario)
             if not arguments.short:
-                single_nodes_go_and_come(scenario)
-                all_nodes_go_and_come(scenario)
+                restart_single_nodes(scenario)
+                restart_all_nodes(scenario)
             print(f"{len(scenario.acked)} records stored and read back in order, {len(scenario.unknown)} unknown")
         except BaseException:
             for log in sorted(Path(directory).glob("node*/log")):

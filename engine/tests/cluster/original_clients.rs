@@ -1,16 +1,16 @@
-//! Clients of the original Walrus work unchanged, on a cluster that `scripts/cluster.py` runs.
+//! Clients of the original Walrus work unchanged against a cluster started by `scripts/cluster.py`.
 
 use std::path::Path;
 use std::process::Command;
 
-/// The script has ports of its own choice, so it may run beside the other scenarios; it takes its
-/// turn all the same, because their time limits expect an idle machine.
+/// Runs the Python scenario. It picks free ports, but still takes the serial lock, because the timeouts of the other
+/// scenarios assume an idle machine.
 fn run(arguments: &[&str]) {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
         crate::skipped::skipped("python3 is not installed");
         return;
     }
-    let _turn = crate::turn::take();
+    let _serial_guard = crate::serial::lock();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/original_clients.py");
     let output = Command::new("python3")
         .arg(script)
@@ -29,6 +29,6 @@ fn leaders_rotate_and_everything_is_read_back() {
 
 #[test]
 #[ignore = "long: single nodes and all of them are stopped and started"]
-fn through_stops_and_starts() {
+fn everything_is_read_back_across_restarts() {
     run(&[]);
 }

@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""Opens the status page in headless Chromium and prints what a person would see there.
+"""Opens the status page in headless Chromium and prints its rendered contents.
 
     page.py URL [--seconds 4] [--width 1200] [--dark] [--screenshot FILE]
 
-Prints one JSON object: the texts of the page, and the errors of its script. Exit code 77 where
-there is no Chromium.
+Prints one JSON object with the page's texts and any script errors. Exits with 77 if Chromium is not installed.
 """
 
 import argparse
@@ -39,7 +38,7 @@ def main():
     arguments = parser.parse_args()
     with chromium(arguments.width, arguments.dark) as browser:
         browser.open_page(arguments.url)
-        # The page is watched for this long, because rates need two looks.
+        # Wait for at least two polls, because rates are computed from their difference.
         time.sleep(arguments.seconds)
         seen = json.loads(browser.evaluate(READ_PAGE))
         seen["errors"] = browser.errors

@@ -1,5 +1,5 @@
-//! A leader stops in its tracks, sleeps past its lease while another takes over, and wakes up in the
-//! middle of what it was doing: none of its late writes is acknowledged wrongly.
+//! A leader is paused beyond its lease, is replaced, and resumes with writes in flight. It must not acknowledge a write
+//! that is then lost.
 
 use std::time::Duration;
 
@@ -7,26 +7,26 @@ use crate::support::cluster::Cluster;
 use crate::support::under_load::UnderLoad;
 
 #[test]
-fn a_paused_leader_wakes_up_after_its_lease() {
+fn a_leader_that_resumes_after_its_lease_expired_loses_nothing() {
     let mut under_load = UnderLoad::start(Cluster::start(3), &[]);
-    let sleeper = under_load.leader();
-    under_load.cluster.node(sleeper).pause();
-    under_load.flows_without(sleeper);
-    under_load.cluster.node(sleeper).resume();
-    under_load.recovers();
-    under_load.judge();
+    let paused = under_load.leader();
+    under_load.cluster.node(paused).pause();
+    under_load.wait_for_progress_without(paused);
+    under_load.cluster.node(paused).resume();
+    under_load.wait_for_recovery();
+    under_load.verify();
 }
 
 #[test]
-#[ignore = "long: every node is paused in turn, again and again"]
-fn every_node_is_paused_in_turn_while_segments_roll_over() {
+#[ignore = "long: pauses every node in turn, twice"]
+fn pausing_every_node_in_turn_during_rollovers_loses_nothing() {
     let mut under_load = UnderLoad::start(Cluster::start(3), &["segment_entries=700"]);
     under_load.in_turn(0..6, |under_load, turn| {
-        let sleeper = turn % 3 + 1;
-        under_load.cluster.node(sleeper).pause();
-        // Shorter and longer than a lease.
+        let paused = turn % 3 + 1;
+        under_load.cluster.node(paused).pause();
+        // Cover pauses both shorter and longer than a lease.
         std::thread::sleep(Duration::from_millis(500 * turn));
-        under_load.cluster.node(sleeper).resume();
+        under_load.cluster.node(paused).resume();
     });
-    under_load.judge();
+    under_load.verify();
 }

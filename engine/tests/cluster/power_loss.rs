@@ -1,16 +1,16 @@
-//! All machines lose their power at once, under load, in the page-cache tier: what no disk had is lost, and
-//! reported offset by offset; everything else stays, and no offset is given to a second record.
+//! All nodes lose power at once, under load and with page-cache durability. Lost offsets are reported, all other
+//! records survive, and no offset is reused.
 
 use std::path::Path;
 
 use crate::support::cluster::Cluster;
 use crate::support::load::Load;
 
-/// Makes a stopped node's directory look as if its machine had gone down before the newest two segments were
-/// flushed. One of them may have been sealed by then.
+/// Simulates a power failure on a stopped node: changes the stored boot id and deletes the two newest segments, one of
+/// which may already be sealed.
 fn lose_newest(data_dir: &Path) {
     let identity = data_dir.join("store.json");
-    let text = std::fs::read_to_string(&identity).expect("an identity");
+    let text = std::fs::read_to_string(&identity).expect("store.json is readable");
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
     std::fs::write(&identity, text.replace(boot.trim(), "another-boot")).expect("writable");
     let files = std::fs::read_dir(data_dir.join("segments")).expect("segments");
@@ -22,7 +22,7 @@ fn lose_newest(data_dir: &Path) {
 }
 
 #[test]
-fn all_machines_lose_what_they_had_not_flushed() {
+fn a_power_failure_of_all_nodes_reports_the_lost_offsets() {
     let mut cluster = Cluster::start_with(3, &["--flush-interval-ms", "3600000"]);
     cluster.register("t", &["segment_entries=1500"]);
     let load = Load::start(&cluster, "t");
@@ -35,5 +35,5 @@ fn all_machines_lose_what_they_had_not_flushed() {
     let history = load.finish();
     let lost = cluster.state(1, "t")["possible_loss"].as_array().map_or(0, Vec::len);
     assert!(lost > 0, "a loss is reported");
-    cluster.judge("t", history);
+    cluster.verify("t", history);
 }

@@ -1,15 +1,15 @@
-//! Records never pass through Raft: how many of its entries a million of them cost.
+//! Measures Raft entries per million records, to show that records do not pass through Raft.
 
 use crate::support::cluster::Cluster;
 
 /// Three rollovers at the default segment size of a million records.
 const RECORDS: u64 = 3_000_000;
 const BATCH: u64 = 10_000;
-/// Entries for a million records.
+/// Maximum number of Raft entries per million records.
 const ENTRIES_MAX: f64 = 10.0;
 
 #[test]
-#[ignore = "measures: three million records"]
+#[ignore = "measurement: run with `make raft-entries`"]
 fn a_million_records_cost_a_handful_of_raft_entries() {
     let cluster = Cluster::start(3);
     cluster.register("t", &[]);

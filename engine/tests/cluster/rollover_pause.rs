@@ -1,6 +1,5 @@
-//! How long writers wait when a segment is full and the next node takes over: the bar is 10 ms at
-//! the 99th percentile, and no error. A steady load on one node, far below what the cluster can do,
-//! so that a wait is the rollover's and not a queue's.
+//! Measures how long producers wait when a segment is full and the next node takes over. The target is 10 ms at the
+//! 99th percentile, without errors. The load is steady and far below capacity, so queueing does not affect the result.
 //!
 //! ```text
 //! acknowledgements   ││││││││││││          ││││││││││││
@@ -15,49 +14,49 @@ use walrus_client::{ClientConfig, Outcome, Pipeline, PipelineConfig};
 
 use crate::support::cluster::Cluster;
 
-/// Records of a segment.
+/// Records per segment.
 const SEGMENT_RECORDS: u64 = 2_500;
-/// Rollovers that are measured: enough for a 99th percentile that is not the worst one.
+/// Number of measured rollovers, enough for the 99th percentile to differ from the maximum.
 const ROLLOVERS: u64 = 160;
-/// Rollovers before that are told apart: connections between the nodes are made.
+/// The first rollovers are reported separately, because they open the connections between nodes.
 const WARM_UP: u64 = 6;
-/// Records that are sent together, every [`BURST_EVERY`]: 10,000 a second.
+/// Records sent every [`BURST_EVERY`], which gives 10,000 per second.
 const BURST: u64 = 10;
 const BURST_EVERY: Duration = Duration::from_millis(1);
 const RECORD: [u8; 100] = [b'r'; 100];
-/// Before and after the boundary: acknowledgements within these records belong to its rollover.
+/// Records within this distance of a segment boundary are attributed to its rollover.
 const AROUND: u64 = SEGMENT_RECORDS / 5;
-/// Longest wait for a reply.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for a reply.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-#[ignore = "measures; `make rollover-pause`"]
-fn the_pause_of_a_rollover() {
+#[ignore = "measurement: run with `make rollover-pause`"]
+fn measures_the_rollover_pause() {
     let cluster = Cluster::start(3);
     let entries = format!("segment_entries={SEGMENT_RECORDS}");
     cluster.register("t", &[&entries]);
     let latencies = offer(&cluster, (WARM_UP + ROLLOVERS) * SEGMENT_RECORDS + AROUND);
 
-    // One producer, so the n-th record is at offset n.
+    // There is only one producer, so the n-th record is at offset n.
     let longest = |middle: u64| latencies[(middle - AROUND) as usize..(middle + AROUND) as usize].iter().max().copied();
     let first = (1..=WARM_UP).filter_map(|segment| longest(segment * SEGMENT_RECORDS)).collect();
     let measured = WARM_UP + 1..=WARM_UP + ROLLOVERS;
     let pauses = measured.clone().filter_map(|segment| longest(segment * SEGMENT_RECORDS)).collect();
     let quiet = measured.filter_map(|segment| longest(segment * SEGMENT_RECORDS - SEGMENT_RECORDS / 2)).collect();
-    report("longest wait of a record at a rollover", pauses);
-    report("at the first ones", first);
-    report("in the midst of a segment", quiet);
-    report("every record", latencies);
+    report("maximum latency at a rollover", pauses);
+    report("maximum latency at a warm-up rollover", first);
+    report("maximum latency mid-segment", quiet);
+    report("latency of all records", latencies);
 
     let state = cluster.state(1, "t");
     let sealed = state["sealed_segments"].as_object().expect("a map").len() as u64;
     assert!(sealed >= WARM_UP + ROLLOVERS, "a rollover for each full segment: {sealed}");
 }
 
-/// Sends records at a steady rate, whatever is acknowledged; returns how long each waited, from the
-/// moment when it was due. An error ends the test.
+/// Sends records at a fixed rate (open loop) and returns each record's latency from its scheduled send time. Panics on
+/// any error.
 fn offer(cluster: &Cluster, records: u64) -> Vec<Duration> {
-    let config = ClientConfig { request_timeout: PATIENCE, ..ClientConfig::new(cluster.node(1).client_address()) };
+    let config = ClientConfig { request_timeout: WAIT_TIMEOUT, ..ClientConfig::new(cluster.node(1).client_address()) };
     let pipeline = Pipeline::connect(&config, PipelineConfig::default()).expect("a connection");
     let (mut sender, mut receiver) = pipeline.split();
     let (due, dues) = mpsc::channel();
@@ -70,13 +69,13 @@ fn offer(cluster: &Cluster, records: u64) -> Vec<Duration> {
             for _ in 0..BURST {
                 sender.push_put("t", &RECORD).expect("PUT");
             }
-            sender.flush().expect("the node takes everything");
+            sender.flush().expect("the write succeeds");
         }
     });
     let mut latencies: Vec<Duration> = Vec::with_capacity(records as usize);
     let mut burst_due = Instant::now();
     while (latencies.len() as u64) < records / BURST * BURST {
-        let answered = receiver.recv_replies(PATIENCE, |outcome| match outcome {
+        let answered = receiver.recv_replies(WAIT_TIMEOUT, |outcome| match outcome {
             Outcome::Ok(count) => {
                 let now = Instant::now();
                 for _ in 0..count {
@@ -86,11 +85,11 @@ fn offer(cluster: &Cluster, records: u64) -> Vec<Duration> {
                     latencies.push(now - burst_due);
                 }
             }
-            Outcome::Err { code, text } => panic!("a client sees a rollover: {code} {text}"),
+            Outcome::Err { code, text } => panic!("a rollover caused an error: {code} {text}"),
         });
-        assert_ne!(answered.expect("replies"), 0, "no reply within {PATIENCE:?}");
+        assert_ne!(answered.expect("replies"), 0, "no reply within {WAIT_TIMEOUT:?}");
     }
-    sending.join().expect("the producer ends well");
+    sending.join().expect("the producer does not panic");
     latencies
 }
 

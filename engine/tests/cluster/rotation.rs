@@ -1,4 +1,4 @@
-//! Ten records a segment: leadership goes round over all nodes, and everything is read back in order.
+//! With small segments, leadership rotates over all nodes and every record is read back in order.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::support::load::Load;
 const RECORDS: u64 = 100;
 
 #[test]
-fn leadership_goes_round_with_every_segment() {
+fn leadership_rotates_at_every_rollover() {
     let cluster = Cluster::start_with(3, &["--max-segment-entries", "10"]);
     cluster.register("t", &[]);
     let mut client = cluster.client(1);
@@ -45,6 +45,6 @@ fn a_load_over_many_rollovers_sees_no_error() {
     load.wait_acked(6_000);
     let history = load.finish();
     let errors = history.errors.clone();
-    cluster.judge("t", history);
-    assert!(errors.is_empty(), "clients noticed the rollovers: {errors:?}");
+    cluster.verify("t", history);
+    assert!(errors.is_empty(), "rollovers caused errors: {errors:?}");
 }

@@ -1,4 +1,4 @@
-//! What administrators do: settings, partitions, records.
+//! Admin APIs: topic configs, `CreatePartitions`, `DeleteRecords` and `DescribeLogDirs`.
 
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
@@ -10,7 +10,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 
-use crate::client::{Client, name, numbered};
+use crate::client::{Client, idempotent_batch, name};
 use crate::support::{TestBroker, eventually};
 
 fn setting(client: &mut Client, wanted: &'static str) -> String {
@@ -44,18 +44,26 @@ fn settings_are_described_and_changed() {
     assert_eq!(alter(client, "cleanup.policy", 0, Some("compact")), 0);
     assert_eq!(alter(client, "retention.ms", 0, Some("soon")), 40, "INVALID_CONFIG");
     assert_eq!(alter(client, "retention.m", 0, Some("1")), 40, "misspelt");
-    assert_eq!(alter(client, "of.a.newer.kafka", 1, None), 0, "it has its default");
-    assert_eq!(alter(client, "flush.ms", 0, Some("1")), 0, "of no effect here");
+    assert_eq!(alter(client, "of.a.newer.kafka", 1, None), 0, "resetting an unknown config succeeds");
+    assert_eq!(alter(client, "flush.ms", 0, Some("1")), 0, "a known config without effect is accepted");
     broker.restart();
     let client = &mut Client::connect(&broker);
     assert_eq!(
         (setting(client, "retention.ms"), setting(client, "cleanup.policy")),
         ("60000".into(), "compact".into())
     );
-    assert_eq!(broker.client().json("STATE t/1")["settings"]["retention_ms"], 60000, "of all partitions");
-    assert_eq!(alter(client, "cleanup.policy", 3, Some("delete")), 0, "it was not there");
+    assert_eq!(
+        broker.client().json("STATE t/1")["settings"]["retention_ms"],
+        60000,
+        "the change applies to all partitions"
+    );
+    assert_eq!(alter(client, "cleanup.policy", 3, Some("delete")), 0, "subtracting an absent value succeeds");
     assert_eq!(setting(client, "cleanup.policy"), "compact");
-    assert_eq!(alter(client, "cleanup.policy", 3, Some("compact,delete")), 40, "one after the other");
+    assert_eq!(
+        alter(client, "cleanup.policy", 3, Some("compact,delete")),
+        40,
+        "only one value can be subtracted at a time"
+    );
     assert_eq!(
         (alter(client, "cleanup.policy", 0, Some("compact, delete")), setting(client, "cleanup.policy")),
         (0, "delete".into())
@@ -91,7 +99,7 @@ fn records_are_deleted_up_to_an_offset() {
     let mut broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let client = &mut Client::connect(&broker);
-    client.produce("t", numbered(&["a", "b", "c", "d"], (7, 0, 0)));
+    client.produce("t", idempotent_batch(&["a", "b", "c", "d"], (7, 0, 0)));
     let delete = |client: &mut Client, offset| {
         let partition = DeleteRecordsPartition::default().with_partition_index(0).with_offset(offset);
         let topic = DeleteRecordsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
@@ -106,18 +114,18 @@ fn records_are_deleted_up_to_an_offset() {
     assert!(broker.client().call("FETCH t 2 1").starts_with("ERR OffsetOutOfRange 3 "));
     assert_eq!(broker.client().call("GET t"), "OK d");
     let client = &mut Client::connect(&broker);
-    let more = client.produce("t", numbered(&["e"], (7, 0, 4)));
-    assert_eq!((more.error_code, more.base_offset), (0, 4), "what is left says how its producer goes on");
-    assert_eq!(delete(client, -1), (0, 5), "all");
+    let more = client.produce("t", idempotent_batch(&["e"], (7, 0, 4)));
+    assert_eq!((more.error_code, more.base_offset), (0, 4), "producer state is rebuilt from the remaining records");
+    assert_eq!(delete(client, -1), (0, 5), "-1 deletes all records");
 
     let large = "x".repeat(1 << 20);
     (0..17).for_each(|_| assert_eq!(broker.client().call(format!("PUT t {large}")), "OK"));
     assert_eq!(delete(client, -1), (0, 22));
-    eventually("its space is free again", || broker.client().json("STATE t")["bytes"].as_u64() < Some(1 << 20));
+    eventually("the disk space is released", || broker.client().json("STATE t")["bytes"].as_u64() < Some(1 << 20));
 }
 
 #[test]
-fn sizes_are_told() {
+fn describe_log_dirs_reports_partition_sizes() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     broker.client().call("PUT t x");
@@ -126,7 +134,7 @@ fn sizes_are_told() {
 }
 
 #[test]
-fn a_compacted_topic_keeps_its_records_whatever_its_limits() {
+fn retention_does_not_apply_to_a_compacted_topic() {
     let broker = TestBroker::start();
     let text = &mut broker.client();
     for topic in ["t", "u"] {
@@ -134,7 +142,7 @@ fn a_compacted_topic_keeps_its_records_whatever_its_limits() {
     }
     assert_eq!(alter(&mut Client::connect(&broker), "cleanup.policy", 0, Some("compact")), 0);
     assert_eq!(text.call("PUT t kept"), "OK");
-    // By the second time every topic has been looked at.
+    // After two rounds, the retention check has visited every topic.
     for first_offset in 1..=2 {
         assert_eq!(text.call("PUT u soon gone"), "OK");
         eventually("the record is removed", || text.json("STATE u")["first_offset"] == first_offset);

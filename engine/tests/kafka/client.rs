@@ -1,4 +1,4 @@
-//! A connection that speaks Kafka.
+//! A minimal Kafka client on one connection.
 
 use std::io::{Read, Write};
 
@@ -10,11 +10,11 @@ use kafka_protocol::messages::{FetchRequest, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
 
-pub use crate::frames::{batch, frame, name, numbered, produce_request, timed};
-use crate::support::{Raw, TestBroker};
+pub use crate::frames::{batch, frame, idempotent_batch, name, produce_request, with_max_timestamp};
+use crate::support::{RawClient, TestBroker};
 
 pub struct Client {
-    pub raw: Raw,
+    pub raw: RawClient,
     sent: i32,
 }
 
@@ -23,11 +23,11 @@ impl Client {
         Client::over(broker.client())
     }
 
-    pub fn over(raw: Raw) -> Self {
+    pub fn over(raw: RawClient) -> Self {
         Client { raw, sent: 0 }
     }
 
-    /// One request and its reply, which must end where its last field does.
+    /// Sends one request and decodes its response, which must have no trailing bytes.
     pub fn call<R: Request>(&mut self, request: &R, version: i16) -> R::Response {
         self.send(request, version);
         self.receive::<R>(version)
@@ -38,7 +38,7 @@ impl Client {
         self.raw.send_bytes(&frame(request, version, self.sent));
     }
 
-    /// The same byte by byte, for versions that are older than the library; returns what follows the reply's header.
+    /// Sends a hand-encoded request, for versions that the library does not support. Returns the response body.
     pub fn call_raw(&mut self, key: i16, version: i16, body: &[u8]) -> Bytes {
         self.sent += 1;
         self.raw.send_bytes(&raw_request(key, version, self.sent, body));
@@ -49,11 +49,11 @@ impl Client {
         let mut length = [0; 4];
         self.raw.stream.read_exact(&mut length).expect("a reply comes");
         let mut body = vec![0; u32::from_be_bytes(length) as usize];
-        self.raw.stream.read_exact(&mut body).expect("the reply is whole");
+        self.raw.stream.read_exact(&mut body).expect("the reply is complete");
         Bytes::from(body)
     }
 
-    /// The next reply, to the `back`-th last request sent.
+    /// Reads the next response. It must belong to the request that was followed by `back` further requests.
     pub fn receive_earlier<R: Request>(&mut self, version: i16, back: i32) -> R::Response {
         let mut body = self.receive_raw();
         let header = ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a header");
@@ -67,7 +67,7 @@ impl Client {
         self.receive_earlier::<R>(version, 0)
     }
 
-    /// Has one batch appended to partition 0.
+    /// Produces one batch to partition 0.
     pub fn produce(&mut self, topic: &str, batch: Bytes) -> PartitionProduceResponse {
         let response = self.call(&produce_request(topic, batch, -1), 7);
         response.responses[0].partition_responses[0].clone()
@@ -78,31 +78,31 @@ impl Client {
         response.responses[0].partitions[0].clone()
     }
 
-    /// All records from an offset on: their offsets and values.
+    /// Returns the offsets and values of all records from `offset` on.
     pub fn fetch_all(&mut self, topic: &str, mut offset: i64) -> Vec<(i64, Vec<u8>)> {
         let mut all = Vec::new();
         loop {
             let found = records(&self.fetch(topic, offset, 0));
             let Some(last) = found.last() else { return all };
             let next = last.offset + 1;
-            // A batch is whole, also if the offset is in its midst.
+            // Fetch returns whole batches, so the first one may start before the requested offset.
             let wanted = found.into_iter().filter(|record| record.offset >= offset);
             all.extend(wanted.map(|record| (record.offset, record.value.unwrap_or_default().to_vec())));
             offset = next;
         }
     }
 
-    /// Says whether the broker has closed the connection without a word.
+    /// Asserts that the broker has closed the connection without responding.
     pub fn expect_closed(&mut self) {
         self.raw.expect_closed();
     }
 
-    pub fn finish(&mut self, bytes: &[u8]) {
-        self.raw.stream.write_all(bytes).expect("the broker takes it");
+    pub fn send_raw(&mut self, bytes: &[u8]) {
+        self.raw.stream.write_all(bytes).expect("the write succeeds");
     }
 }
 
-/// A request with this key, version, number and body, of a client without a name.
+/// Encodes a request with the correlation id `number` and a null client id.
 pub fn raw_request(key: i16, version: i16, number: i32, body: &[u8]) -> Vec<u8> {
     let header =
         [&key.to_be_bytes()[..], &version.to_be_bytes(), &number.to_be_bytes(), &(-1i16).to_be_bytes()].concat();

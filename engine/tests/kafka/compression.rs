@@ -8,7 +8,7 @@ use kafka_protocol::records::Compression;
 use crate::client::{Client, batch};
 use crate::support::{TestBroker, parse_fetched};
 
-const HEAD_BYTES: usize = 61;
+const HEADER_BYTES: usize = 61;
 const INVALID_RECORD: i16 = 87;
 
 /// A name, the codec's number, and its compressor.
@@ -63,12 +63,12 @@ fn zstd(bytes: &[u8]) -> Vec<u8> {
 
 /// Returns the uncompressed records of a batch with these values.
 fn encoded(values: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    batch(values, Compression::None)[HEAD_BYTES..].to_vec()
+    batch(values, Compression::None)[HEADER_BYTES..].to_vec()
 }
 
 /// Builds a batch with a valid checksum whose header claims `count` records.
 fn batch_of(codec: u8, count: i32, body: &[u8]) -> Bytes {
-    let mut bytes = [&batch(&["x"], Compression::None)[..HEAD_BYTES], body].concat();
+    let mut bytes = [&batch(&["x"], Compression::None)[..HEADER_BYTES], body].concat();
     let length = bytes.len() as u32 - 12;
     bytes[8..12].copy_from_slice(&length.to_be_bytes());
     bytes[22] |= codec;
@@ -141,7 +141,7 @@ fn a_varint_wider_than_32_bits_is_rejected_except_for_the_timestamp() {
 fn concurrent_readers_of_a_highly_compressed_record_stay_within_the_budgets() {
     use std::process::{Child, Command, Stdio};
 
-    use crate::support::{Raw, eventually};
+    use crate::support::{RawClient, eventually};
 
     struct Process(Child);
     impl Drop for Process {
@@ -155,18 +155,18 @@ fn concurrent_readers_of_a_highly_compressed_record_stay_within_the_budgets() {
     let dir = tempfile::tempdir().expect("a directory");
     let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a free port");
     let mut command = Command::new(env!("CARGO_BIN_EXE_walrus"));
-    command.args(["--raft-port", "0", "--connection-bytes", "50000000", "--write-wait-ms", "60000"]);
+    command.args(["--raft-port", "0", "--request-memory-bytes", "50000000", "--request-timeout-ms", "60000"]);
     command.args(["--client-port", &address.port().to_string(), "--data-dir"]).arg(dir.path());
     let process = Process(command.stderr(Stdio::null()).spawn().expect("the broker starts"));
     eventually("the broker listens", || std::net::TcpStream::connect(address).is_ok());
-    let mut producer = Client::over(Raw::connect(address));
-    eventually("the topic is created", || Raw::connect(address).call("REGISTER t") == "OK");
+    let mut producer = Client::over(RawClient::connect(address));
+    eventually("the topic is created", || RawClient::connect(address).call("REGISTER t") == "OK");
     let bomb = batch_of(4, 1, &zstd(&encoded(&[vec![0; RECORD_BYTES]])));
     assert_eq!(producer.produce("t", bomb).error_code, 0);
     std::thread::scope(|scope| {
         for reader in 0..12 {
             scope.spawn(move || {
-                let mut client = Raw::connect(address);
+                let mut client = RawClient::connect(address);
                 if reader % 2 == 0 {
                     client.send("FETCH t 0 1");
                     assert_eq!(parse_fetched(&client.receive()).1[0].len(), RECORD_BYTES);

@@ -1,4 +1,4 @@
-//! Consumers that wait, and replies that are as large as was asked for.
+//! Fetch: long polling and response size limits.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use crate::client::{Client, batch, fetch_request, records};
 use crate::support::{TestBroker, parse_fetched};
 
 #[test]
-fn a_consumer_at_the_end_waits_for_the_next_record_and_no_longer_than_it_asked() {
+fn a_long_poll_ends_at_the_next_record_or_after_max_wait() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let (mut reader, mut writer) = (Client::connect(&broker), Client::connect(&broker));
@@ -27,7 +27,7 @@ fn a_consumer_at_the_end_waits_for_the_next_record_and_no_longer_than_it_asked()
 }
 
 #[test]
-fn a_reply_holds_whole_batches_about_as_many_as_fit() {
+fn a_response_holds_whole_batches_up_to_the_size_limit() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let mut client = Client::connect(&broker);
@@ -46,9 +46,9 @@ fn a_reply_holds_whole_batches_about_as_many_as_fit() {
     assert_eq!(client.fetch_all("t", 0).len(), 200);
 }
 
-/// The first batch comes whatever the limits say, so that a consumer always gets on.
+/// The first batch ignores the limits, so that a consumer always makes progress.
 #[test]
-fn a_consumer_that_wants_no_bytes_gets_one_batch() {
+fn a_fetch_with_max_bytes_zero_gets_one_batch() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let mut request = fetch_request("a", 0, 60_000).with_max_bytes(0);
@@ -62,16 +62,20 @@ fn a_consumer_that_wants_no_bytes_gets_one_batch() {
     let found = client.call(&request, 11).responses;
     let of = |at: usize| (&found[at].partitions[0], records(&found[at].partitions[0]).len());
     assert_eq!((of(0).1, of(1).1), (1, 0));
-    assert_eq!((of(1).0.error_code, of(1).0.high_watermark), (0, 2), "the other partition is looked at");
+    assert_eq!(
+        (of(1).0.error_code, of(1).0.high_watermark),
+        (0, 2),
+        "the other partition still reports its high watermark"
+    );
 }
 
-/// A client that has no memory for more would ask for the same again, for ever.
+/// A client that cannot hold a larger response would retry the same fetch forever.
 #[test]
-fn only_the_first_batch_may_be_larger_than_the_reply_was_to_be() {
+fn only_the_first_batch_may_exceed_max_bytes() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     for topic in ["a", "b"] {
-        // The second batch lies in the next segment.
+        // The second batch is stored in the next segment.
         broker.client().call(format!("REGISTER {topic} segment_entries=10"));
         for _ in 0..2 {
             client.produce(topic, batch(&["x"; 10], Compression::None));
@@ -87,9 +91,9 @@ fn only_the_first_batch_may_be_larger_than_the_reply_was_to_be() {
     assert_eq!([0, 1].map(|at| records(&found[at].partitions[0]).len()), [10, 0]);
 }
 
-/// Batches are whole, and so a reply may always be a little smaller than the client's smallest and largest.
+/// Batches are not split, so a full response can be smaller than `min_bytes` when that equals the maximum.
 #[test]
-fn a_reply_that_cannot_grow_does_not_wait_for_more() {
+fn a_full_response_does_not_wait_for_min_bytes() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let mut client = Client::connect(&broker);
@@ -104,9 +108,9 @@ fn a_reply_that_cannot_grow_does_not_wait_for_more() {
     assert!(started.elapsed() < Duration::from_secs(30));
 }
 
-/// A Java consumer that is closed says so with such a request, and waits.
+/// The Java consumer sends such a request when it is closed, and waits for the response.
 #[test]
-fn whoever_asks_for_nothing_is_answered_at_once() {
+fn a_fetch_without_partitions_is_answered_at_once() {
     let broker = TestBroker::start();
     let nothing = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1).with_max_bytes(1 << 20);
     let started = Instant::now();
@@ -114,9 +118,9 @@ fn whoever_asks_for_nothing_is_answered_at_once() {
     assert!(started.elapsed() < Duration::from_secs(30));
 }
 
-/// Its application may be busy with what came before.
+/// The application may still be processing the previous response.
 #[test]
-fn a_consumer_may_take_its_time_for_a_reply_that_is_on_its_way() {
+fn the_frame_timeout_does_not_apply_to_reading_a_fetch_response() {
     let broker = TestBroker::start_with(|config| config.frame_timeout_ms = 50);
     broker.client().call("REGISTER t");
     let mut client = Client::connect(&broker);
@@ -125,14 +129,14 @@ fn a_consumer_may_take_its_time_for_a_reply_that_is_on_its_way() {
     let mut request = fetch_request("t", 0, 0).with_max_bytes(8 << 20);
     request.topics[0].partitions[0].partition_max_bytes = 8 << 20;
     client.send(&request, 11);
-    // More than the sockets hold is left, so that the time of the client begins.
+    // The response exceeds the socket buffers, so the broker is blocked on the client during this sleep.
     std::thread::sleep(Duration::from_millis(300));
     assert!(!records(&client.receive::<FetchRequest>(11).responses[0].partitions[0]).is_empty());
 }
 
-/// Whatever a reply may hold: it ends between segments or within one, and the next one goes on from there.
+/// For any size limit, a reply ends at or within a segment, and the next fetch continues from there.
 #[test]
-fn text_clients_read_on_through_small_segments_of_record_batches() {
+fn text_clients_read_kafka_batches_across_small_segments() {
     let broker = TestBroker::start();
     let text = &mut broker.client();
     text.call("REGISTER t segment_entries=4");

@@ -1,4 +1,4 @@
-//! What Kafka's clients send, byte by byte. The simulation sends it, too.
+//! Encoders for Kafka requests and record batches, shared with the cluster tests and the simulation.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::indexmap::IndexMap;
@@ -11,7 +11,7 @@ pub fn name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
-/// A request as it is sent.
+/// Encodes a request with its length prefix and the correlation id `number`.
 pub fn frame<R: Request>(request: &R, version: i16, number: i32) -> Vec<u8> {
     let header = RequestHeader::default()
         .with_request_api_key(R::KEY)
@@ -19,8 +19,8 @@ pub fn frame<R: Request>(request: &R, version: i16, number: i32) -> Vec<u8> {
         .with_correlation_id(number)
         .with_client_id(Some(StrBytes::from_static_str("test")));
     let mut frame = BytesMut::from(&[0; 4][..]);
-    header.encode(&mut frame, R::header_version(version)).expect("has a form");
-    request.encode(&mut frame, version).expect("has a form");
+    header.encode(&mut frame, R::header_version(version)).expect("the value can be encoded");
+    request.encode(&mut frame, version).expect("the value can be encoded");
     let length = (frame.len() - 4) as u32;
     frame[..4].copy_from_slice(&length.to_be_bytes());
     frame.to_vec()
@@ -36,18 +36,18 @@ pub fn produce_to(topic: &str, partition: i32, batch: Bytes, acks: i16) -> Produ
     ProduceRequest::default().with_acks(acks).with_timeout_ms(10_000).with_topic_data(vec![topic])
 }
 
-/// A batch of records with these values, keyed and timed by their place in it.
+/// Encodes a batch. Each record's key and timestamp are derived from its index.
 pub fn batch(values: &[impl AsRef<[u8]>], compression: Compression) -> Bytes {
     encode(values, compression, (-1, -1, 0))
 }
 
-/// A batch of a producer that numbers its records: its id, its epoch, and the number of the first record.
-pub fn numbered(values: &[impl AsRef<[u8]>], producer: (i64, i16, i32)) -> Bytes {
+/// Encodes an idempotent batch. `producer` is the producer id, the epoch and the base sequence number.
+pub fn idempotent_batch(values: &[impl AsRef<[u8]>], producer: (i64, i16, i32)) -> Bytes {
     encode(values, Compression::None, producer)
 }
 
-/// The same batch with another largest time.
-pub fn timed(batch: &[u8], ms: i64) -> Bytes {
+/// Returns `batch` with its maximum timestamp set to `ms`.
+pub fn with_max_timestamp(batch: &[u8], ms: i64) -> Bytes {
     let mut batch = batch.to_vec();
     batch[35..43].copy_from_slice(&ms.to_be_bytes());
     let crc = crc_fast::crc32_iscsi(&batch[21..]);
@@ -69,7 +69,7 @@ fn encode(
         producer_epoch,
         timestamp_type: TimestampType::Creation,
         offset: at as i64,
-        // Records in a row, or each would get a batch of its own.
+        // Sequence numbers must be consecutive, or the encoder starts a new batch for each record.
         sequence: first + at as i32,
         timestamp: 1000 + at as i64,
         key: Some(Bytes::from(format!("key {at}"))),
@@ -79,6 +79,6 @@ fn encode(
     let records: Vec<Record> = values.iter().enumerate().map(|(at, value)| record(at, value.as_ref())).collect();
     let mut out = BytesMut::new();
     let options = RecordEncodeOptions { version: 2, compression };
-    RecordBatchEncoder::encode(&mut out, &records, &options).expect("has a form");
+    RecordBatchEncoder::encode(&mut out, &records, &options).expect("the value can be encoded");
     out.freeze()
 }

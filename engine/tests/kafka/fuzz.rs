@@ -1,5 +1,6 @@
-//! Requests with bytes changed: whatever comes, the broker goes on, and no task of its panics. `FUZZ_CASES=10000000` for
-//! more than a look; `FUZZ_SEED` for others.
+//! Sends randomly mutated requests. The broker must keep serving, and none of its tasks may panic.
+//!
+//! Set `FUZZ_CASES=10000000` for a thorough run, and `FUZZ_SEED` for different mutations.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,19 +19,19 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
 
-use crate::client::{batch, fetch_request, frame, name, numbered, produce_request};
-use crate::support::{Raw, TestBroker};
+use crate::client::{batch, fetch_request, frame, idempotent_batch, name, produce_request};
+use crate::support::{RawClient, TestBroker};
 
-/// Enough for every kind of request, in some seconds.
+/// Enough to cover every request type within a few seconds.
 const CASES: u64 = 3_000;
-/// Then another broker takes over: many requests leave a topic or a group behind.
-const CASES_A_BROKER: usize = 100_000;
-/// Many requests are answered late or never, so others are under way meanwhile.
+/// The broker is replaced after this many cases, because many requests leave a topic or group behind.
+const CASES_PER_BROKER: usize = 100_000;
+/// Many requests are answered late or never, so several clients run concurrently.
 const CLIENTS: u64 = 16;
-/// A client that has heard nothing for so long goes on: a member that joins waits for others.
-const SILENCE: Duration = Duration::from_millis(20);
+/// How long a client waits for a response. Some requests, such as `JoinGroup`, block by design.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A request of each kind, whole and sound.
+/// Returns valid requests of each type.
 fn corpus() -> Vec<Vec<u8>> {
     let group = || GroupId(StrBytes::from_static_str("g"));
     let protocol = JoinGroupRequestProtocol::default().with_name(StrBytes::from_static_str("range"));
@@ -52,20 +53,20 @@ fn corpus() -> Vec<Vec<u8>> {
         frame(&DescribeGroupsRequest::default().with_groups(vec![group()]), 4, 1),
         frame(&ListGroupsRequest::default(), 2, 1),
     ];
-    // What carries records comes most often.
+    // Give more weight to Fetch and Produce.
     for _ in 0..5 {
         corpus.push(frame(&fetch_request("t", 0, 0), 11, 1));
-        corpus.push(frame(&produce_request("t", numbered(&["a", "b"], (7, 0, 0)), -1), 8, 1));
+        corpus.push(frame(&produce_request("t", idempotent_batch(&["a", "b"], (7, 0, 0)), -1), 8, 1));
         corpus.push(frame(&produce_request("t", batch(&["a", "b", "c"], Compression::Gzip), 1), 7, 1));
     }
     corpus
 }
 
-/// Numbers that depend on nothing but the seed (xorshift: Marsaglia, 2003).
+/// A seeded xorshift generator (Marsaglia, 2003).
 struct Random(u64);
 
 impl Random {
-    /// For one of several clients.
+    /// Returns the generator for one of several clients.
     fn new(seed: u64, client: u64) -> Self {
         Random((seed << 32 | client).wrapping_mul(0x9e37_79b9_7f4a_7c15).max(1))
     }
@@ -78,8 +79,8 @@ impl Random {
     }
 }
 
-/// Some bytes are other ones; the length fits in most cases, so that the request is looked at.
-fn changed(frame: &[u8], random: &mut Random) -> Vec<u8> {
+/// Mutates a few bytes and corrects the length prefix, so that the broker parses the request.
+fn mutate(frame: &[u8], random: &mut Random) -> Vec<u8> {
     let mut frame = frame.to_vec();
     for _ in 0..=random.below(4) {
         let at = 4 + random.below(frame.len() - 4);
@@ -99,7 +100,7 @@ fn from_environment(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// Sends changed requests one after the other, and asks for a new connection when the broker has had enough of the last.
+/// Sends requests one at a time, and reconnects after an error or a timeout.
 struct Client {
     address: SocketAddr,
     stream: Option<TcpStream>,
@@ -107,8 +108,8 @@ struct Client {
 
 impl Client {
     fn send(&mut self, request: &[u8]) {
-        let mut stream = self.stream.take().unwrap_or_else(|| Raw::connect(self.address).stream);
-        stream.set_read_timeout(Some(SILENCE)).expect("a timeout can be set");
+        let mut stream = self.stream.take().unwrap_or_else(|| RawClient::connect(self.address).stream);
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a timeout can be set");
         self.stream = stream.write_all(request).and_then(|()| skip_reply(&mut stream)).ok().map(|()| stream);
     }
 }
@@ -121,7 +122,7 @@ fn skip_reply(stream: &mut TcpStream) -> io::Result<()> {
     if read < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
 }
 
-/// Panics of the broker's tasks; other tests have threads with names.
+/// Installs a hook that counts panics in `src/`, which excludes the assertions of other tests.
 fn count_panics() -> &'static AtomicUsize {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
     let before = panic::take_hook();
@@ -135,22 +136,22 @@ fn count_panics() -> &'static AtomicUsize {
 }
 
 #[test]
-fn changed_requests_do_no_harm() {
+fn mutated_requests_cause_no_panic() {
     let (corpus, panics) = (corpus(), count_panics());
     let (cases, seed) = (from_environment("FUZZ_CASES", CASES), from_environment("FUZZ_SEED", 1));
-    for first in (0..cases).step_by(CASES_A_BROKER) {
-        let broker = TestBroker::start_with(|config| config.fetch_wait_ms_max = 1);
+    for first in (0..cases).step_by(CASES_PER_BROKER) {
+        let broker = TestBroker::start_with(|config| config.max_fetch_wait_ms = 1);
         broker.client().call("REGISTER t");
-        let cases_a_client = (cases - first).min(CASES_A_BROKER as u64).div_ceil(CLIENTS);
+        let cases_per_client = (cases - first).min(CASES_PER_BROKER as u64).div_ceil(CLIENTS);
         thread::scope(|scope| {
             for client in 0..CLIENTS {
                 let mut random = Random::new(seed, first + client);
                 let (mut client, corpus) = (Client { address: broker.address(), stream: None }, &corpus);
                 scope.spawn(move || {
-                    for _ in 0..cases_a_client {
-                        let request = changed(&corpus[random.below(corpus.len())], &mut random);
+                    for _ in 0..cases_per_client {
+                        let request = mutate(&corpus[random.below(corpus.len())], &mut random);
                         client.send(&request);
-                        // Each client says what it has just sent: one of them did it.
+                        // Every client prints its last request, one of which caused the panic.
                         assert_eq!(panics.load(Ordering::Relaxed), 0, "seed {seed}: {request:02x?}");
                     }
                 });

@@ -1,4 +1,4 @@
-//! Groups: members share partitions, and positions outlive members and nodes.
+//! Consumer groups: rebalancing, static membership and committed offsets.
 
 use std::thread;
 
@@ -30,13 +30,13 @@ fn group() -> GroupId {
     GroupId(text("g"))
 }
 
-/// A member as its process sees it.
+/// The client side of a group member.
 struct Member {
     client: Client,
     id: String,
     instance: Option<String>,
     generation: i32,
-    /// What it says of itself.
+    /// The subscription sent in `JoinGroup`.
     metadata: Bytes,
     rebalance_ms: i32,
 }
@@ -69,7 +69,7 @@ impl Member {
         joined
     }
 
-    /// Joins, with the id that it is given; the leader then gives each member its own id to read.
+    /// Joins the group, retrying with the assigned id after `MEMBER_ID_REQUIRED`.
     fn join(&mut self) -> JoinGroupResponse {
         let mut joined = self.try_join(10_000);
         if joined.error_code == 79 {
@@ -79,7 +79,7 @@ impl Member {
         joined
     }
 
-    fn share(&mut self, joined: &JoinGroupResponse) -> (i16, Bytes) {
+    fn sync(&mut self, joined: &JoinGroupResponse) -> (i16, Bytes) {
         let given = |member: &kafka_protocol::messages::join_group_response::JoinGroupResponseMember| {
             let reads = Bytes::from(format!("for {}", member.member_id.as_str()));
             SyncGroupRequestAssignment::default().with_member_id(member.member_id.clone()).with_assignment(reads)
@@ -94,9 +94,9 @@ impl Member {
         (shared.error_code, shared.assignment)
     }
 
-    fn join_and_share(&mut self) {
+    fn join_and_sync(&mut self) {
         let joined = self.join();
-        assert_eq!(self.share(&joined), (0, Bytes::from(format!("for {}", self.id))));
+        assert_eq!(self.sync(&joined), (0, Bytes::from(format!("for {}", self.id))));
     }
 
     fn heartbeat(&mut self) -> i16 {
@@ -128,8 +128,8 @@ impl Member {
     }
 }
 
-/// The group's position in the topic `t`; −1 if it has none.
-fn position(broker: &TestBroker) -> i64 {
+/// Returns the group's committed offset for topic `t`, or -1 if there is none.
+fn committed_offset(broker: &TestBroker) -> i64 {
     let mut client = Client::connect(broker);
     let topic = OffsetFetchRequestTopic::default().with_name(name("t")).with_partition_indexes(vec![0]);
     let request = OffsetFetchRequest::default().with_group_id(group()).with_topics(Some(vec![topic]));
@@ -143,81 +143,81 @@ fn position(broker: &TestBroker) -> i64 {
 }
 
 #[test]
-fn members_share_and_share_anew_when_one_comes_or_goes() {
+fn the_group_rebalances_when_a_member_joins_or_leaves() {
     let broker = TestBroker::start();
     let mut first = Member::new(&broker, None);
     assert_eq!(first.try_join(10_000).error_code, 79, "MEMBER_ID_REQUIRED");
-    first.join_and_share();
+    first.join_and_sync();
     assert_eq!((first.generation, first.heartbeat()), (1, 0));
     let mut second = Member::new(&broker, None);
     let joining = thread::spawn(move || {
-        second.join_and_share();
+        second.join_and_sync();
         second
     });
-    eventually("the first one is asked to join again", || first.heartbeat() == 27);
-    first.join_and_share();
+    eventually("the first member is asked to rejoin", || first.heartbeat() == 27);
+    first.join_and_sync();
     let mut second = joining.join().expect("no panic");
     assert_eq!((first.generation, second.generation), (2, 2));
     assert_eq!((first.heartbeat(), second.heartbeat()), (0, 0));
     assert_eq!((second.leave(), second.leave()), (0, 25), "UNKNOWN_MEMBER_ID");
     assert_eq!(first.heartbeat(), 27, "REBALANCE_IN_PROGRESS");
-    first.join_and_share();
+    first.join_and_sync();
     first.generation = 2;
     assert_eq!(first.heartbeat(), 22, "ILLEGAL_GENERATION");
 }
 
 #[test]
-fn a_silent_member_is_let_go() {
+fn a_member_is_evicted_after_its_session_timeout() {
     let broker = TestBroker::start_with(|config| config.group_min_session_timeout_ms = 1000);
-    let mut silent = Member::new(&broker, None);
-    silent.try_join(1000);
-    silent.try_join(1000);
+    let mut unresponsive = Member::new(&broker, None);
+    unresponsive.try_join(1000);
+    unresponsive.try_join(1000);
     let client = &mut Client::connect(&broker);
     let describe = DescribeGroupsRequest::default().with_groups(vec![group()]);
-    eventually("nobody is left", || client.call(&describe, 4).groups[0].members.is_empty());
-    assert_eq!(silent.heartbeat(), 25, "UNKNOWN_MEMBER_ID");
+    eventually("the group is empty", || client.call(&describe, 4).groups[0].members.is_empty());
+    assert_eq!(unresponsive.heartbeat(), 25, "UNKNOWN_MEMBER_ID");
 }
 
 #[test]
-fn a_member_with_a_name_of_its_own_comes_back_without_disturbing_the_others() {
+fn a_static_member_rejoins_without_a_rebalance() {
     let mut broker = TestBroker::start();
     let mut member = Member::new(&broker, Some("one"));
     let joined = member.join();
-    let (_, reads) = member.share(&joined);
+    let (_, reads) = member.sync(&joined);
     let mut again = Member::new(&broker, Some("one"));
     let joined = again.join();
-    assert_eq!((again.generation, joined.members.len()), (1, 1), "it leads, and watches the topics");
-    assert_eq!(again.share(&joined), (0, reads));
+    assert_eq!((again.generation, joined.members.len()), (1, 1), "the leader still receives the subscriptions");
+    assert_eq!(again.sync(&joined), (0, reads));
     assert_eq!(member.heartbeat(), 82, "FENCED_INSTANCE_ID");
     assert_eq!(again.heartbeat(), 0);
-    // So it does when it finds more partitions.
-    again.join_and_share();
+    // Another join by the leader, as after it has found new partitions, does trigger a rebalance.
+    again.join_and_sync();
     assert_eq!(again.generation, 2);
     broker.restart();
     let (id, generation) = (again.id, again.generation);
     let mut again = Member { id, generation, ..Member::new(&broker, Some("one")) };
-    eventually("the coordinator knows who has come back", || again.heartbeat() == 0);
+    eventually("the coordinator recognizes the static member", || again.heartbeat() == 0);
 }
 
 #[test]
-fn a_member_with_a_name_of_its_own_comes_back_before_the_partitions_are_shared_out() {
+fn a_static_member_can_rejoin_before_the_assignment() {
     let broker = TestBroker::start();
     let mut leader = Member::new(&broker, Some("one"));
     assert_eq!(leader.join().leader.as_str(), leader.id);
     let mut again = Member::new(&broker, Some("one"));
-    again.join_and_share();
+    again.join_and_sync();
     assert_eq!((again.heartbeat(), leader.heartbeat()), (0, 82));
 }
 
-/// Each group belongs to one of sixteen partitions.
+/// Groups are mapped to sixteen partitions, so the topic must have that many.
 #[test]
-fn whoever_looks_at_the_groups_topic_before_there_is_any_does_not_decide_how_it_is_made() {
+fn a_client_cannot_configure_or_delete_the_internal_topic() {
     let broker = TestBroker::start();
     assert_eq!(broker.client().call("REGISTER __consumer_offsets partitions=1"), "OK");
     let mut client = Client::connect(&broker);
     assert!(
         broker.client().call("DELETE __consumer_offsets").starts_with("ERR BadRequest"),
-        "nobody's position is lost"
+        "deleting the internal topic would lose committed offsets"
     );
     assert_eq!(client.produce("__consumer_offsets", batch(&["x"], Compression::None)).error_code, 17, "INVALID_TOPIC");
     for group in ["a", "b", "c", "d", "e"] {
@@ -227,26 +227,26 @@ fn whoever_looks_at_the_groups_topic_before_there_is_any_does_not_decide_how_it_
 }
 
 #[test]
-fn positions_and_members_outlive_a_restart_of_the_coordinator() {
+fn committed_offsets_and_members_survive_a_coordinator_restart() {
     let mut broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let mut member = Member::new(&broker, None);
-    assert_eq!(position(&broker), -1);
-    member.join_and_share();
-    assert_eq!((member.commit(5), position(&broker)), (0, 5));
-    assert_eq!((member.commit(7), position(&broker)), (0, 7));
+    assert_eq!(committed_offset(&broker), -1);
+    member.join_and_sync();
+    assert_eq!((member.commit(5), committed_offset(&broker)), (0, 5));
+    assert_eq!((member.commit(7), committed_offset(&broker)), (0, 7));
     broker.restart();
-    assert_eq!(position(&broker), 7);
+    assert_eq!(committed_offset(&broker), 7);
     let (id, generation) = (member.id, member.generation);
     let mut member = Member { id, generation, ..Member::new(&broker, None) };
     eventually("the coordinator answers", || member.heartbeat() == 0);
-    assert_eq!((member.generation, member.commit(9), position(&broker)), (1, 0, 9));
+    assert_eq!((member.generation, member.commit(9), committed_offset(&broker)), (1, 0, 9));
     member.generation = 0;
     assert_eq!(member.commit(1), 22, "ILLEGAL_GENERATION");
-    // With the topic its positions go.
+    // Deleting a topic deletes its committed offsets.
     broker.client().call("DELETE t");
     broker.client().call("REGISTER t");
-    assert_eq!(position(&broker), -1);
+    assert_eq!(committed_offset(&broker), -1);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn groups_are_listed_described_and_deleted() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let mut member = Member::new(&broker, None);
-    member.join_and_share();
+    member.join_and_sync();
     member.commit(3);
     let client = &mut Client::connect(&broker);
     let listed = client.call(&ListGroupsRequest::default(), 2).groups;
@@ -268,48 +268,57 @@ fn groups_are_listed_described_and_deleted() {
     assert_eq!(client.call(&delete, 1).results[0].error_code, 68, "NON_EMPTY_GROUP");
     let partition = OffsetDeleteRequestPartition::default();
     let topic = OffsetDeleteRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);
-    let forget = OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic]);
-    assert_eq!((client.call(&forget, 0).error_code, position(&broker)), (68, 3), "its members would go on");
+    let delete_offsets = OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic]);
+    assert_eq!(
+        (client.call(&delete_offsets, 0).error_code, committed_offset(&broker)),
+        (68, 3),
+        "the group still has a member"
+    );
     member.leave();
-    assert_eq!((client.call(&forget, 0).error_code, position(&broker)), (0, -1));
-    eventually("a group of which nothing is known goes", || {
+    assert_eq!((client.call(&delete_offsets, 0).error_code, committed_offset(&broker)), (0, -1));
+    eventually("a group without members or offsets is removed", || {
         client.call(&ListGroupsRequest::default(), 2).groups.is_empty()
     });
     let mut member = Member::new(&broker, None);
-    member.join_and_share();
+    member.join_and_sync();
     member.commit(3);
     member.leave();
     assert_eq!(client.call(&delete, 1).results[0].error_code, 0);
-    assert_eq!(position(&broker), -1);
+    assert_eq!(committed_offset(&broker), -1);
 }
 
 #[test]
-fn positions_in_topics_that_no_member_reads_any_more_can_be_deleted() {
+fn only_offsets_of_unsubscribed_topics_can_be_deleted() {
     let broker = TestBroker::start();
     for topic in ["t", "u"] {
         broker.client().call(format!("REGISTER {topic}"));
     }
     let mut member = Member::new(&broker, None);
-    // Version 0, one topic, nothing else.
+    // A version 0 subscription to topic `u`, without user data.
     member.metadata = Bytes::from_static(b"\0\0\0\0\0\x01\0\x01u\xff\xff\xff\xff");
-    member.join_and_share();
+    member.join_and_sync();
     assert_eq!(member.commit(3), 0);
     let partition = || vec![OffsetDeleteRequestPartition::default()];
     let topic = |topic| OffsetDeleteRequestTopic::default().with_name(name(topic)).with_partitions(partition());
-    let forget = OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic("t"), topic("u")]);
-    let forgotten = Client::connect(&broker).call(&forget, 0);
-    let codes: Vec<i16> = forgotten.topics.iter().map(|topic| topic.partitions[0].error_code).collect();
-    assert_eq!((forgotten.error_code, codes, position(&broker)), (0, vec![0, 86], -1), "GROUP_SUBSCRIBED_TO_TOPIC");
+    let delete_offsets =
+        OffsetDeleteRequest::default().with_group_id(group()).with_topics(vec![topic("t"), topic("u")]);
+    let deleted = Client::connect(&broker).call(&delete_offsets, 0);
+    let codes: Vec<i16> = deleted.topics.iter().map(|topic| topic.partitions[0].error_code).collect();
+    assert_eq!(
+        (deleted.error_code, codes, committed_offset(&broker)),
+        (0, vec![0, 86], -1),
+        "GROUP_SUBSCRIBED_TO_TOPIC"
+    );
 }
 
 #[test]
-fn groups_are_shown_with_their_lag_and_moved_once_they_are_empty() {
+fn the_text_protocol_shows_group_lag_and_seeks_only_empty_groups() {
     let mut broker = TestBroker::start();
     let text = &mut broker.client();
     text.call("REGISTER t");
     (0..5).for_each(|n| assert_eq!(text.call(format!("PUT t {n}")), "OK"));
     let mut member = Member::new(&broker, None);
-    member.join_and_share();
+    member.join_and_sync();
     assert_eq!(member.commit(3), 0);
     let row = &text.json("GROUPS t")[0];
     assert_eq!(
@@ -317,29 +326,29 @@ fn groups_are_shown_with_their_lag_and_moved_once_they_are_empty() {
         (&"g".into(), &3.into(), &2.into(), &1.into())
     );
     assert_eq!(text.json("METRICS")["walrus"]["consumers"][0]["lag"], 2);
-    assert!(text.call("SEEK t g first").starts_with("ERR BadRequest"), "it would go on from where it is");
-    assert_eq!((member.leave(), position(&broker)), (0, 3));
+    assert!(text.call("SEEK t g first").starts_with("ERR BadRequest"), "a group with members cannot be moved");
+    assert_eq!((member.leave(), committed_offset(&broker)), (0, 3));
     for (to, offset) in [("first", 0), ("4", 4), ("time=0", 0), ("time=99999999999999", 5), ("last", 5)] {
-        assert_eq!((text.call(format!("SEEK t g {to}")).as_str(), position(&broker)), ("OK", offset), "{to}");
+        assert_eq!((text.call(format!("SEEK t g {to}")).as_str(), committed_offset(&broker)), ("OK", offset), "{to}");
     }
     assert!(text.call("SEEK t g 6").starts_with("ERR OffsetOutOfRange"));
-    assert_eq!(text.json("GROUPS t").as_array().map(Vec::len), Some(1), "no cursor has come into being");
+    assert_eq!(text.json("GROUPS t").as_array().map(Vec::len), Some(1), "SEEK must not create a cursor");
     assert_eq!((text.call("SEEK t other time=0").as_str(), text.call("GET t other").as_str()), ("OK", "OK 0"));
-    // A cursor of this name reads another topic.
+    // On another topic, the same name refers to an independent cursor.
     text.call("REGISTER u");
     (0..3).for_each(|n| assert_eq!(text.call(format!("PUT u {n}")), "OK"));
     assert_eq!((text.call("GET u g"), text.call("GET u g")), ("OK 0".to_owned(), "OK 1".to_owned()));
     assert_eq!((text.call("SEEK u g first"), text.call("GET u g")), ("OK".to_owned(), "OK 0".to_owned()));
-    assert_eq!(position(&broker), 5);
-    // A group that nobody asks for is watched all the same.
+    assert_eq!(committed_offset(&broker), 5);
+    // After a restart, lag is reported even for a group that no client has asked about.
     broker.restart();
     let text = &mut broker.client();
-    eventually("its lag is known again", || text.json("METRICS")["walrus"]["consumers"][0]["group"] == "g");
+    eventually("the group's lag is reported again", || text.json("METRICS")["walrus"]["consumers"][0]["group"] == "g");
 }
 
-/// Each of them may say a megabyte of itself, so it is their number that counts.
+/// Each member may send 1 MB of metadata, so the limit must apply across all groups.
 #[test]
-fn members_of_all_groups_together_have_a_limit_and_who_is_in_stays_in() {
+fn member_metadata_has_a_global_limit_and_existing_members_can_rejoin() {
     const MEMBERS: usize = 80;
     const TOO_MANY: i16 = 81;
     let broker = TestBroker::start();
@@ -361,9 +370,9 @@ fn members_of_all_groups_together_have_a_limit_and_who_is_in_stays_in() {
         let joining: Vec<_> = (0..MEMBERS).map(|number| scope.spawn(move || join(number, ""))).collect();
         joining.into_iter().map(|member| member.join().expect("is answered")).collect()
     });
-    let (members, refused): (Vec<_>, Vec<_>) = answers.iter().partition(|(_, code, _)| *code == 0);
-    assert!((10..20).contains(&refused.len()), "{answers:?}");
-    assert!(refused.iter().all(|(_, code, _)| *code == TOO_MANY), "{answers:?}");
+    let (members, rejected): (Vec<_>, Vec<_>) = answers.iter().partition(|(_, code, _)| *code == 0);
+    assert!((10..20).contains(&rejected.len()), "{answers:?}");
+    assert!(rejected.iter().all(|(_, code, _)| *code == TOO_MANY), "{answers:?}");
     for (number, _, id) in members {
         assert_eq!(join(*number, id).1, 0, "a member joins again");
     }
@@ -394,7 +403,7 @@ fn a_leader_that_heartbeats_but_never_syncs_is_evicted() {
     let mut leader = Member { rebalance_ms: 500, ..Member::new(&broker, None) };
     leader.join();
     eventually("its heartbeat gets UNKNOWN_MEMBER_ID", || leader.heartbeat() == 25);
-    Member::new(&broker, None).join_and_share();
+    Member::new(&broker, None).join_and_sync();
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Kafka's protocol from the outside, in the words of a library that was made from Kafka's own definitions.
+//! Black-box tests of the Kafka protocol. They use `kafka-protocol`, which is generated from Kafka's message
+//! definitions.
 
 #[expect(dead_code, reason = "shared with the broker's other tests, which use all of it")]
 #[path = "../broker/support.rs"]

@@ -1,15 +1,15 @@
-//! What a producer sends is stored as it came, and readers of both protocols find it.
+//! Produced batches are stored verbatim and can be read through both protocols.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kafka_protocol::messages::{MetadataRequest, ProduceRequest};
 use kafka_protocol::records::Compression;
 
-use crate::client::{Client, batch, produce_request, records, timed};
+use crate::client::{Client, batch, produce_request, records, with_max_timestamp};
 use crate::support::TestBroker;
 
-/// The broker sets these: base offset, length, leader epoch.
-const PLACE_BYTES: usize = 16;
+/// Length of the batch prefix that the broker sets: base offset, length and leader epoch.
+const BROKER_PREFIX_BYTES: usize = 16;
 
 #[test]
 fn what_one_protocol_writes_the_other_reads() {
@@ -27,8 +27,8 @@ fn what_one_protocol_writes_the_other_reads() {
     assert_eq!(by_text, expected);
     for from in 0..=expected.len() {
         let by_kafka = kafka.fetch_all("t", from as i64);
-        let numbered = expected.iter().enumerate().map(|(offset, value)| (offset as i64, value.to_vec()));
-        assert_eq!(by_kafka, numbered.skip(from).collect::<Vec<_>>());
+        let with_offsets = expected.iter().enumerate().map(|(offset, value)| (offset as i64, value.to_vec()));
+        assert_eq!(by_kafka, with_offsets.skip(from).collect::<Vec<_>>());
         assert_eq!(text.fetch_all("t", from as u64).len(), expected.len() - from);
     }
     let by_group: Vec<String> = (0..=expected.len()).map(|_| text.call("GET t readers")).collect();
@@ -37,7 +37,7 @@ fn what_one_protocol_writes_the_other_reads() {
 }
 
 #[test]
-fn keys_headers_times_and_bytes_stay_as_the_producer_sent_them() {
+fn keys_headers_timestamps_and_compressed_bytes_are_preserved() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let values: Vec<String> = (0..500).map(|n| format!("a value that repeats itself, number {n}")).collect();
@@ -49,10 +49,12 @@ fn keys_headers_times_and_bytes_stay_as_the_producer_sent_them() {
     assert_eq!((found[7].offset, found[7].timestamp), (7, 1007));
     assert_eq!(found[7].key.as_deref(), Some(&b"key 7"[..]));
     assert_eq!(found[7].headers.len(), 1);
-    let files = std::fs::read_dir(broker.dir.path().join("segments")).expect("is there");
-    let stored = files.map(|file| std::fs::read(file.expect("is there").path()).expect("can be read"));
-    let as_sent = |file: &Vec<u8>| file.windows(sent.len() - PLACE_BYTES).any(|bytes| bytes == &sent[PLACE_BYTES..]);
-    assert_eq!(stored.filter(as_sent).count(), 1, "the compressed bytes lie in the segment as they came");
+    let files = std::fs::read_dir(broker.dir.path().join("segments")).expect("the file exists");
+    let stored = files.map(|file| std::fs::read(file.expect("the file exists").path()).expect("can be read"));
+    let as_sent = |file: &Vec<u8>| {
+        file.windows(sent.len() - BROKER_PREFIX_BYTES).any(|bytes| bytes == &sent[BROKER_PREFIX_BYTES..])
+    };
+    assert_eq!(stored.filter(as_sent).count(), 1, "the compressed bytes are stored verbatim");
 }
 
 fn topic(name: &str) -> kafka_protocol::messages::metadata_request::MetadataRequestTopic {
@@ -85,7 +87,7 @@ fn many_requests_in_flight_are_stored_in_order_through_rollovers_and_a_restart()
 }
 
 #[test]
-fn a_producer_that_wants_no_reply_gets_none() {
+fn acks_zero_gets_no_response_and_an_error_closes_the_connection() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let mut client = Client::connect(&broker);
@@ -98,14 +100,14 @@ fn a_producer_that_wants_no_reply_gets_none() {
 }
 
 #[test]
-fn a_batch_that_is_refused_leaves_the_connection_as_it_is() {
+fn a_rejected_batch_leaves_the_connection_open() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let mut client = Client::connect(&broker);
     let good = batch(&["a"], Compression::None);
-    let mut damaged = good.to_vec();
-    *damaged.last_mut().expect("not empty") ^= 1;
-    assert_eq!(client.produce("t", damaged.into()).error_code, 2, "CORRUPT_MESSAGE");
+    let mut corrupt = good.to_vec();
+    *corrupt.last_mut().expect("not empty") ^= 1;
+    assert_eq!(client.produce("t", corrupt.into()).error_code, 2, "CORRUPT_MESSAGE");
     assert_eq!(client.produce("t", [&good[..], &good[..]].concat().into()).error_code, 87, "INVALID_RECORD");
     let large = "x".repeat(8 << 20);
     assert_eq!(client.produce("t", batch(&[&large], Compression::None)).error_code, 10, "MESSAGE_TOO_LARGE");
@@ -116,13 +118,13 @@ fn a_batch_that_is_refused_leaves_the_connection_as_it_is() {
     );
     let in_two_hours = SystemTime::now() + Duration::from_secs(7200);
     let ms = in_two_hours.duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64;
-    assert_eq!(client.produce("t", timed(&good, ms)).error_code, 32, "INVALID_TIMESTAMP");
+    assert_eq!(client.produce("t", with_max_timestamp(&good, ms)).error_code, 32, "INVALID_TIMESTAMP");
     assert_eq!(client.produce("t", good).base_offset, 0);
 }
 
-/// franz-go sends so much if it has fallen behind, and the same again for ever if it is cut off.
+/// franz-go sends requests this large when it has a backlog, and retries forever if it is disconnected.
 #[test]
-fn a_request_may_be_larger_than_the_pool_that_its_records_pass() {
+fn a_request_may_be_larger_than_the_write_buffer() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t partitions=80");
     let mut request = produce_request("t", batch(&["x".repeat(1_000_000).as_str()], Compression::None), -1);

@@ -1,9 +1,9 @@
-//! Producers that number their batches: however often one comes, it is stored once.
+//! Idempotent producers: a batch is stored once, however often it is retried.
 
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::messages::{DeleteRecordsRequest, InitProducerIdRequest, TransactionalId};
 
-use crate::client::{Client, name, numbered};
+use crate::client::{Client, idempotent_batch, name};
 use crate::support::{TestBroker, eventually};
 
 fn new_producer(client: &mut Client) -> i64 {
@@ -13,42 +13,42 @@ fn new_producer(client: &mut Client) -> i64 {
 }
 
 #[test]
-fn a_batch_that_comes_again_is_told_where_it_lies() {
+fn a_retried_batch_gets_its_original_offset() {
     let mut broker = TestBroker::start_with(|config| config.segment_entries = 10);
     broker.client().call("REGISTER t");
     let mut client = Client::connect(&broker);
     let id = new_producer(&mut client);
     assert_ne!(id, new_producer(&mut client));
-    let batch = |first: i32| numbered(&[&format!("{first}"), &format!("{}", first + 1)], (id, 0, first));
+    let batch = |first: i32| idempotent_batch(&[&format!("{first}"), &format!("{}", first + 1)], (id, 0, first));
     let send = |broker: &TestBroker, first: i32| {
         let answer = Client::connect(broker).produce("t", batch(first));
         (answer.error_code, answer.base_offset)
     };
     for first in (0..40).step_by(2) {
-        // Through rollovers, and each time through another connection.
+        // Each attempt uses a new connection, and the segment rolls over several times.
         assert_eq!(send(&broker, first), (0, i64::from(first)));
         assert_eq!(send(&broker, first), (0, i64::from(first)));
     }
-    assert_eq!(send(&broker, 30), (0, 30), "four others have come since");
+    assert_eq!(send(&broker, 30), (0, 30), "the last five batches are remembered");
     assert_eq!(send(&broker, 28), (45, -1), "OUT_OF_ORDER_SEQUENCE_NUMBER: it is not remembered");
     assert_eq!(send(&broker, 42), (45, -1), "40 is missing");
     broker.restart();
-    assert_eq!(send(&broker, 38), (0, 38), "the log remembers");
+    assert_eq!(send(&broker, 38), (0, 38), "producer state is rebuilt from the log");
     assert_eq!(send(&broker, 40), (0, 40));
-    let newer = Client::connect(&broker).produce("t", numbered(&["new"], (id, 1, 0)));
+    let newer = Client::connect(&broker).produce("t", idempotent_batch(&["new"], (id, 1, 0)));
     assert_eq!((newer.error_code, newer.base_offset), (0, 42));
     assert_eq!(send(&broker, 42), (47, -1), "INVALID_PRODUCER_EPOCH");
     assert_eq!(broker.client().fetch_all("t", 0).len(), 43);
 }
 
 #[test]
-fn the_same_batch_through_many_connections_at_once() {
+fn concurrent_retries_of_a_batch_are_stored_once() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     let id = new_producer(&mut Client::connect(&broker));
     for first in 0..20 {
         let offsets: Vec<i64> = std::thread::scope(|scope| {
-            let send = || Client::connect(&broker).produce("t", numbered(&["x"], (id, 0, first))).base_offset;
+            let send = || Client::connect(&broker).produce("t", idempotent_batch(&["x"], (id, 0, first))).base_offset;
             let sending: Vec<_> = (0..4).map(|_| scope.spawn(send)).collect();
             sending.into_iter().map(|sending| sending.join().expect("no panic")).collect()
         });
@@ -58,16 +58,16 @@ fn the_same_batch_through_many_connections_at_once() {
 }
 
 #[test]
-fn transactions_are_refused() {
+fn transactions_are_rejected() {
     let broker = TestBroker::start();
     let id = Some(TransactionalId(kafka_protocol::protocol::StrBytes::from_static_str("t")));
-    let refused = Client::connect(&broker).call(&InitProducerIdRequest::default().with_transactional_id(id), 1);
-    assert_eq!(refused.error_code, 53, "no client tries this again");
+    let rejected = Client::connect(&broker).call(&InitProducerIdRequest::default().with_transactional_id(id), 1);
+    assert_eq!(rejected.error_code, 53, "clients treat this error as fatal");
 }
 
 /// Sends one record with this sequence number. Returns the error code and the offset.
 fn send_one(client: &mut Client, topic: &str, producer: i64, sequence: i32) -> (i16, i64) {
-    let response = client.produce(topic, numbered(&["x"], (producer, 0, sequence)));
+    let response = client.produce(topic, idempotent_batch(&["x"], (producer, 0, sequence)));
     (response.error_code, response.base_offset)
 }
 
@@ -160,7 +160,7 @@ fn a_producer_survives_retention_and_a_restart() {
     assert_eq!(broker.client().call("REGISTER t retention_bytes=1250000"), "OK");
     let value = "x".repeat(500_000);
     let send = |broker: &TestBroker, sequence| {
-        let response = Client::connect(broker).produce("t", numbered(&[value.as_str()], (7, 0, sequence)));
+        let response = Client::connect(broker).produce("t", idempotent_batch(&[value.as_str()], (7, 0, sequence)));
         (response.error_code, response.base_offset)
     };
     (0..5).for_each(|sequence| assert_eq!(send(&broker, sequence), (0, sequence.into())));

@@ -18,9 +18,9 @@ const STALLED: usize = 14;
 /// Starts a broker whose timeouts never rescue a waiting client within a test.
 fn start() -> TestBroker {
     let broker = TestBroker::start_with(|config| {
-        config.connection_bytes = BUDGET_BYTES;
+        config.request_memory_bytes = BUDGET_BYTES;
         config.frame_timeout_ms = 3_600_000;
-        config.write_wait_ms = 3_600_000;
+        config.request_timeout_ms = 3_600_000;
     });
     broker.client().call("REGISTER t partitions=2");
     broker
@@ -142,7 +142,7 @@ fn a_stalled_get_keeps_its_record_while_memory_is_plentiful() {
 fn a_stalled_consumer_whose_records_are_replaced_is_disconnected() {
     let broker = start();
     let (mut text, mut producer) = (broker.client(), Client::connect(&broker));
-    let mut fill = |text: &mut crate::support::Raw, seed| {
+    let mut fill = |text: &mut crate::support::RawClient, seed| {
         assert_eq!(text.call("REGISTER a"), "OK");
         assert_eq!(producer.produce("a", batch(&[value(seed, REPLY_BYTES)], Compression::None)).error_code, 0);
     };
@@ -178,7 +178,7 @@ fn stalled_producers_block_no_other_client_and_can_still_finish() {
     assert!(buffer_bytes(&broker) <= BUDGET_BYTES);
     // In reverse, because the first ones hold the memory.
     for mut client in stalled.into_iter().rev() {
-        client.finish(last);
+        client.send_raw(last);
         assert_eq!(client.receive::<ProduceRequest>(7).responses[0].partition_responses[0].error_code, 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Topics made and deleted by Kafka clients, with several partitions.
+//! `CreateTopics` and `DeleteTopics`, and requests that span several partitions.
 
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -29,7 +29,7 @@ fn create(client: &mut Client, topic: &str, partitions: i32) -> i16 {
 }
 
 #[test]
-fn a_topic_is_made_written_to_partition_by_partition_and_deleted() {
+fn a_partitioned_topic_is_created_written_read_and_deleted() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     assert_eq!(create(&mut client, "t", 3), 0);
@@ -43,7 +43,7 @@ fn a_topic_is_made_written_to_partition_by_partition_and_deleted() {
         found.topics[0].partitions.iter().map(|partition| partition.partition_index).collect::<Vec<_>>(),
         [0, 1, 2]
     );
-    // One request for all of them, and for one that is not there.
+    // One request covers all three partitions and one that does not exist.
     let mut produce = produce_request("t", batch(&["0"], Compression::None), -1);
     for index in 1..4 {
         let batch = batch(&[index.to_string().as_str()], Compression::None);
@@ -70,7 +70,7 @@ fn a_topic_is_made_written_to_partition_by_partition_and_deleted() {
 }
 
 #[test]
-fn newer_clients_are_told_how_their_topic_was_made() {
+fn create_topics_v5_and_later_returns_the_topic_configs() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     for version in 5..=7 {
@@ -90,11 +90,11 @@ fn newer_clients_are_told_how_their_topic_was_made() {
         let described = described.results[0].configs.iter();
         let described: Vec<_> =
             described.map(|it| (it.name.as_str(), it.value.as_deref(), it.read_only, it.config_source)).collect();
-        let told = created.configs.iter().flatten();
-        let told: Vec<_> =
-            told.map(|it| (it.name.as_str(), it.value.as_deref(), it.read_only, it.config_source)).collect();
-        assert_eq!(told, described, "version {version}");
-        assert!(told.contains(&("retention.ms", Some("60000"), false, 1)), "{told:?}");
+        let reported = created.configs.iter().flatten();
+        let reported: Vec<_> =
+            reported.map(|it| (it.name.as_str(), it.value.as_deref(), it.read_only, it.config_source)).collect();
+        assert_eq!(reported, described, "version {version}");
+        assert!(reported.contains(&("retention.ms", Some("60000"), false, 1)), "{reported:?}");
         let again = &client.call(&creation, version).topics[0];
         assert_eq!((again.error_code, again.num_partitions), (36, -1), "TOPIC_ALREADY_EXISTS");
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::messages::ListOffsetsRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::records::Compression;
-use walrus_common::platform::Machine;
+use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
 use walrus_engine::config::Config;
 use walrus_store::disk::faulty::FaultDisk;
@@ -24,10 +24,10 @@ fn a_partition_in_recovery_fails_at_once_and_the_others_are_served() {
     for node_id in 1..=5 {
         let join = nodes.iter().map(TestBroker::peer_address).collect();
         let change = |config: &mut Config| {
-            (config.node_id, config.join, config.write_wait_ms) = (node_id, join, WRITE_WAIT.as_millis() as u64);
+            (config.node_id, config.join, config.request_timeout_ms) = (node_id, join, WRITE_WAIT.as_millis() as u64);
         };
-        let faulty = Machine { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Machine::default() };
-        nodes.push(TestBroker::start_as(change, if node_id >= 4 { faulty } else { Machine::default() }));
+        let faulty = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
+        nodes.push(TestBroker::start_as(change, if node_id >= 4 { faulty } else { Platform::default() }));
     }
     let mut admin = nodes[0].client();
     eventually("all nodes vote", || {
@@ -40,7 +40,7 @@ fn a_partition_in_recovery_fails_at_once_and_the_others_are_served() {
             eventually("it accepts records", || admin.call(format!("PUT {topic} x")) == "OK");
             admin.json(&format!("STATE {topic}"))["leader_node"] == node_id
         });
-        found.expect("leaders take turns")
+        found.expect("leaders are assigned round-robin")
     };
     let (healthy, leaderless) = (led_by(1), led_by(4));
     // Two of its three replicas are on the stalled disk, so the recovery cannot finish.

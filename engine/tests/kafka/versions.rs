@@ -1,4 +1,4 @@
-//! Every version that is offered is answered in its own form.
+//! API version negotiation, and the encoding of each supported version.
 
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -16,7 +16,7 @@ use crate::client::{Client, batch, fetch_request, name, produce_request, records
 use crate::support::{TestBroker, eventually};
 
 #[test]
-fn every_version_that_is_offered() {
+fn advertised_versions_of_the_core_apis_work() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let offered = client.call(&ApiVersionsRequest::default(), 0).api_keys;
@@ -34,7 +34,7 @@ fn every_version_that_is_offered() {
         assert_eq!(found.brokers[0].port, i32::from(broker.address().port()), "version {version}");
         assert_eq!((found.topics[0].error_code, *found.topics[0].partitions[0].leader_id), (0, 1), "version {version}");
     }
-    // The first two are refused, which some clients never learn.
+    // Produce versions below 3 are advertised but rejected.
     for (index, version) in range(0).filter(|version| *version >= 3).enumerate() {
         let request = produce_request("t", batch(&["a"], Compression::None), 1);
         let answer = client.call(&request, version);
@@ -59,9 +59,9 @@ fn every_version_that_is_offered() {
     }
 }
 
-/// Some clients do not ask what is offered, but go by the release of Kafka that they are set to.
+/// Some clients skip `ApiVersions` and choose versions by the Kafka release that they are configured for.
 #[test]
-fn newer_versions_for_those_who_do_not_ask() {
+fn newer_versions_work_for_clients_that_skip_negotiation() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let text = |text: &'static str| StrBytes::from_static_str(text);
@@ -79,13 +79,13 @@ fn newer_versions_for_those_who_do_not_ask() {
             "version {version}"
         );
     }
-    // The first group has its topic made.
+    // The first lookup creates the internal topic.
     let find = FindCoordinatorRequest::default().with_key(text("g"));
     eventually("there is a coordinator", || client.call(&find, 2).error_code == 0);
     let partition = OffsetCommitRequestPartition::default().with_committed_offset(5);
     let positions = OffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);
     let commit = OffsetCommitRequest::default().with_group_id(GroupId(text("g"))).with_topics(vec![positions]);
-    eventually("it is stored", || client.call(&commit, 7).topics[0].partitions[0].error_code == 0);
+    eventually("the data is stored", || client.call(&commit, 7).topics[0].partitions[0].error_code == 0);
     let topic = OffsetFetchRequestTopic::default().with_name(name("t")).with_partition_indexes(vec![0]);
     for version in 6..=7 {
         let request = OffsetFetchRequest::default().with_group_id(GroupId(text("g")));
@@ -98,31 +98,31 @@ fn newer_versions_for_those_who_do_not_ask() {
     }
 }
 
-/// Sarama stored positions so until 1.41, and kafka-go made and deleted topics so until 0.4.48: with versions that no broker
-/// since Kafka 4 names, without asking.
+/// Sarama until 1.41 (offset commits) and kafka-go until 0.4.48 (creating and deleting topics) hard-code versions that
+/// Kafka 4 no longer advertises.
 #[test]
-fn older_versions_for_those_who_always_send_the_same() {
+fn old_versions_work_for_clients_that_hard_code_them() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let text = |text: &str| [&(text.len() as i16).to_be_bytes()[..], text.as_bytes()].concat();
     let (one, none, zero, timeout) =
         (1i32.to_be_bytes(), 0i32.to_be_bytes(), 0i32.to_be_bytes(), 1000i32.to_be_bytes());
-    // A name, one partition with one copy, neither assignments nor settings.
+    // One topic with one partition and one replica, without assignments or configs.
     let create = [&one[..], &text("t"), &one, &1i16.to_be_bytes(), &none, &none, &timeout].concat();
     assert_eq!(client.call_raw(19, 0, &create), [&one[..], &text("t"), &0i16.to_be_bytes()].concat());
     let find = FindCoordinatorRequest::default().with_key(StrBytes::from_static_str("g"));
     eventually("there is a coordinator", || client.call(&find, 2).error_code == 0);
-    // Nobody's, since a group of no members has no generation; offset 5 at some time, with a note.
+    // Commit offset 5 with a timestamp and metadata. The group has no members, so the generation is -1.
     let position = [&zero[..], &5i64.to_be_bytes(), &7i64.to_be_bytes(), &text("n")].concat();
     let commit = [&text("g")[..], &(-1i32).to_be_bytes(), &text(""), &one, &text("t"), &one, &position].concat();
     let stored = [&one[..], &text("t"), &one, &zero, &0i16.to_be_bytes()].concat();
-    eventually("it is stored", || client.call_raw(8, 1, &commit) == stored);
+    eventually("the data is stored", || client.call_raw(8, 1, &commit) == stored);
     let delete = [&one[..], &text("t"), &timeout].concat();
     assert_eq!(client.call_raw(20, 0, &delete), [&one[..], &text("t"), &0i16.to_be_bytes()].concat());
 }
 
 #[test]
-fn a_client_that_is_too_new_learns_what_it_may_speak() {
+fn an_unsupported_api_versions_request_gets_the_supported_range() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     client.send(&ApiVersionsRequest::default(), 4);
@@ -133,7 +133,7 @@ fn a_client_that_is_too_new_learns_what_it_may_speak() {
 }
 
 #[test]
-fn a_topic_is_made_only_for_those_who_may_make_it() {
+fn auto_creation_needs_the_consent_of_broker_and_client() {
     let broker = TestBroker::start_with(|config| config.kafka_auto_create = false);
     let mut client = Client::connect(&broker);
     let ask = |client: &mut Client, topic: &str, may_create: bool| {

@@ -5,7 +5,7 @@ use walrus_faults::{SmallDisk, or_skip};
 use walrus_metadata::Setup;
 use walrus_metadata::state::{Command, State};
 
-use crate::support::{Group, create, eventually, voters};
+use crate::support::{MetadataCluster, create, eventually, voters};
 
 /// Size of a topic name. Each topic adds about this much to the log and to the snapshot.
 const NAME_BYTES: usize = 40_000;
@@ -24,46 +24,46 @@ fn random_name(seed: u64) -> String {
 }
 
 /// Starts three nodes. Node 1 is the Raft leader, and node `small` keeps its metadata on the returned disk.
-fn start(small: u64, mount_point: &TempDir) -> Option<(Group, SmallDisk)> {
+fn start(small: u64, mount_point: &TempDir) -> Option<(MetadataCluster, SmallDisk)> {
     let disk = or_skip(SmallDisk::mount(mount_point.path(), 48 << 20, 1000))?;
     let dir = mount_point.path().join("metadata");
-    let mut group = Group::start(1);
+    let mut cluster = MetadataCluster::start(1);
     if small == 1 {
-        group.stop_node(1);
+        cluster.stop_node(1);
         std::fs::create_dir(&dir).expect("the disk has space");
-        for file in std::fs::read_dir(group.dir(1)).expect("node 1 has a directory") {
+        for file in std::fs::read_dir(cluster.dir(1)).expect("node 1 has a directory") {
             let file = file.expect("a directory entry");
             std::fs::copy(file.path(), dir.join(file.file_name())).expect("the disk has space");
         }
-        group.start_with(Setup { dir: dir.clone(), ..group.setup(1, &[]) });
+        cluster.start_with(Setup { dir: dir.clone(), ..cluster.setup(1, &[]) });
     }
     for node_id in [2, 3] {
-        let setup = group.setup(node_id, &[1]);
-        group.start_with(if node_id == small { Setup { dir: dir.clone(), ..setup } } else { setup });
+        let setup = cluster.setup(node_id, &[1]);
+        cluster.start_with(if node_id == small { Setup { dir: dir.clone(), ..setup } } else { setup });
     }
-    eventually("all nodes vote", || group.nodes.values().all(|node| voters(node).len() == 3));
-    Some((group, disk))
+    eventually("all nodes vote", || cluster.nodes.values().all(|node| voters(node).len() == 3));
+    Some((cluster, disk))
 }
 
 fn the_majority_commits_and_the_full_node_catches_up(full: u64) {
     let mount_point = tempfile::tempdir().expect("temp dir");
-    let Some((group, disk)) = start(full, &mount_point) else { return };
-    disk.fill(usize::MAX).expect("filled");
+    let Some((cluster, disk)) = start(full, &mount_point) else { return };
+    disk.fill(usize::MAX).expect("the disk is filled");
 
     let commit = |command: Command| {
-        eventually("the majority commits", || group.nodes[&2].propose_blocking(command.clone()).is_ok());
+        eventually("the majority commits", || cluster.nodes[&2].propose_blocking(command.clone()).is_ok());
     };
     (0..TOPICS).for_each(|n| commit(create(&random_name(n))));
     (0..FILLER_ENTRIES).for_each(|n| commit(Command::DeleteTopic { name: random_name(TOPICS + n), id: 0 }));
     commit(create("last"));
-    let has_last = |state: &State| state.topics.contains_key("last");
-    assert!(!group.nodes[&full].view(has_last), "the scenario must fill the log of node {full}");
+    let has_last = |state: &State| state.partitions.contains_key("last");
+    assert!(!cluster.nodes[&full].view(has_last), "the scenario must fill the log of node {full}");
 
-    disk.make_space().expect("space");
-    eventually("the full node catches up", || group.nodes[&full].view(has_last));
-    eventually("the full node has a lease again", || group.nodes[&full].lease().is_valid());
+    disk.make_space().expect("space is freed");
+    eventually("the full node catches up", || cluster.nodes[&full].view(has_last));
+    eventually("the full node has a lease again", || cluster.nodes[&full].lease().is_valid());
     // The nodes stop before the disk is unmounted.
-    drop(group);
+    drop(cluster);
 }
 
 #[test]

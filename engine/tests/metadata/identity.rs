@@ -1,40 +1,40 @@
-//! Who a node is after its disk was lost, and which directories are refused.
+//! Node identity after disk loss, duplicate node ids, and data directories that must be rejected.
 
 use walrus_metadata::MetadataError;
 
-use crate::support::{Group, create, eventually, open, propose, voters};
+use crate::support::{MetadataCluster, create, eventually, open, propose, voters};
 
 #[test]
-fn an_empty_node_comes_back_as_another_voter_and_the_old_one_leaves() {
-    let mut group = Group::start(3);
-    propose(&group.nodes[&1], &create("t"));
-    group.stop_node(3);
-    group.wipe(3);
-    group.start_node(3, &[1, 2]);
+fn a_wiped_node_rejoins_under_a_new_raft_id_that_replaces_the_old_one() {
+    let mut cluster = MetadataCluster::start(3);
+    propose(&cluster.nodes[&1], &create("t"));
+    cluster.stop_node(3);
+    cluster.wipe(3);
+    cluster.start_node(3, &[1, 2]);
     let again = 65_536 + 3;
     eventually("the new id votes instead of the old one", || {
-        group.nodes.values().all(|node| voters(node) == [1, 2, again])
+        cluster.nodes.values().all(|node| voters(node) == [1, 2, again])
     });
-    let state = group.state();
+    let state = cluster.state();
     assert_eq!(state.nodes[&3].generation, 1);
-    assert!(state.topics.contains_key("t"), "it has learned what it had lost");
-    // It is as good a voter as any: the group can lose another node now.
-    group.stop_node(1);
-    propose(&group.nodes[&3], &create("u"));
+    assert!(state.partitions.contains_key("t"), "the wiped node has caught up");
+    // The new voter counts towards the quorum, so the cluster tolerates losing another node.
+    cluster.stop_node(1);
+    propose(&cluster.nodes[&3], &create("u"));
 }
 
 #[test]
 fn an_empty_first_node_without_join_finds_its_cluster_instead_of_founding_another() {
-    let mut group = Group::start(3);
-    propose(&group.nodes[&1], &create("t"));
-    let address = group.addresses[&1].clone();
-    group.stop_node(1);
-    group.wipe(1);
-    let mut setup = group.setup_at(1, &[], &address);
+    let mut cluster = MetadataCluster::start(3);
+    propose(&cluster.nodes[&1], &create("t"));
+    let address = cluster.addresses[&1].clone();
+    cluster.stop_node(1);
+    cluster.wipe(1);
+    let mut setup = cluster.setup_at(1, &[], &address);
     setup.address_is_known = true;
-    group.start_with(setup);
-    // The cluster calls it before it has joined, which makes it nobody's lost founder.
-    let node = group.nodes[&1].clone();
+    cluster.start_with(setup);
+    // The cluster contacts node 1 before it has joined. It has founded no cluster, so this is not a conflict.
+    let node = cluster.nodes[&1].clone();
     tokio::runtime::Runtime::new().expect("runtime").block_on(async {
         tokio::select! {
             biased;
@@ -42,68 +42,70 @@ fn an_empty_first_node_without_join_finds_its_cluster_instead_of_founding_anothe
             _ = node.ready() => {}
         }
     });
-    eventually("it votes under a new id", || group.nodes.values().all(|node| voters(node) == [2, 3, 65_537]));
-    assert!(group.state().topics.contains_key("t"));
+    eventually("the node votes under a new Raft id", || {
+        cluster.nodes.values().all(|node| voters(node) == [2, 3, 65_537])
+    });
+    assert!(cluster.state().partitions.contains_key("t"));
 }
 
 #[test]
-fn a_second_cluster_of_one_stops_when_the_first_one_calls() {
-    let mut group = Group::start(3);
-    let address = group.addresses[&1].clone();
+fn an_accidental_second_cluster_stops_when_the_original_contacts_it() {
+    let mut cluster = MetadataCluster::start(3);
+    let address = cluster.addresses[&1].clone();
     for node_id in 1..=3 {
-        group.stop_node(node_id);
+        cluster.stop_node(node_id);
     }
-    group.wipe(1);
-    // Nobody is there to tell it, so it founds a cluster.
-    let setup = group.setup_at(1, &[], &address);
-    group.start_with(setup);
-    let lone = group.nodes[&1].clone();
+    cluster.wipe(1);
+    // No peer is running, so the wiped node founds a new cluster.
+    let setup = cluster.setup_at(1, &[], &address);
+    cluster.start_with(setup);
+    let lone = cluster.nodes[&1].clone();
     propose(&lone, &create("t"));
-    eventually("it has a lease", || lone.lease().is_valid());
-    group.start_node(2, &[]);
-    group.start_node(3, &[2]);
+    eventually("the node has a lease", || lone.lease().is_valid());
+    cluster.start_node(2, &[]);
+    cluster.start_node(3, &[2]);
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let MetadataError::Claimed { member, .. } = runtime.block_on(lone.claimed()) else { panic!("another error") };
-    assert!([&group.addresses[&2], &group.addresses[&3]].contains(&&member), "{member}");
-    assert!(!lone.lease().is_valid(), "it acknowledges nothing any more");
-    assert!(group.nodes[&2].view(|state| !state.topics.contains_key("t")));
-    // Nor when it is started again and nobody is there any more to tell it.
+    assert!([&cluster.addresses[&2], &cluster.addresses[&3]].contains(&&member), "{member}");
+    assert!(!lone.lease().is_valid(), "the node must stop acknowledging writes");
+    assert!(cluster.nodes[&2].view(|state| !state.partitions.contains_key("t")));
+    // The conflict is persisted, so the node refuses to start even when no peer is running.
     for node_id in 1..=3 {
-        group.stop_node(node_id);
+        cluster.stop_node(node_id);
     }
-    let again = open(group.setup(1, &[]));
+    let again = open(cluster.setup(1, &[]));
     assert!(matches!(again, Err(MetadataError::Claimed { member: by, .. }) if by == member));
 }
 
 #[test]
-fn a_node_id_that_is_in_use_is_not_given_twice() {
-    let mut group = Group::start(3);
-    let mut setup = group.setup(3, &[1]);
-    setup.dir = group.dir(30);
+fn a_node_id_in_use_is_not_assigned_twice() {
+    let mut cluster = MetadataCluster::start(3);
+    let mut setup = cluster.setup(3, &[1]);
+    setup.dir = cluster.dir(30);
     let (sender, joined) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(open(setup).map(|(node, _)| node)));
-    let kept = group.nodes[&3].incarnation_id();
-    propose(&group.nodes[&1], &create("t"));
-    assert!(joined.try_recv().is_err(), "it still waits");
-    assert_eq!(group.state().nodes[&3].incarnation_id, kept);
-    // Once the owner is gone, the id is free.
-    group.stop_node(3);
-    let other = joined.recv().expect("it answers").expect("it joins");
+    let kept = cluster.nodes[&3].incarnation_id();
+    propose(&cluster.nodes[&1], &create("t"));
+    assert!(joined.try_recv().is_err(), "the duplicate node must not join");
+    assert_eq!(cluster.state().nodes[&3].incarnation_id, kept);
+    // The id becomes available once its current owner stops.
+    cluster.stop_node(3);
+    let other = joined.recv().expect("the attempt finishes").expect("the node joins");
     assert_ne!(other.incarnation_id(), kept);
-    group.nodes.insert(3, other);
-    assert_eq!(group.state().nodes[&3].generation, 1);
+    cluster.nodes.insert(3, other);
+    assert_eq!(cluster.state().nodes[&3].generation, 1);
 }
 
-/// A copied unit file starts two machines under one id.
+/// This happens when a service file is copied to a second machine.
 #[test]
-fn of_two_new_nodes_with_one_id_one_is_let_in() {
-    let group = Group::start(1);
+fn only_one_of_two_new_nodes_with_the_same_id_joins() {
+    let cluster = MetadataCluster::start(1);
     let setups = [20, 21].map(|dir| {
-        let mut setup = group.setup(2, &[1]);
-        (setup.dir, setup.disk_id) = (group.dir(dir), format!("disk {dir}"));
+        let mut setup = cluster.setup(2, &[1]);
+        (setup.dir, setup.disk_id) = (cluster.dir(dir), format!("disk {dir}"));
         setup
     });
-    // Dropped at the end, and with it the one that still waits.
+    // Dropping the runtime at the end cancels the node that is still waiting.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
     let (sender, joined) = std::sync::mpsc::channel();
     for setup in setups {
@@ -113,52 +115,52 @@ fn of_two_new_nodes_with_one_id_one_is_let_in() {
             sender.send(opened.map(|(node, _)| node))
         });
     }
-    let first = joined.recv().expect("it answers").expect("it joins");
-    eventually("it has a lease", || first.lease().is_valid());
-    propose(&group.nodes[&1], &create("t"));
-    assert!(joined.try_recv().is_err(), "the other one waits");
-    assert_eq!(group.nodes[&1].view(|state| state.nodes[&2].generation), 0);
+    let first = joined.recv().expect("the attempt finishes").expect("the node joins");
+    eventually("the node has a lease", || first.lease().is_valid());
+    propose(&cluster.nodes[&1], &create("t"));
+    assert!(joined.try_recv().is_err(), "the second node must not join");
+    assert_eq!(cluster.nodes[&1].view(|state| state.nodes[&2].generation), 0);
     first.shutdown();
 }
 
-/// It would count as a node, and the others could not store a record without it.
+/// It would be assigned replicas, and writes that need them could not reach a quorum.
 #[test]
-fn a_node_that_the_others_cannot_reach_is_not_let_in() {
-    let group = Group::start(1);
+fn an_unreachable_node_cannot_join() {
+    let cluster = MetadataCluster::start(1);
     let elsewhere = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let mut setup = group.setup(2, &[1]);
-    setup.peer_address = elsewhere.local_addr().expect("is bound").to_string();
+    let mut setup = cluster.setup(2, &[1]);
+    setup.peer_address = elsewhere.local_addr().expect("the listener is bound").to_string();
     let (called, calls) = std::sync::mpsc::channel();
-    // Whoever listens there is no node.
+    // The listener at the advertised address is not a Walrus node.
     std::thread::spawn(move || elsewhere.incoming().try_for_each(|_| called.send(())));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
     let joining = runtime.spawn(walrus_metadata::Metadata::open(setup));
-    // It has been refused once when it is looked for again.
-    calls.recv().and_then(|()| calls.recv()).expect("node 1 looks for it");
+    // A second connection attempt implies that the first join request was rejected.
+    calls.recv().and_then(|()| calls.recv()).expect("node 1 tries to connect");
     joining.abort();
-    assert_eq!(group.state().nodes.len(), 1);
+    assert_eq!(cluster.state().nodes.len(), 1);
 }
 
 #[test]
-fn a_directory_of_another_node_is_refused() {
-    let mut group = Group::start(1);
-    group.stop_node(1);
-    let mut setup = group.setup(2, &[]);
-    setup.dir = group.dir(1);
+fn a_directory_of_another_node_is_rejected() {
+    let mut cluster = MetadataCluster::start(1);
+    cluster.stop_node(1);
+    let mut setup = cluster.setup(2, &[]);
+    setup.dir = cluster.dir(1);
     assert!(matches!(open(setup), Err(MetadataError::OtherNode { node_id: 1, .. })));
 }
 
-/// Its votes are in the log: without it the node is no longer the voter that it was.
+/// Votes are stored in the log. Without them, the node could vote twice in one term.
 #[test]
-fn a_node_that_has_lost_only_its_log_never_votes_as_before_and_may_come_back_as_another() {
-    let mut group = Group::start(3);
-    propose(&group.nodes[&1], &create("t"));
-    group.stop_node(3);
-    std::fs::remove_file(group.dir(3).join("log")).expect("is there");
-    let refused = open(group.setup(3, &[1])).map(|_| ()).expect_err("it has forgotten its votes");
-    assert!(matches!(refused, MetadataError::Forgotten { .. }), "{refused}");
-    std::fs::remove_dir_all(group.dir(3)).expect("is there");
-    group.start_node(3, &[1]);
-    eventually("it votes under another id", || voters(&group.nodes[&1]) == [1, 2, 65_539]);
-    assert!(group.state().topics.contains_key("t"));
+fn a_node_that_lost_its_raft_log_can_only_rejoin_under_a_new_raft_id() {
+    let mut cluster = MetadataCluster::start(3);
+    propose(&cluster.nodes[&1], &create("t"));
+    cluster.stop_node(3);
+    std::fs::remove_file(cluster.dir(3).join("log")).expect("the file exists");
+    let rejected = open(cluster.setup(3, &[1])).map(|_| ()).expect_err("the node has lost its votes");
+    assert!(matches!(rejected, MetadataError::Forgotten { .. }), "{rejected}");
+    std::fs::remove_dir_all(cluster.dir(3)).expect("the file exists");
+    cluster.start_node(3, &[1]);
+    eventually("the node votes under a new Raft id", || voters(&cluster.nodes[&1]) == [1, 2, 65_539]);
+    assert!(cluster.state().partitions.contains_key("t"));
 }

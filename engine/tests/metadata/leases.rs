@@ -1,4 +1,4 @@
-//! What is lost with a node goes to another one, but not before its lease has run out.
+//! The segments of a failed node are reassigned, but only after its lease has expired.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -7,21 +7,21 @@ use walrus_common::types::SegmentUid;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo};
 
-use crate::support::{Group, create, eventually, propose};
+use crate::support::{MetadataCluster, create, eventually, propose};
 
-/// The topic's last segment as a node has it, once it has it.
+/// Waits until `node` has applied the topic's creation and returns its last segment.
 fn last(node: &Metadata, topic: &str) -> SegmentInfo {
     let mut found = None;
     eventually("the node has applied the topic", || {
-        found = node.view(|state| state.topics.get(topic).map(|topic| topic.last().clone()));
+        found = node.view(|state| state.partitions.get(topic).map(|topic| topic.last().clone()));
         found.is_some()
     });
     found.expect("was found")
 }
 
-/// Creates topics until this node leads one; returns its name.
-fn topic_led_by(group: &Group, leader: u64) -> String {
-    let node = &group.nodes[&leader];
+/// Creates topics until `leader` leads one, and returns that topic's name.
+fn topic_led_by(cluster: &MetadataCluster, leader: u64) -> String {
+    let node = &cluster.nodes[&leader];
     for n in 0..100 {
         let name = format!("led by {leader} {n}");
         propose(node, &create(&name));
@@ -32,62 +32,62 @@ fn topic_led_by(group: &Group, leader: u64) -> String {
     panic!("no topic went to node {leader}");
 }
 
-/// Stops a node and waits until a live one recovers its segment. Returns how long that took.
-fn lose(group: &mut Group, lost: u64) -> Duration {
-    let topic = topic_led_by(group, lost);
-    let lease = group.nodes[&lost].lease();
+/// Stops a node and waits until another node starts recovering its segment. Returns the elapsed time.
+fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: u64) -> Duration {
+    let topic = topic_led_by(cluster, lost);
+    let lease = cluster.nodes[&lost].lease();
     assert!(lease.is_valid());
     let watcher = if lost == 1 { 2 } else { 1 };
-    group.stop_node(lost);
+    cluster.stop_node(lost);
     let stopped = Instant::now();
-    let node = &group.nodes[&watcher];
+    let node = &cluster.nodes[&watcher];
     eventually("the segment is being recovered", || {
         let Phase::Sealing { recoverer, recoverer_incarnation } = last(node, &topic).phase else { return false };
-        assert!(!lease.is_valid(), "its lease still ran when the segment was given away");
+        assert!(!lease.is_valid(), "the segment was reassigned before the lease expired");
         assert_ne!(recoverer, lost);
-        assert_eq!(recoverer_incarnation, group.nodes[&recoverer].incarnation_id());
+        assert_eq!(recoverer_incarnation, cluster.nodes[&recoverer].incarnation_id());
         true
     });
     stopped.elapsed()
 }
 
 #[test]
-fn the_segments_of_a_lost_node_are_recovered_once_its_lease_is_over() {
-    let mut group = Group::start(3);
-    let lost = if group.leader() == 3 { 2 } else { 3 };
-    let took = lose(&mut group, lost);
-    println!("a node was lost: its segment was taken over after {took:?}");
+fn the_segments_of_a_failed_node_are_recovered_after_its_lease_expires() {
+    let mut cluster = MetadataCluster::start(3);
+    let lost = if cluster.leader() == 3 { 2 } else { 3 };
+    let took = stop_and_wait_for_recovery(&mut cluster, lost);
+    println!("a node failed: its segment was reassigned after {took:?}");
 }
 
 #[test]
-fn also_if_the_raft_leader_is_lost_with_them() {
-    let mut group = Group::start(3);
-    let lost = group.leader();
-    let took = lose(&mut group, lost);
-    println!("the Raft leader was lost: its segment was taken over after {took:?}");
+fn the_segments_of_a_failed_raft_leader_are_recovered_after_its_lease_expires() {
+    let mut cluster = MetadataCluster::start(3);
+    let lost = cluster.leader();
+    let took = stop_and_wait_for_recovery(&mut cluster, lost);
+    println!("the Raft leader failed: its segment was reassigned after {took:?}");
 }
 
 #[test]
-fn what_an_earlier_run_led_is_recovered_at_once() {
-    let mut group = Group::start(3);
-    let back = if group.leader() == 3 { 2 } else { 3 };
-    let topic = topic_led_by(&group, back);
-    let old_run = group.nodes[&back].incarnation_id();
-    group.stop_node(back);
-    group.start_node(back, &[]);
+fn the_segments_of_a_previous_incarnation_are_recovered_at_once() {
+    let mut cluster = MetadataCluster::start(3);
+    let back = if cluster.leader() == 3 { 2 } else { 3 };
+    let topic = topic_led_by(&cluster, back);
+    let old_incarnation = cluster.nodes[&back].incarnation_id();
+    cluster.stop_node(back);
+    cluster.start_node(back, &[]);
     eventually("the segment is being recovered", || {
-        let segment = last(&group.nodes[&back], &topic);
-        assert_eq!(segment.leader_incarnation, old_run);
+        let segment = last(&cluster.nodes[&back], &topic);
+        assert_eq!(segment.leader_incarnation, old_incarnation);
         matches!(segment.phase, Phase::Sealing { .. })
     });
 }
 
 #[test]
-fn a_recoverer_that_is_lost_is_replaced() {
-    let mut group = Group::start(3);
-    let (leader, lost) = (group.leader(), if group.leader() == 3 { 2 } else { 3 });
-    let node = group.nodes[&leader].clone();
-    // The recoverer is to be the node that will be lost.
+fn a_failed_recoverer_is_replaced() {
+    let mut cluster = MetadataCluster::start(3);
+    let (leader, lost) = (cluster.leader(), if cluster.leader() == 3 { 2 } else { 3 });
+    let node = cluster.nodes[&leader].clone();
+    // Find a segment whose recoverer is the node that we are going to stop.
     let mut found = None;
     for n in 0..200 {
         let topic = format!("t{n}");
@@ -100,22 +100,22 @@ fn a_recoverer_that_is_lost_is_replaced() {
         }
     }
     let topic = found.expect("some segment is recovered by it");
-    group.stop_node(lost);
-    eventually("another one recovers it under a newer epoch", || {
+    cluster.stop_node(lost);
+    eventually("another node recovers the segment in a newer epoch", || {
         let segment = last(&node, &topic);
         matches!(segment.phase, Phase::Sealing { recoverer, .. } if recoverer != lost) && segment.epoch == 3
     });
 }
 
 #[test]
-fn a_raft_leader_that_resigns_leaves_no_gap_in_the_leases() {
-    let mut group = Group::start(3);
+fn no_lease_expires_during_a_raft_leadership_transfer() {
+    let mut cluster = MetadataCluster::start(3);
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     for _ in 0..3 {
-        let leader = group.leader();
-        eventually("all have leases", || group.nodes.values().all(|node| node.lease().is_valid()));
+        let leader = cluster.leader();
+        eventually("all have leases", || cluster.nodes.values().all(|node| node.lease().is_valid()));
         let others: Vec<Metadata> =
-            group.nodes.iter().filter(|(node_id, _)| **node_id != leader).map(|(_, node)| node.clone()).collect();
+            cluster.nodes.iter().filter(|(node_id, _)| **node_id != leader).map(|(_, node)| node.clone()).collect();
         let done = AtomicBool::new(false);
         let watched = std::thread::scope(|scope| {
             let watcher = scope.spawn(|| {
@@ -126,31 +126,31 @@ fn a_raft_leader_that_resigns_leaves_no_gap_in_the_leases() {
                 }
                 shortest_ms
             });
-            runtime.block_on(group.nodes[&leader].resign());
-            group.stop_node(leader);
+            runtime.block_on(cluster.nodes[&leader].transfer_leadership());
+            cluster.stop_node(leader);
             propose(&others[0], &create(&format!("after {leader}")));
             done.store(true, Ordering::Relaxed);
             watcher.join().expect("no panic")
         });
-        println!("the shortest lease while node {leader} resigned had {watched} ms left");
-        assert!(watched > 0, "a lease ran out");
+        println!("the shortest lease while node {leader} transferred leadership had {watched} ms left");
+        assert!(watched > 0, "a lease expired");
         assert_ne!(others[0].leader(), Some(leader));
-        group.start_node(leader, &[]);
+        cluster.start_node(leader, &[]);
     }
 }
 
 #[test]
-fn a_live_node_loses_nothing_when_the_raft_leader_changes() {
-    let mut group = Group::start(3);
-    let lost = group.leader();
+fn a_live_node_keeps_its_segments_when_the_raft_leader_changes() {
+    let mut cluster = MetadataCluster::start(3);
+    let lost = cluster.leader();
     let kept = if lost == 3 { 2 } else { 3 };
-    let topic = topic_led_by(&group, kept);
-    let lost_topic = topic_led_by(&group, lost);
-    group.stop_node(lost);
-    // Once the lost node's segment was given away, the live one's would have been, too.
-    eventually("the lost one's segment is being recovered", || {
-        matches!(last(&group.nodes[&kept], &lost_topic).phase, Phase::Sealing { .. })
+    let topic = topic_led_by(&cluster, kept);
+    let lost_topic = topic_led_by(&cluster, lost);
+    cluster.stop_node(lost);
+    // If the live node's segment were wrongly reassigned, it would happen no later than the failed node's.
+    eventually("the failed node's segment is being recovered", || {
+        matches!(last(&cluster.nodes[&kept], &lost_topic).phase, Phase::Sealing { .. })
     });
-    assert_eq!(last(&group.nodes[&kept], &topic).phase, Phase::Open);
-    assert!(group.nodes[&kept].lease().is_valid());
+    assert_eq!(last(&cluster.nodes[&kept], &topic).phase, Phase::Open);
+    assert!(cluster.nodes[&kept].lease().is_valid());
 }

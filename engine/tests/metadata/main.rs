@@ -1,11 +1,11 @@
-//! The metadata of several nodes in one process: real TCP on free ports, real directories.
+//! Tests of the metadata layer, with several nodes in one process that use real TCP and real directories.
 
+#[path = "../support/serial.rs"]
+mod serial;
 mod support;
-#[path = "../support/turn.rs"]
-mod turn;
 
+mod consensus;
 mod full_disk;
-mod group;
 mod identity;
 mod leases;
 mod log;

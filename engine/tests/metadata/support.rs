@@ -1,4 +1,4 @@
-//! A group of metadata nodes to test.
+//! A test cluster of metadata nodes.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -12,57 +12,57 @@ use walrus_metadata::state::{Command, Outcome, Placement, State, TopicConfig};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 
-use crate::turn::{self, Turn};
+use crate::serial::{self, SerialGuard};
 
-/// Longest wait for anything; reached only by a test that fails.
-pub const PATIENCE: Duration = Duration::from_mins(1);
+/// Timeout for every wait. Only a failing test reaches it.
+pub const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Nodes by id; those that are stopped keep their directory.
-pub struct Group {
+/// Metadata nodes by id. Stopped nodes keep their directories.
+pub struct MetadataCluster {
     root: TempDir,
-    /// Where each node last listened.
+    /// The most recent peer address of each node.
     pub addresses: BTreeMap<u64, String>,
     pub nodes: BTreeMap<u64, Metadata>,
     pub listeners: BTreeMap<u64, PeerListener>,
-    /// Raised when a node comes with another disk.
+    /// How often each node was wiped. Part of its disk id.
     disks: BTreeMap<u64, u64>,
-    /// Election timeouts of nodes that are started.
+    /// The election timeout range for nodes started from now on.
     election_ms: Range<u64>,
-    // Last: the next group starts when this one is gone.
-    _turn: Turn,
+    // Declared last, so that it is released after everything else has been dropped.
+    _serial_guard: SerialGuard,
 }
 
-impl Group {
-    /// A cluster of nodes 1 to `count`; node 1 founds it.
+impl MetadataCluster {
+    /// Starts nodes 1 to `count`. Node 1 founds the cluster.
     pub fn start(count: u64) -> Self {
         Self::start_with_timeouts(count, ELECTION_MS)
     }
 
-    /// The same with other election timeouts.
+    /// Like [`Self::start`], with custom election timeouts.
     pub fn start_with_timeouts(count: u64, election_ms: Range<u64>) -> Self {
-        let turn = turn::take();
-        let mut group = Group {
+        let serial_guard = serial::lock();
+        let mut cluster = MetadataCluster {
             root: tempfile::tempdir().expect("temp dir"),
             addresses: BTreeMap::new(),
             nodes: BTreeMap::new(),
             listeners: BTreeMap::new(),
             disks: BTreeMap::new(),
             election_ms,
-            _turn: turn,
+            _serial_guard: serial_guard,
         };
-        group.start_node(1, &[]);
+        cluster.start_node(1, &[]);
         for node_id in 2..=count {
-            group.start_node(node_id, &[1]);
+            cluster.start_node(node_id, &[1]);
         }
-        eventually("all nodes vote", || group.nodes.values().all(|node| voters(node).len() == count as usize));
-        group
+        eventually("all nodes vote", || cluster.nodes.values().all(|node| voters(node).len() == count as usize));
+        cluster
     }
 
     pub fn dir(&self, node_id: u64) -> PathBuf {
         self.root.path().join(node_id.to_string())
     }
 
-    /// What a node needs to start on a free port, joining through others.
+    /// Returns the setup for a node that listens on a free port and joins through the nodes in `join`.
     pub fn setup(&self, node_id: u64, join: &[u64]) -> Setup {
         self.setup_at(node_id, join, "127.0.0.1:0")
     }
@@ -75,12 +75,12 @@ impl Group {
             health: std::sync::Arc::default(),
             node_id,
             disk_id: format!("disk {node_id}.{}", self.disks.get(&node_id).unwrap_or(&0)),
-            peer_address: listener.local_addr().expect("is bound").to_string(),
+            peer_address: listener.local_addr().expect("the listener is bound").to_string(),
             listener: Some(listener),
             client_address: format!("client {node_id}"),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
             address_is_known: false,
-            mark: DirectoryStamp::default(),
+            stamp: DirectoryStamp::default(),
             member: None,
             election_ms: self.election_ms.clone(),
         }
@@ -103,7 +103,7 @@ impl Group {
         self.nodes.remove(&node_id).expect("it runs").shutdown();
     }
 
-    /// Loses the disk of a stopped node.
+    /// Simulates replacing the disk of a stopped node.
     pub fn wipe(&mut self, node_id: u64) {
         std::fs::remove_dir_all(self.dir(node_id)).expect("it has a directory");
         *self.disks.entry(node_id).or_default() += 1;
@@ -130,7 +130,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for MetadataCluster {
     fn drop(&mut self) {
         for node in self.nodes.values() {
             node.shutdown();
@@ -138,13 +138,13 @@ impl Drop for Group {
     }
 }
 
-/// Opens a node's metadata, for a test that waits for it.
+/// Opens a node's metadata, blocking until it has joined.
 pub fn open(setup: Setup) -> Result<(Metadata, PeerListener), MetadataError> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
     runtime.block_on(Metadata::open(setup))
 }
 
-/// Raft ids of the voters as a node sees them; empty while they are changing.
+/// Returns the Raft ids of the voters as `node` sees them, or nothing during a membership change.
 pub fn voters(node: &Metadata) -> Vec<u64> {
     let metrics = node.raft_metrics_json();
     let configs = metrics["membership_config"]["membership"]["configs"].as_array().cloned().unwrap_or_default();
@@ -170,25 +170,25 @@ pub fn create(name: &str) -> Command {
     Command::CreateTopic { name: name.into(), config, placement: Placement::default(), others: Vec::new(), at_ms: 1 }
 }
 
-/// Proposes until it is known what became of it.
+/// Proposes `command`, retrying until its outcome is known.
 pub fn propose(node: &Metadata, command: &Command) -> Outcome {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match node.propose_blocking(command.clone()) {
             Ok(outcome) => return outcome,
             Err(MetadataError::NoLeader | MetadataError::TooFewNodes { .. } | MetadataError::Unknown) => {
-                assert!(Instant::now() < deadline, "a proposal never got through");
+                assert!(Instant::now() < deadline, "timed out proposing a command");
             }
             Err(error) => panic!("{error}"),
         }
     }
 }
 
-/// Tries until it holds; fails the test when it never does.
+/// Polls until `holds` returns true. Panics after [`WAIT_TIMEOUT`].
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "never happened: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

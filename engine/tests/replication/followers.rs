@@ -1,61 +1,61 @@
-//! Replicas go and come back.
+//! Followers fail and return.
 
-use crate::support::{Cluster, Told, eventually, read_all};
+use crate::support::{AckLog, Cluster, eventually, read_all};
 
 #[test]
-fn one_lost_replica_stops_nobody_and_catches_up() {
+fn a_failed_follower_blocks_no_writes_and_catches_up() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", "");
     let leader = cluster.leader(1, "t");
     let follower = cluster.running().into_iter().find(|node| *node != leader).unwrap();
-    let mut told = Told::default();
+    let mut ack_log = AckLog::default();
     let mut client = cluster.client(leader);
-    let mut put = |told: &mut Told, from: u32| {
+    let mut put = |ack_log: &mut AckLog, from: u32| {
         for index in from..from + 100 {
-            assert!(told.put(&mut client, "t", format!("record {index}").as_bytes()));
+            assert!(ack_log.put(&mut client, "t", format!("record {index}").as_bytes()));
         }
     };
-    put(&mut told, 0);
+    put(&mut ack_log, 0);
     cluster.kill(follower);
-    put(&mut told, 100);
+    put(&mut ack_log, 100);
     cluster.spawn(follower);
-    put(&mut told, 200);
-    eventually("the replica has caught up", || read_all(&cluster, follower, "t") == told.acknowledged);
-    // Now the other one may go: what was caught up counts.
+    put(&mut ack_log, 200);
+    eventually("the replica has caught up", || read_all(&cluster, follower, "t") == ack_log.acknowledged);
+    // The follower that caught up now counts towards the quorum, so the other one may fail.
     let other = cluster.running().into_iter().find(|node| *node != leader && *node != follower).unwrap();
     cluster.kill(other);
-    put(&mut told, 300);
-    told.check(&read_all(&cluster, follower, "t"));
+    put(&mut ack_log, 300);
+    ack_log.check(&read_all(&cluster, follower, "t"));
 }
 
-/// `acks=all`: who is acknowledged while a replica sleeps was written to a set without it.
+/// With `acks=all`, a write can succeed during the pause only in a new segment whose replica set excludes the follower.
 #[test]
-fn acks_all_waits_for_a_paused_replica_or_does_without_it() {
+fn acks_all_removes_a_paused_follower_from_the_replica_set() {
     let cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", "acks=all");
-    let mut told = Told::default();
+    let mut ack_log = AckLog::default();
     let set = |asked: u64| -> Vec<u64> {
         cluster.state(asked, "t")["replicas"].as_array().unwrap().iter().map(|node| node.as_u64().unwrap()).collect()
     };
     let leader = cluster.leader(1, "t");
-    let sleeper = cluster.running().into_iter().find(|node| *node != leader).unwrap();
+    let paused = cluster.running().into_iter().find(|node| *node != leader).unwrap();
     let mut client = cluster.client(leader);
-    assert!(told.put(&mut client, "t", b"before"));
-    assert!(set(leader).contains(&sleeper));
+    assert!(ack_log.put(&mut client, "t", b"before"));
+    assert!(set(leader).contains(&paused));
 
-    cluster.signal(sleeper, libc::SIGSTOP);
+    cluster.signal(paused, libc::SIGSTOP);
     let mut number = 0;
-    eventually("writes flow without it", || {
+    eventually("writes succeed without the paused follower", || {
         number += 1;
-        told.put(&mut client, "t", format!("record {number}").as_bytes())
+        ack_log.put(&mut client, "t", format!("record {number}").as_bytes())
     });
-    assert!(!set(leader).contains(&sleeper), "acknowledged without a replica of the set");
+    assert!(!set(leader).contains(&paused), "acknowledged although a member of the replica set is paused");
 
-    cluster.signal(sleeper, libc::SIGCONT);
-    eventually("it is in the set again", || set(leader).contains(&sleeper));
-    eventually("and takes records", || {
+    cluster.signal(paused, libc::SIGCONT);
+    eventually("the follower is back in the replica set", || set(leader).contains(&paused));
+    eventually("writes succeed with all three replicas", || {
         number += 1;
-        told.put(&mut client, "t", format!("record {number}").as_bytes())
+        ack_log.put(&mut client, "t", format!("record {number}").as_bytes())
     });
-    told.check(&read_all(&cluster, sleeper, "t"));
+    ack_log.check(&read_all(&cluster, paused, "t"));
 }

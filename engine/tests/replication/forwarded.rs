@@ -1,5 +1,7 @@
-//! A write that was passed on may come late: after its sender has given it up, and has sent newer
-//! records of the same connection. Then it must not be stored behind them.
+//! Requests that are forwarded to the leader.
+//!
+//! A forwarded write may arrive after its sender has abandoned it and sent newer records from the same connection.
+//! Storing it then would reorder the records.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -9,16 +11,16 @@ use walrus_common::types::SegmentUid;
 use walrus_engine::log::replication::messages::Purpose;
 use walrus_metadata::state::SegmentAt;
 
-use crate::peer::{Fate, Peer, last_at};
+use crate::peer::{Peer, WriteOutcome, last_at};
 use crate::support::{Cluster, eventually, read_all};
 
 #[test]
-fn a_write_is_stored_in_the_segment_that_it_names_or_nowhere() {
+fn a_forwarded_write_is_stored_only_in_the_segment_that_it_names() {
     let cluster = Cluster::start(1, &[]);
     cluster.register(1, "t", "segment_entries=2");
     let first = last_at(&cluster, 1, "t");
     let mut peer = Peer::connect(&cluster, 1, 1, Purpose::Forward);
-    assert_eq!(peer.write(0, "t", first, b"1"), Fate::Stored);
+    assert_eq!(peer.write(0, "t", first, b"1"), WriteOutcome::Stored);
 
     let SegmentAt { uid: SegmentUid { partition_id, number }, epoch } = first;
     let other = |partition_id, number, epoch| SegmentAt { uid: SegmentUid { partition_id, number }, epoch };
@@ -29,22 +31,22 @@ fn a_write_is_stored_in_the_segment_that_it_names_or_nowhere() {
         other(partition_id, number, epoch - 1),
     ];
     for at in others {
-        assert_eq!(peer.write(0, "t", at, b"elsewhere"), Fate::Moved, "{at:?}");
+        assert_eq!(peer.write(0, "t", at, b"elsewhere"), WriteOutcome::Moved, "{at:?}");
     }
 
-    assert_eq!(peer.write(0, "t", first, b"2"), Fate::Stored);
+    assert_eq!(peer.write(0, "t", first, b"2"), WriteOutcome::Stored);
     eventually("the next segment is open", || cluster.state(1, "t")["phase"] == "open");
     let second = last_at(&cluster, 1, "t");
     assert_ne!(second, first);
-    assert_eq!(peer.write(0, "t", second, b"3"), Fate::Stored);
-    // The same node leads, as at the time of the first segment, and has records that are newer.
-    assert_eq!(peer.write(0, "t", first, b"late"), Fate::Moved);
+    assert_eq!(peer.write(0, "t", second, b"3"), WriteOutcome::Stored);
+    // The same node still leads, but it has already stored newer records in the next segment.
+    assert_eq!(peer.write(0, "t", first, b"late"), WriteOutcome::Moved);
     assert_eq!(read_all(&cluster, 1, "t"), [b"1", b"2", b"3"]);
 }
 
-/// They are counted where they are stored, and not where they came in as well.
+/// Only the leader counts them, not the node that forwards them.
 #[test]
-fn records_that_are_passed_on_count_once() {
+fn forwarded_records_are_counted_once() {
     let cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", "");
     let leader = cluster.leader(1, "t");
@@ -59,9 +61,9 @@ fn records_that_are_passed_on_count_once() {
     }
 }
 
-/// What waits at another node for the next record is given up, as what waits here is.
+/// Shutdown cancels forwarded long polls just like local ones.
 #[test]
-fn a_reader_that_waits_elsewhere_does_not_hold_up_the_stop() {
+fn a_forwarded_long_poll_does_not_delay_shutdown() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", "");
     let node = 1 + cluster.leader(1, "t") % 3;
@@ -77,17 +79,17 @@ fn a_reader_that_waits_elsewhere_does_not_hold_up_the_stop() {
     reader.write_all(&(body.len() as u32).to_le_bytes()).unwrap();
     reader.write_all(body).unwrap();
     let mut others = second;
-    eventually("the node has heard it", || {
+    eventually("the node has read the request", || {
         others += second - first;
         bytes_in() == others + 4 + body.len() as u64
     });
     let started = Instant::now();
     cluster.terminate(node);
-    // Without that it is five seconds; one is for clients that have just asked for something.
+    // Waiting for the long poll would take five seconds. One second is the grace period for recently active clients.
     assert!(started.elapsed() < Duration::from_secs(4), "it took {:?}", started.elapsed());
 }
 
-/// The node that the client talks to sets memory aside before the leader's cursor moves.
+/// The forwarding node reserves memory for the reply before the leader moves the cursor.
 #[test]
 fn large_records_are_read_once_through_any_node() {
     const RECORD_BYTES: usize = 3 << 20;
@@ -109,18 +111,22 @@ fn large_records_are_read_once_through_any_node() {
 }
 
 #[test]
-fn a_write_that_was_given_up_is_not_stored_behind_newer_ones_of_its_sender() {
+fn an_abandoned_write_is_not_stored_after_newer_writes_of_its_sender() {
     let cluster = Cluster::start(1, &[]);
     cluster.register(1, "t", "");
     let at = last_at(&cluster, 1, "t");
-    let connect = |run| Peer::connect(&cluster, 1, run, Purpose::Forward);
-    // Both connections are of one sender. What was sent on the first one is late.
+    let connect = |incarnation| Peer::connect(&cluster, 1, incarnation, Purpose::Forward);
+    // Both connections belong to one sender. The write on the older connection arrives late.
     let (mut old, mut new) = (connect(1), connect(1));
-    assert_eq!(old.write(0, "t", at, b"1"), Fate::Stored);
-    assert_eq!(new.write(1, "t", at, b"2"), Fate::Stored);
-    assert_eq!(old.write(0, "t", at, b"late"), Fate::Moved);
-    // The connection itself is as good as any other.
-    assert_eq!(old.write(1, "t", at, b"3"), Fate::Stored);
-    assert_eq!(connect(2).write(0, "t", at, b"4"), Fate::Stored, "another run of the sender counts anew");
+    assert_eq!(old.write(0, "t", at, b"1"), WriteOutcome::Stored);
+    assert_eq!(new.write(1, "t", at, b"2"), WriteOutcome::Stored);
+    assert_eq!(old.write(0, "t", at, b"late"), WriteOutcome::Moved);
+    // Only the old generation is rejected, not the connection.
+    assert_eq!(old.write(1, "t", at, b"3"), WriteOutcome::Stored);
+    assert_eq!(
+        connect(2).write(0, "t", at, b"4"),
+        WriteOutcome::Stored,
+        "a new incarnation starts again at generation 0"
+    );
     assert_eq!(read_all(&cluster, 1, "t"), [b"1", b"2", b"3", b"4"]);
 }

@@ -1,23 +1,24 @@
-//! Three real brokers, killed and started again: nothing acknowledged is lost, whichever node is asked.
+//! Replication tests with real broker processes that are killed and restarted. Every acknowledged record must be
+//! readable through every node.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::missing_panics_doc, missing_docs, reason = "tests")]
 
-mod alone;
-mod doubt;
+mod decommission;
+mod deposed_leader;
 mod failover;
 mod followers;
 mod forwarded;
-mod late_leader;
-mod leaving;
-mod letting_go;
+mod handover;
 #[path = "../support/loopback.rs"]
 mod loopback;
-mod passing_errors;
+mod no_quorum;
 mod paused_node;
 mod peer;
 mod repair;
 mod rotation;
+#[path = "../support/serial.rs"]
+mod serial;
 #[path = "../support/signal.rs"]
 mod signal;
 mod support;
-#[path = "../support/turn.rs"]
-mod turn;
+mod suspect_replicas;
+mod transient_errors;

@@ -1,4 +1,4 @@
-//! A node stands still and says nothing, while its connections stay open: nobody waits for it who need not.
+//! A node is paused while its connections stay open. Requests that do not need it must not wait for it.
 
 use std::time::{Duration, Instant};
 
@@ -7,13 +7,13 @@ use walrus_client::Client;
 
 use crate::support::{Cluster, eventually};
 
-/// Records in a segment.
+/// Records per segment.
 const RECORDS: usize = 10;
-/// Far less than a node waits for another one's answer, and far more than anything takes here.
-const SOON: Duration = Duration::from_secs(4);
+/// Well below the timeout for requests between nodes, and well above any normal latency.
+const MAX_LATENCY: Duration = Duration::from_secs(4);
 
 #[test]
-fn writes_do_not_wait_for_a_reader_who_waits_for_a_paused_node() {
+fn writes_are_not_blocked_by_a_reader_that_waits_for_a_paused_node() {
     let cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", &format!("replicas=1 segment_entries={RECORDS}"));
     let holder = cluster.leader(1, "t");
@@ -27,20 +27,20 @@ fn writes_do_not_wait_for_a_reader_who_waits_for_a_paused_node() {
         let reading = scope.spawn(move || reader.get("t", Some("g")).map(drop));
         let began = Instant::now();
         let mut longest = Duration::ZERO;
-        // The reader has long begun to wait when this ends, and segments fill up all the time.
+        // Long enough for the reader to be blocked while several segments roll over.
         while began.elapsed() < Duration::from_secs(1) {
             let asked = Instant::now();
             put(&mut writer, RECORDS);
             longest = longest.max(asked.elapsed());
         }
-        assert!(!reading.is_finished(), "nobody waits for the paused node");
-        assert!(longest < SOON, "writes stood still for {longest:?}");
+        assert!(!reading.is_finished(), "the reader should be blocked on the paused node");
+        assert!(longest < MAX_LATENCY, "writes were blocked for {longest:?}");
         cluster.signal(holder, libc::SIGCONT);
     });
 }
 
 #[test]
-fn records_of_a_sealed_segment_come_from_a_node_that_answers() {
+fn a_sealed_segment_is_read_from_a_responsive_replica() {
     let cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", &format!("replicas=2 segment_entries={RECORDS}"));
     let state = cluster.state(1, "t");
@@ -48,45 +48,45 @@ fn records_of_a_sealed_segment_come_from_a_node_that_answers() {
     let other = (1..=3).find(|node| !holders.contains(node)).unwrap();
     put(&mut cluster.client(other), RECORDS);
     eventually("the segment is sealed", || cluster.state(other, "t")["current_segment"] != 1);
-    // It is asked first.
+    // Pause the replica that is tried first.
     cluster.signal(holders[0], libc::SIGSTOP);
     let began = Instant::now();
     let mut client = cluster.client(other);
     let fetched = client.fetch("t", 0, 1, 1 << 20, Duration::ZERO).unwrap();
     assert_eq!(fetched.records.len(), 1);
-    assert!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+    assert!(began.elapsed() < MAX_LATENCY, "it took {:?}", began.elapsed());
 }
 
 #[test]
-fn a_question_to_a_paused_leader_is_answered_by_the_next_one() {
+fn a_fetch_forwarded_to_a_paused_leader_is_answered_by_the_new_leader() {
     let cluster = Cluster::start(3, &[]);
     cluster.register(1, "t", "");
     let leader = cluster.leader(1, "t");
     let mut client = cluster.client(1 + leader % 3);
     let mut at_tail = || client.fetch("t", 0, 1, 1 << 20, Duration::ZERO).map(|fetched| fetched.records.len());
-    // Only the leader can say that there is nothing. Its connection is kept for the next question.
+    // Only the leader can confirm the end of the log. The connection to it is reused for the next fetch.
     assert_eq!(at_tail().unwrap(), 0);
     cluster.signal(leader, libc::SIGSTOP);
     let began = Instant::now();
     assert_eq!(at_tail().unwrap(), 0);
-    assert!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+    assert!(began.elapsed() < MAX_LATENCY, "it took {:?}", began.elapsed());
 }
 
 fn put(client: &mut Client, records: usize) {
     (0..records).for_each(|_| client.put("t", b"record").unwrap());
 }
 
-/// Pauses a node, and returns once it has lost what it led.
+/// Pauses `node` and waits until `asked` sees one of its partitions fail over.
 fn pause(cluster: &Cluster, node: u64, asked: u64) {
     let led = (0..100).map(|number| format!("led-{number}")).find(|topic| {
         cluster.register(asked, topic, "");
         cluster.leader(asked, topic) == node
     });
-    let led = led.expect("leaders of new topics go round");
+    let led = led.expect("leaders are assigned round-robin");
     cluster.signal(node, libc::SIGSTOP);
-    // What this node knows by itself.
+    // `TOPICS` uses local metadata, so it does not block on the paused node.
     let topics = || serde_json::from_str::<Value>(cluster.client(asked).topics().unwrap()).unwrap();
     let taken_over =
         |topic: &Value| topic["topic"] == *led && topic["leader_node"].as_u64().is_some_and(|it| it != node);
-    eventually("others have taken over", || topics().as_array().unwrap().iter().any(taken_over));
+    eventually("the partition fails over", || topics().as_array().unwrap().iter().any(taken_over));
 }

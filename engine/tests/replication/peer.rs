@@ -1,4 +1,4 @@
-//! What a node says to another, said by a test: late, out of turn, or by somebody who was deposed.
+//! A fake peer that lets tests send late or stale messages of the node-to-node protocol.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,13 +11,13 @@ use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
 use walrus_metadata::state::SegmentAt;
 use walrus_store::SplitPolicy;
 
-use crate::support::{Cluster, PATIENCE};
+use crate::support::{Cluster, WAIT_TIMEOUT};
 
-/// The node that the test is; no cluster here has it.
+/// The fake peer's node id, which no test cluster uses.
 const NODE: u64 = 99;
 const DATA: u32 = 2;
 const WRITE: u8 = 1;
-/// In the reply to a write.
+/// Status codes in the reply to a write.
 const NOTHING_LEFT: u8 = 0;
 const MOVED: u8 = 1;
 
@@ -27,27 +27,27 @@ pub struct Peer {
     input: BytesMut,
 }
 
-/// What became of a forwarded record.
+/// The outcome of a forwarded write.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteOutcome {
     Stored,
     Moved,
 }
 
 impl Peer {
-    /// Says hello to a node as run `run` of another one.
-    pub fn connect(cluster: &Cluster, node: u64, run: u64, purpose: Purpose) -> Self {
+    /// Connects to `node` as the given incarnation of the fake peer.
+    pub fn connect(cluster: &Cluster, node: u64, incarnation: u64, purpose: Purpose) -> Self {
         let address = cluster.peer_address(node);
-        // The first answer tells which cluster it is.
-        let (_, cluster_id) = greet(&address, 1, run);
-        let (stream, _) = greet(&address, cluster_id, run);
+        // The first handshake only discovers the cluster id.
+        let (_, cluster_id) = handshake(&address, 1, incarnation);
+        let (stream, _) = handshake(&address, cluster_id, incarnation);
         let mut peer = Peer { stream, input: BytesMut::new() };
         peer.stream.write_all(&[purpose as u8]).unwrap();
         peer
     }
 
-    /// Passes a record on.
-    pub fn write(&mut self, generation: u64, topic: &str, at: SegmentAt, record: &[u8]) -> Fate {
+    /// Forwards one record.
+    pub fn write(&mut self, generation: u64, topic: &str, at: SegmentAt, record: &[u8]) -> WriteOutcome {
         let mut body = vec![WRITE];
         // No metadata index to wait for.
         body.put_u64_le(0);
@@ -61,20 +61,20 @@ impl Peer {
         self.stream.read_exact(&mut reply).unwrap();
         let mut reply = &reply[1 + 8..];
         match (reply.get_u32_le(), reply.get_u8()) {
-            (1, NOTHING_LEFT) => Fate::Stored,
-            (0, MOVED) => Fate::Moved,
-            other => panic!("an outcome that nobody expects: {other:?}"),
+            (1, NOTHING_LEFT) => WriteOutcome::Stored,
+            (0, MOVED) => WriteOutcome::Moved,
+            other => panic!("unexpected outcome: {other:?}"),
         }
     }
 
-    /// Sends a message of a replication stream.
+    /// Sends a replication message.
     pub fn send(&mut self, message: &Message) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         self.stream.write_all(&bytes).unwrap();
     }
 
-    /// The next message of the other side.
+    /// Reads the next replication message.
     pub fn receive(&mut self) -> Message {
         loop {
             if let Some(message) = next_message(&mut self.input).unwrap() {
@@ -88,24 +88,24 @@ impl Peer {
     }
 }
 
-/// Connects; returns the stream after the answer, and the cluster id in it.
-fn greet(address: &str, cluster_id: u128, run: u64) -> (TcpStream, u128) {
+/// Connects and performs the handshake. Returns the stream and the node's cluster id.
+fn handshake(address: &str, cluster_id: u128, incarnation: u64) -> (TcpStream, u128) {
     let mut hello = b"WALRPEER".to_vec();
     hello.put_u32_le(9);
     hello.put_u32_le(DATA);
     hello.put_u128_le(cluster_id);
-    // Of generation 0, to whoever listens there, from nowhere.
-    [0, NODE, run, 0].into_iter().for_each(|number| hello.put_u64_le(number));
+    // Generation 0, no particular recipient, and an empty sender address.
+    [0, NODE, incarnation, 0].into_iter().for_each(|number| hello.put_u64_le(number));
     hello.put_u32_le(0);
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(&hello).unwrap();
     let mut answer = [0; 56];
     stream.read_exact(&mut answer).unwrap();
     (stream, (&answer[16..]).get_u128_le())
 }
 
-/// The last segment of a topic and its epoch, as a node has it.
+/// Returns the last segment of `topic` and its epoch, as `node` sees them.
 pub fn last_at(cluster: &Cluster, node: u64, topic: &str) -> SegmentAt {
     let state: Value = cluster.state(node, topic);
     let number = |name: &str| state[name].as_u64().unwrap();

@@ -1,4 +1,4 @@
-//! A cluster of processes, and a producer and a reader that remember everything.
+//! A cluster of broker processes, and helpers that record and verify what was written.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,13 +12,13 @@ use tempfile::TempDir;
 use walrus_client::protocol::TopicSettings;
 use walrus_client::{Client, ClientConfig, ClientError};
 
-use crate::turn::{self, Turn};
+use crate::serial::{self, SerialGuard};
 use crate::{loopback, signal};
 
-/// Longest wait for anything; reached only by a test that fails.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for every wait. Only a failing test reaches it.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Every node has the same ports, each on a loopback address of its own.
+/// All nodes use the same ports, each on its own loopback address.
 const CLIENT_PORT: u16 = 9091;
 const PEER_PORT: u16 = 6001;
 
@@ -26,22 +26,22 @@ const PEER_PORT: u16 = 6001;
 pub struct Cluster {
     root: TempDir,
     nodes: BTreeMap<u64, Child>,
-    /// The nodes' addresses but for the last number, which is that of the node.
+    /// The first three octets of every address. The fourth is the node id.
     prefix: String,
     flags: Vec<String>,
-    // Last: the next cluster starts when this one is gone.
-    _turn: Turn,
+    // Declared last, so that it is released after everything else has been dropped.
+    _serial_guard: SerialGuard,
 }
 
 impl Cluster {
     pub fn start(count: u64, flags: &[&str]) -> Self {
-        let turn = turn::take();
+        let serial_guard = serial::lock();
         let mut cluster = Cluster {
             root: tempfile::tempdir().unwrap(),
             nodes: BTreeMap::new(),
             prefix: loopback::prefix(),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
-            _turn: turn,
+            _serial_guard: serial_guard,
         };
         for node in 1..=count {
             cluster.spawn(node);
@@ -73,13 +73,13 @@ impl Cluster {
         text
     }
 
-    /// Starts a node (again). All but the first are told of the first.
+    /// Starts or restarts a node. All nodes except node 1 join through node 1.
     pub fn spawn(&mut self, node: u64) {
-        self.spawn_told_of(node, Some(1).filter(|first| *first != node));
+        self.spawn_joining(node, Some(1).filter(|first| *first != node));
     }
 
-    /// Starts a node (again) that is told of another one, or of none.
-    pub fn spawn_told_of(&mut self, node: u64, other: Option<u64>) {
+    /// Starts or restarts a node with `--join` pointing at `other`, if given.
+    pub fn spawn_joining(&mut self, node: u64, other: Option<u64>) {
         let log = File::options().create(true).append(true).open(self.root.path().join(format!("{node}.log"))).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_walrus"));
         command
@@ -89,7 +89,7 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.dir(node))
             .args(&self.flags)
-            .env("RUST_LOG", "info,walrus_engine=debug,openraft=warn")
+            .env("RUST_LOG", "info,walrus=debug,openraft=warn")
             .env("NO_COLOR", "1")
             .stderr(Stdio::from(log));
         if let Some(other) = other {
@@ -98,23 +98,22 @@ impl Cluster {
         self.nodes.insert(node, command.spawn().unwrap());
     }
 
-    /// Ends a node as a power switch for its process would.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: u64) {
         let mut child = self.nodes.remove(&node).expect("it runs");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Ends a node in order, with SIGTERM.
+    /// Stops a node with SIGTERM and asserts that it exits successfully.
     pub fn terminate(&mut self, node: u64) {
         let mut child = self.nodes.remove(&node).expect("it runs");
-        let told = Command::new("kill").arg(child.id().to_string()).status().unwrap();
-        assert!(told.success());
+        let kill = Command::new("kill").arg(child.id().to_string()).status().unwrap();
+        assert!(kill.success());
         let status = child.wait().unwrap();
         assert!(status.success(), "node {node} ended with {status}");
     }
 
-    /// Sends a signal to a node.
     pub fn signal(&self, node: u64, signal: i32) {
         signal::send(&self.nodes[&node], signal);
     }
@@ -131,7 +130,6 @@ impl Cluster {
         format!("{}:{CLIENT_PORT}", self.host(node))
     }
 
-    /// Where other nodes reach a node.
     pub fn peer_address(&self, node: u64) -> String {
         format!("{}:{PEER_PORT}", self.host(node))
     }
@@ -145,7 +143,7 @@ impl Cluster {
     }
 
     pub fn client(&self, node: u64) -> Client {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             match self.try_client(node) {
                 Ok(client) => return client,
@@ -160,7 +158,7 @@ impl Cluster {
         serde_json::from_str(client.state(topic).unwrap()).unwrap()
     }
 
-    /// Who leads the topic, as node `node` sees it.
+    /// Returns the leader of `topic` as `node` sees it.
     pub fn leader(&self, node: u64, topic: &str) -> u64 {
         self.state(node, topic)["leader_node"].as_u64().unwrap()
     }
@@ -175,12 +173,12 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.nodes.values_mut() {
-            // Already gone in the good case.
+            // Both calls fail harmlessly if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
         if std::thread::panicking() {
-            // Also those that were killed; who never ran has no log.
+            // Include nodes that were killed. Nodes that never ran have no log.
             for (node, log) in (1..10).map(|node| (node, self.log(node))).filter(|(_, log)| !log.is_empty()) {
                 let tail: Vec<&str> = log.lines().rev().take(60).collect();
                 eprintln!("--- node {node} ---");
@@ -190,24 +188,24 @@ impl Drop for Cluster {
     }
 }
 
-/// What a producer was told about each record.
+/// The outcome of every record that a producer sent.
 #[derive(Debug, Default, Clone)]
-pub struct Told {
+pub struct AckLog {
     pub acknowledged: Vec<Vec<u8>>,
     pub unknown: Vec<Vec<u8>>,
-    pub refused: u64,
+    pub rejected: u64,
 }
 
-impl Told {
-    /// Puts one record through a node and notes what it was told.
+impl AckLog {
+    /// Writes one record and records the outcome. Returns true if it was acknowledged.
     pub fn put(&mut self, client: &mut Client, topic: &str, record: &[u8]) -> bool {
         match client.put(topic, record) {
             Ok(()) => {
                 self.acknowledged.push(record.to_vec());
                 true
             }
-            Err(ClientError::BrokerError { code, .. }) if code.retry() == walrus_client::protocol::Retry::Safe => {
-                self.refused += 1;
+            Err(ClientError::Rejected { code, .. }) if code.retry() == walrus_client::protocol::Retry::Safe => {
+                self.rejected += 1;
                 false
             }
             Err(_) => {
@@ -217,30 +215,30 @@ impl Told {
         }
     }
 
-    /// Everything acknowledged is in `found`, once and in order; what else is there was not refused.
+    /// Asserts that `found` has every acknowledged record once and in order, and no rejected record.
     pub fn check(&self, found: &[Vec<u8>]) {
         let mut at = found.iter();
         for record in &self.acknowledged {
             assert!(
                 at.any(|found| found == record),
-                "{} was acknowledged and is not there, or not in its place",
+                "{} was acknowledged but is missing or out of order",
                 String::from_utf8_lossy(record)
             );
         }
         let mut seen = std::collections::HashSet::new();
         for record in found {
-            assert!(seen.insert(record), "{} is there twice", String::from_utf8_lossy(record));
+            assert!(seen.insert(record), "{} was stored twice", String::from_utf8_lossy(record));
             let known = self.acknowledged.contains(record) || self.unknown.contains(record);
-            assert!(known, "{} was refused and is there", String::from_utf8_lossy(record));
+            assert!(known, "{} was rejected but stored", String::from_utf8_lossy(record));
         }
     }
 }
 
-/// Everything in a topic, read by offset through one node.
+/// Reads a whole topic by offset through `node`.
 pub fn read_all(cluster: &Cluster, node: u64, topic: &str) -> Vec<Vec<u8>> {
     let mut client = cluster.client(node);
     let mut records = Vec::new();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut offset = 0;
     loop {
         match client.fetch(topic, offset, 10_000, 1 << 20, Duration::ZERO) {
@@ -254,7 +252,7 @@ pub fn read_all(cluster: &Cluster, node: u64, topic: &str) -> Vec<Vec<u8>> {
     }
 }
 
-/// Everything that a cursor delivers through one node, until it is at the end.
+/// Reads with a cursor through `node` until the end of the topic.
 pub fn get_all(cluster: &Cluster, node: u64, topic: &str, group: &str) -> Vec<Vec<u8>> {
     let mut client = cluster.client(node);
     let mut records = Vec::new();
@@ -264,11 +262,11 @@ pub fn get_all(cluster: &Cluster, node: u64, topic: &str, group: &str) -> Vec<Ve
     records
 }
 
-/// Tries until it holds; fails the test when it never does.
+/// Polls until `holds` returns true. Panics after [`WAIT_TIMEOUT`].
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "never happened: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,4 +1,4 @@
-//! A client of one node, as simple as can be.
+//! A minimal client for the simulated network.
 
 use std::io;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tokio::time::timeout;
 use walrus_client::protocol::Request;
 use walrus_common::platform::net::TcpStream;
 
-/// Port of the nodes for clients.
+/// The client port of every node.
 pub const PORT: u16 = 9091;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// No reply within this time: the connection is given up.
+/// The client abandons its connection if it gets no reply within this time.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A connection to one node.
@@ -34,18 +34,18 @@ impl Client {
         timeout(REPLY_TIMEOUT, self.stream.write_all(frames)).await?
     }
 
-    /// The body of the next reply.
+    /// Returns the body of the next reply.
     pub async fn reply(&mut self) -> io::Result<Bytes> {
         timeout(REPLY_TIMEOUT, self.read_frame(u32::from_le_bytes)).await?
     }
 
-    /// One request in Kafka's protocol, and the body of its reply.
+    /// Sends one Kafka request and returns its response, without the length prefix.
     pub async fn call_kafka(&mut self, frame: &[u8]) -> io::Result<Bytes> {
         self.send(frame).await?;
         timeout(REPLY_TIMEOUT, self.read_frame(u32::from_be_bytes)).await?
     }
 
-    /// One request and its reply.
+    /// Sends one request and returns the body of its reply.
     pub async fn call(&mut self, request: &Request<'_>) -> io::Result<Bytes> {
         let mut frame = Vec::new();
         request.encode(&mut frame);

@@ -1,4 +1,4 @@
-//! Machines with a node each, on turmoil's network.
+//! Simulated machines that run one node each on turmoil's network.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -21,41 +21,42 @@ use crate::client::PORT;
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
 
-/// Host of all clients.
+/// The name of the host on which all clients run.
 pub const CLIENTS: &str = "clients";
 
-/// Nodes that begin as one cluster. More may join later.
+/// Number of nodes in the initial cluster. More may join later.
 pub const FOUNDERS: u64 = 3;
 
-/// How often nodes flush what the page-cache tier has written.
+/// The fsync interval for page-cache durability.
 pub const FLUSH_INTERVAL_MS: u64 = 700;
 
-/// What a crash takes along.
+/// What is lost in a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing that the kernel has: only the process ends.
+    /// Only the process dies. The page cache survives.
     Process,
-    /// Any pages that were not flushed: the machine loses its power.
+    /// The machine loses power, and with it any pages that were not fsynced.
     Power,
-    /// All data: the next run has another, empty disk.
+    /// All data is lost. The next incarnation has a new, empty disk.
     Disk,
 }
 
-/// One machine.
+/// A simulated machine.
 pub struct Host {
     pub id: u64,
     root: PathBuf,
-    /// How often its node's data were carried over to another directory.
-    turns: Cell<u64>,
-    /// The last one is in use. Those that were lost are kept, since promises are told apart by a disk's address.
+    /// Number of crashes so far. Each crash moves the data to a new directory.
+    crashes: Cell<u64>,
+    /// The last disk is in use. Lost disks stay allocated, because the fence check identifies a disk by its address.
     disks: RefCell<Vec<Arc<SimDisk>>>,
     clock: SimClock,
     probe: RefCell<Option<Probe>>,
     stopping: Notify,
     pub up: Cell<bool>,
-    /// The process has ended by itself, since its disk had trouble.
-    pub gave_up: Cell<bool>,
-    /// It cannot go on, and is to be started anew. (Here its tasks would outlive a stop, and keep its ports.)
+    /// The node failed to start because of a disk fault.
+    pub failed_to_start: Cell<bool>,
+    /// The node hit a fatal error and needs a restart. It is crashed, not stopped, because in the simulation its tasks
+    /// would outlive a stop and keep its ports.
     pub failed: Cell<bool>,
 }
 
@@ -64,51 +65,51 @@ impl Host {
         Rc::new(Host {
             id,
             root,
-            turns: Cell::new(0),
+            crashes: Cell::new(0),
             disks: RefCell::new(vec![Arc::new(SimDisk::new(id))]),
             clock: SimClock { rate },
             probe: RefCell::new(None),
             stopping: Notify::new(),
             up: Cell::new(false),
-            gave_up: Cell::new(false),
+            failed_to_start: Cell::new(false),
             failed: Cell::new(false),
         })
     }
 
-    /// Its name in the network.
+    /// Returns the host name on the simulated network.
     pub fn name(&self) -> String {
         format!("n{}", self.id)
     }
 
-    /// A look into the node, once it runs.
+    /// Returns a handle to the node's internal state, if it is running.
     pub fn probe(&self) -> Option<Probe> {
         self.probe.borrow().clone()
     }
 
-    /// Topics of which this machine may have lost acknowledged records, with its power.
-    pub fn bereft(&self) -> BTreeSet<u64> {
-        self.disks.borrow().iter().flat_map(|disk| disk.bereft()).collect()
+    /// Returns the partitions of which this machine may have lost acknowledged records in a power failure.
+    pub fn possibly_lost(&self) -> BTreeSet<u64> {
+        self.disks.borrow().iter().flat_map(|disk| disk.possibly_lost()).collect()
     }
 
-    /// The disk in use.
+    /// Returns the disk in use.
     pub fn disk(&self) -> Arc<SimDisk> {
         let disks = self.disks.borrow();
         Arc::clone(&disks[disks.len() - 1])
     }
 
-    /// What tells its disk from others.
+    /// Returns the memory address of the disk, which serves as its identity.
     pub fn disk_address(&self) -> usize {
         let disk: Arc<dyn Disk> = self.disk();
         disk::address(&disk)
     }
 
-    /// Was it ever started?
-    pub fn is_known(&self) -> bool {
-        self.turns.get() > 0 || self.up.get()
+    /// Returns true if the node has ever been started.
+    pub fn has_started(&self) -> bool {
+        self.crashes.get() > 0 || self.up.get()
     }
 
     fn dir(&self) -> PathBuf {
-        self.root.join(format!("n{}.{}", self.id, self.turns.get()))
+        self.root.join(format!("n{}.{}", self.id, self.crashes.get()))
     }
 
     fn config(&self) -> Config {
@@ -127,25 +128,25 @@ impl Host {
         }
     }
 
-    /// Whom it asks to be let in. The first start of the first node founds the cluster.
+    /// Returns the addresses for `--join`. They are empty on the first start of node 1, which founds the cluster.
     fn others(&self) -> Vec<String> {
-        let begins = self.id == 1 && self.turns.get() == 0;
+        let begins = self.id == 1 && self.crashes.get() == 0;
         let founders = (1..=FOUNDERS).filter(|id| *id != self.id && !begins);
         founders.map(|id| format!("n{id}:6000")).collect()
     }
 
-    /// The process: runs until it is told to stop, and for ever after does nothing.
+    /// Runs the node until it is stopped or fails, then idles until the host is crashed.
     async fn run(self: Rc<Self>) -> turmoil::Result {
         trace::note(self.name(), "the process starts");
-        self.disk().begin_run();
+        self.disk().begin_incarnation();
         steps::plug_in(self.disk_address(), self.id);
         steps::node(self.id, Step::Start);
-        let machine = Platform { clock: Arc::new(self.clock), disk: self.disk() };
-        let node = match Node::start_on(self.config(), machine).await {
-            Err(error) if self.disk().has_trouble() => {
-                // An operator would mend the disk and start it again: see `Faults`.
-                trace::note(self.name(), format!("the process ends: {error}"));
-                self.gave_up.set(true);
+        let platform = Platform { clock: Arc::new(self.clock), disk: self.disk() };
+        let node = match Node::start_on(self.config(), platform).await {
+            Err(error) if self.disk().has_fault() => {
+                // `Faults` plays the operator, who repairs the disk and restarts the node.
+                trace::note(self.name(), format!("the node failed to start: {error}"));
+                self.failed_to_start.set(true);
                 return std::future::pending().await;
             }
             started => started?,
@@ -154,30 +155,30 @@ impl Host {
         tokio::select! {
             () = self.stopping.notified() => {}
             error = node.failed() => {
-                trace::note(self.name(), format!("the node starts anew: {error}"));
+                trace::note(self.name(), format!("the node failed and will restart: {error}"));
                 self.failed.set(true);
                 return std::future::pending().await;
             }
         }
         node.stop().await;
-        trace::note(self.name(), "the node has stopped in order");
+        trace::note(self.name(), "the node has shut down");
         std::future::pending().await
     }
 
-    /// Plugs it into the network and starts its node for the first time.
+    /// Adds the host to the network and starts its node for the first time.
     pub fn add_to(self: &Rc<Self>, sim: &mut Sim<'_>) {
         self.up.set(true);
         let host = Rc::clone(self);
         sim.host(self.name(), move || Rc::clone(&host).run());
     }
 
-    /// Has the node stop in order. It is up until [`Host::crash`].
+    /// Starts a graceful shutdown. The host counts as up until [`Host::crash`].
     pub fn stop(&self) {
-        trace::note(self.name(), "the node is told to stop");
+        trace::note(self.name(), "shutdown requested");
         self.stopping.notify_one();
     }
 
-    /// Ends the process, or the machine, here and now.
+    /// Crashes the process or the machine immediately.
     pub fn crash(&self, sim: &mut Sim<'_>, loss: Loss) {
         trace::note(
             self.name(),
@@ -194,11 +195,11 @@ impl Host {
         };
         steps::node(self.id, Step::Crash { loss: lost });
         self.up.set(false);
-        self.gave_up.set(false);
+        self.failed_to_start.set(false);
         self.failed.set(false);
         self.probe.replace(None);
         let old = self.dir();
-        self.turns.set(self.turns.get() + 1);
+        self.crashes.set(self.crashes.get() + 1);
         if loss == Loss::Disk {
             self.disks.borrow_mut().push(Arc::new(SimDisk::new(self.id)));
             std::fs::create_dir_all(self.dir()).expect("a directory in memory can be made");
@@ -210,14 +211,14 @@ impl Host {
         std::fs::remove_dir_all(old).expect("files in memory can be removed");
     }
 
-    /// Starts the process again.
+    /// Restarts the process.
     pub fn restart(&self, sim: &mut Sim<'_>) {
         self.up.set(true);
         sim.bounce(self.name());
     }
 }
 
-/// The simulation's network: what takes a message at least and at most.
+/// Builds the simulated network, with message latencies between zero and `slowest`.
 pub fn network(seed: u64, tick: Duration, slowest: Duration) -> Sim<'static> {
     turmoil::Builder::new()
         .rng_seed(seed)

@@ -1,5 +1,5 @@
-//! An administrator who cannot stop: settings of no consequence are changed again and again. Whatever is under way for a topic
-//! must not begin once more because of that.
+//! An admin client that constantly changes a harmless topic config. Such changes must not restart operations in
+//! progress on the topic, or those would never finish.
 
 use std::io;
 use std::rc::Rc;
@@ -13,17 +13,17 @@ use crate::client::Client;
 use crate::frames::frame;
 use crate::load::{Shared, pause};
 
-/// The kind of resource that is a topic.
+/// Kafka's resource type for topics.
 const TOPIC: i8 = 2;
 
 pub async fn run(shared: Rc<Shared>) {
-    // No segment gets so large.
+    // No segment reaches this size, so the setting has no effect.
     for segment_bytes in (1u64 << 30).. {
         if shared.stop.get() {
             return;
         }
         let topic = &shared.topics[shared.any_topic()];
-        // Whether it was done matters to nobody.
+        // Failures do not matter.
         let _ = alter(shared.any_node(), split_partition(&topic.name).0, segment_bytes).await;
         pause(10, 100).await;
     }

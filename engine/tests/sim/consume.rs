@@ -1,4 +1,4 @@
-//! Readers that write down what they were shown.
+//! Readers that record their results in the history.
 
 use std::io;
 use std::rc::Rc;
@@ -11,10 +11,10 @@ use walrus_common::sim::trace;
 
 use crate::checker::Log;
 use crate::client::Client;
-use crate::history::{Answer, Delivery, Fetch, Settled, decode};
+use crate::history::{Delivery, Fetch, FetchResult, FinalState, decode};
 use crate::load::{Shared, Topic, now, pause};
 
-/// Follows the tails of all topics with `FETCH`, now on this node, now on that, and looks back now and then.
+/// Follows all topics with `FETCH` through random nodes, and occasionally rereads older offsets.
 pub async fn read_by_offset(shared: Rc<Shared>, mut round: u64) {
     let mut next = vec![0; shared.topics.len()];
     while !shared.stop.get() {
@@ -22,8 +22,8 @@ pub async fn read_by_offset(shared: Rc<Shared>, mut round: u64) {
             pause(5, 30).await;
             continue;
         };
-        let place = shared.any_topic();
-        let (topic, next) = (&shared.topics[place], &mut next[place]);
+        let topic_index = shared.any_topic();
+        let (topic, next) = (&shared.topics[topic_index], &mut next[topic_index]);
         for _ in 0..8 {
             round += 1;
             let look_back = round.is_multiple_of(4);
@@ -32,7 +32,7 @@ pub async fn read_by_offset(shared: Rc<Shared>, mut round: u64) {
                 topic.error("(fetch failed)");
                 break;
             };
-            if let (Answer::Records { first, records }, false) = (&fetch.answer, look_back) {
+            if let (FetchResult::Records { first, records }, false) = (&fetch.answer, look_back) {
                 *next = (*next).max(first + records.len() as u64);
             }
             topic.history.borrow_mut().fetches.push(fetch);
@@ -45,42 +45,45 @@ pub async fn read_by_offset(shared: Rc<Shared>, mut round: u64) {
 }
 
 async fn fetch_once(client: &mut Client, topic: &str, from: u64, max_records: u64, wait_ms: u64) -> io::Result<Fetch> {
-    let asked_at = now();
+    let sent_at = now();
     let wait_ms = (wait_ms > 0).then_some(wait_ms);
     let request = Request::Fetch { topic, offset: from, max_records, max_bytes: Some(64 << 10), wait_ms };
     let body = client.call(&request).await?;
     let answer = match Reply::parse(&body) {
         Ok(Reply::Payload(payload)) => {
             let fetched = Fetched::parse(payload).map_err(io::Error::other)?;
-            Answer::Records { first: fetched.first_offset(), records: fetched.records.iter().map(decode).collect() }
+            FetchResult::Records {
+                first: fetched.first_offset(),
+                records: fetched.records.iter().map(decode).collect(),
+            }
         }
-        Ok(Reply::Err { code: ErrorCode::OffsetOutOfRange, .. }) => Answer::OutOfRange,
+        Ok(Reply::Err { code: ErrorCode::OffsetOutOfRange, .. }) => FetchResult::OutOfRange,
         _ => return Err(io::ErrorKind::Other.into()),
     };
     trace::event("fetched", &[client.node, from], &body);
-    Ok(Fetch { node: client.node, asked_at, answered_at: now(), from, answer })
+    Ok(Fetch { node: client.node, sent_at, completed_at: now(), from, answer })
 }
 
-/// The only consumer of a group of its own, with `GET`.
-pub async fn read_by_cursor(shared: Rc<Shared>, place: usize) {
+/// Reads one topic with `GET` as the only consumer of its group.
+pub async fn read_by_cursor(shared: Rc<Shared>, topic_index: usize) {
     const GROUP: &str = "g";
-    let topic = &shared.topics[place];
+    let topic = &shared.topics[topic_index];
     while !shared.stop.get() {
         let Ok(mut client) = Client::connect(shared.any_node()).await else {
             pause(5, 30).await;
             continue;
         };
         while !shared.stop.get() {
-            let asked_at = now();
+            let sent_at = now();
             let body = client.call(&Request::Get { topic: &topic.name, group: Some(GROUP) }).await;
-            let (delivery, well) = match body.as_deref().map(Reply::parse) {
+            let (delivery, succeeded) = match body.as_deref().map(Reply::parse) {
                 Ok(Ok(Reply::Payload(record))) => (Some(Delivery::Record(decode(record))), true),
-                Ok(Ok(Reply::Empty)) => (Some(Delivery::Nothing { asked_at }), true),
+                Ok(Ok(Reply::Empty)) => (Some(Delivery::Nothing { sent_at }), true),
                 Ok(Ok(Reply::Err { code, .. })) if code.retry() == Retry::Safe => (None, false),
                 _ => (Some(Delivery::Unknown), false),
             };
             topic.history.borrow_mut().deliveries.entry(GROUP.to_owned()).or_default().extend(delivery);
-            if !well {
+            if !succeeded {
                 break;
             }
             pause(1, 20).await;
@@ -89,7 +92,7 @@ pub async fn read_by_cursor(shared: Rc<Shared>, place: usize) {
     }
 }
 
-/// The whole topic, as one node shows it; tries until it comes to the end.
+/// Reads a whole topic through `node`, retrying until it reaches the end.
 pub async fn read_all(node: u64, topic: &Topic) -> Log {
     let mut log = Log { node, ..Log::default() };
     let mut next = 0;
@@ -99,9 +102,9 @@ pub async fn read_all(node: u64, topic: &Topic) -> Log {
             continue;
         };
         while let Ok(fetch) = fetch_once(&mut client, &topic.name, next, 10_000, 0).await {
-            // Evidence like any other: a node that shows less than was known by now is behind.
+            // Record this fetch too, so that the checker detects a stale read.
             topic.history.borrow_mut().fetches.push(fetch.clone());
-            let Answer::Records { first, records } = fetch.answer else { break };
+            let FetchResult::Records { first, records } = fetch.answer else { break };
             if first > next {
                 log.gaps.push(next..first);
             }
@@ -115,8 +118,8 @@ pub async fn read_all(node: u64, topic: &Topic) -> Log {
     }
 }
 
-/// The id of a topic, and what its `STATE` says when all is over.
-pub async fn settled(node: u64, topic: &str) -> (u64, Settled) {
+/// Returns the partition id and final `STATE` of a topic.
+pub async fn final_state(node: u64, topic: &str) -> (u64, FinalState) {
     loop {
         if let Ok(mut client) = Client::connect(node).await
             && let Ok(body) = client.call(&Request::State { topic }).await
@@ -125,12 +128,12 @@ pub async fn settled(node: u64, topic: &str) -> (u64, Settled) {
             let number = |value: &Value| value.as_u64().expect("a number");
             let cursors = state["cursors"].as_object().expect("groups and positions");
             let lost = state["possible_loss"].as_array().expect("a list");
-            let settled = Settled {
+            let final_state = FinalState {
                 next_offset: number(&state["next_offset"]),
                 cursors: cursors.iter().map(|(group, position)| (group.clone(), number(position))).collect(),
                 lost: lost.iter().map(|loss| number(&loss["from"])..number(&loss["next"])).collect(),
             };
-            return (number(&state["topic_id"]), settled);
+            return (number(&state["topic_id"]), final_state);
         }
         pause(20, 50).await;
     }

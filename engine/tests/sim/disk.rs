@@ -1,8 +1,7 @@
-//! A machine's disk: real files in memory, and what the device would have of them.
+//! A simulated disk: real files in memory, plus a record of what has been fsynced.
 //!
-//! A process that crashes loses nothing of what it wrote. A machine that crashes loses of each segment
-//! file any of the pages that were written and not flushed. Files outside of the segments directory
-//! are flushed with every write (metadata, promises, journal), and their loss is not simulated.
+//! A process crash loses nothing. A power failure loses a random subset of the unsynced pages of each segment file.
+//! Other files (metadata, fences, journal) are fsynced on every write, so their loss is not simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -24,54 +23,53 @@ use walrus_store::format::DATA_START;
 use crate::cluster::FLUSH_INTERVAL_MS;
 
 const PAGE: usize = 4096;
-/// Who has had so much time since the last record has flushed it, and noted that nothing came after it: no crash of the
-/// machine may put that in doubt.
-const AT_REST: Duration = Duration::from_millis(3 * FLUSH_INTERVAL_MS);
+/// After this long without a write, a replica must have been fsynced and have a clean marker. A power failure must then
+/// not make it suspect.
+const CLEAN_AFTER: Duration = Duration::from_millis(3 * FLUSH_INTERVAL_MS);
 
 /// The disk of one machine.
 #[derive(Debug)]
 pub struct SimDisk {
     node: u64,
-    /// How fast it is.
+    /// The latency model.
     pub time: DiskTime,
     state: Mutex<State>,
 }
 
-/// What is wrong with a disk for a while.
+/// A temporary disk fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Trouble {
-    /// Nothing.
+pub enum DiskFault {
     #[default]
     None,
     /// Some reads fail.
     Reads,
     /// All reads fail.
     Unreadable,
-    /// Some writes and flushes fail. What was to be written is lost.
+    /// Some writes and fsyncs fail without storing their data.
     Writes,
-    /// There is no space for more.
+    /// Space reservations fail with `ENOSPC`.
     Full,
-    /// Every write takes long.
+    /// Every write is slow.
     Slow,
-    /// Nothing ends. What was to be written is written later, if the process is still there then.
-    Hangs,
+    /// No I/O completes. Pending writes complete after the fault, if the process is still alive.
+    Stalled,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    trouble: Trouble,
+    fault: DiskFault,
     boots: u64,
-    /// Name of the directory that the present run has; empty for the first one.
+    /// The name of the current incarnation's directory. Empty for the first incarnation.
     dir: OsString,
-    /// By name of segment file: what the device has.
+    /// The durable contents of each segment file, by name.
     flushed: BTreeMap<String, Vec<u8>>,
-    /// By name of segment file: when records were last written to it.
+    /// The time of the last record write to each segment file, by name.
     written: BTreeMap<String, Duration>,
-    /// Since when the disk has been doing what it should for the same process.
-    at_work_since: Duration,
-    /// Topics of which the machine may have lost acknowledged records with its power.
-    bereft: BTreeSet<u64>,
-    /// When the power was lost, until everything has been put in order again.
+    /// The time of the last process start or change of fault.
+    stable_since: Duration,
+    /// Partitions of which the machine may have lost acknowledged records in a power failure.
+    possibly_lost: BTreeSet<u64>,
+    /// The time of the last power failure, until the node has had time to recover from it.
     power_lost: Option<Duration>,
 }
 
@@ -80,16 +78,16 @@ impl SimDisk {
         SimDisk { node, time: DiskTime::default(), state: Mutex::default() }
     }
 
-    /// Copies the data directory as the next run of the process finds it. `power_lost`: after a crash of
-    /// the machine. Whatever the old run still does, it does to the old directory.
+    /// Copies the data directory as the next incarnation will find it, dropping unsynced pages if `power_lost` is set.
+    /// Any remaining I/O of the old incarnation goes to the old directory.
     pub fn carry_over(&self, from: &Path, to: &Path, power_lost: bool) -> io::Result<()> {
         let mut state = self.lock();
         state.boots += u64::from(power_lost);
         state.dir = to.file_name().unwrap_or_default().to_owned();
         if power_lost {
-            state.note_bereft();
-            // Who takes part in a recovery may not have noted that its copy is at rest.
-            state.bereft.extend(fence_check::in_recovery(std::ptr::from_ref(self).addr()));
+            state.record_possible_losses();
+            // A replica that is part of a recovery may not have a clean marker yet.
+            state.possibly_lost.extend(fence_check::in_recovery(std::ptr::from_ref(self).addr()));
             state.power_lost = Some(sim::elapsed());
         }
         copy_dir(from, to, &mut |path, bytes| {
@@ -100,9 +98,9 @@ impl SimDisk {
             survivors(flushed.map_or(&[], Vec::as_slice), &bytes)
         })?;
         if power_lost {
-            // What has survived is on the device.
+            // Everything that survived is now durable.
             state.flushed.clear();
-            // A disk that is new may have none yet.
+            // A new disk may not have this directory yet.
             for entry in fs::read_dir(to.join("segments")).into_iter().flatten() {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
@@ -112,51 +110,51 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Topics of which records may be missing on this disk, since the machine has lost its power.
-    pub fn bereft(&self) -> BTreeSet<u64> {
-        self.lock().bereft.clone()
+    /// Returns the partitions of which this disk may have lost records in a power failure.
+    pub fn possibly_lost(&self) -> BTreeSet<u64> {
+        self.lock().possibly_lost.clone()
     }
 
-    /// A segment of the topic has a leader now. A node puts the next segment on record ahead of time. If it loses its power after
-    /// that, it cannot tell that it never had any of the segment until the leader says so.
-    pub fn note_led(&self, topic: u64) {
+    /// Records that a segment of the partition now has a leader. Nodes persist the next segment ahead of time. After a
+    /// power failure, a node cannot tell that it never had records of that segment until the leader confirms it.
+    pub fn record_led(&self, topic: u64) {
         let mut state = self.lock();
-        let is_up = state.power_lost.is_some_and(|lost| state.at_work_since > lost);
-        if is_up && sim::elapsed().saturating_sub(state.at_work_since) >= AT_REST {
+        let is_up = state.power_lost.is_some_and(|lost| state.stable_since > lost);
+        if is_up && sim::elapsed().saturating_sub(state.stable_since) >= CLEAN_AFTER {
             state.power_lost = None;
         }
         if state.power_lost.is_some() {
-            state.bereft.insert(topic);
+            state.possibly_lost.insert(topic);
         }
     }
 
-    /// From now on, and over restarts, this is wrong.
-    pub fn set_trouble(&self, trouble: Trouble) {
+    /// Sets the current fault, which persists across restarts.
+    pub fn set_fault(&self, fault: DiskFault) {
         let mut state = self.lock();
-        (state.trouble, state.at_work_since) = (trouble, sim::elapsed());
+        (state.fault, state.stable_since) = (fault, sim::elapsed());
         drop(state);
-        self.time.set(match trouble {
-            Trouble::Hangs => Pace::Hanging,
-            Trouble::Slow => Pace::Slow,
+        self.time.set(match fault {
+            DiskFault::Stalled => Pace::Hanging,
+            DiskFault::Slow => Pace::Slow,
             _ => Pace::Usual,
         });
     }
 
-    /// Another process uses it from now on.
-    pub fn begin_run(&self) {
-        self.lock().at_work_since = sim::elapsed();
+    /// Attaches the disk to a new incarnation.
+    pub fn begin_incarnation(&self) {
+        self.lock().stable_since = sim::elapsed();
         self.time.plug_in();
     }
 
-    /// Is anything wrong?
-    pub fn has_trouble(&self) -> bool {
-        self.lock().trouble != Trouble::None
+    /// Returns true if a fault is active.
+    pub fn has_fault(&self) -> bool {
+        self.lock().fault != DiskFault::None
     }
 
-    /// An error now and then, while this is wrong.
-    fn may_fail(&self, trouble: Trouble) -> io::Result<()> {
-        if self.lock().trouble == trouble && random::next().is_multiple_of(3) {
-            trace::note(format!("n{}", self.node), format!("the disk fails: {trouble:?}"));
+    /// Fails one call in three with `EIO` while the given fault is active.
+    fn may_fail(&self, fault: DiskFault) -> io::Result<()> {
+        if self.lock().fault == fault && random::next().is_multiple_of(3) {
+            trace::note(format!("n{}", self.node), format!("the disk fails: {fault:?}"));
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         Ok(())
@@ -167,10 +165,10 @@ impl SimDisk {
     }
 }
 
-/// Of what was written and not flushed, any page may be there or not.
+/// Returns a file's contents after a power failure: each unsynced page survives with probability 1/2.
 fn survivors(flushed: &[u8], written: &[u8]) -> Vec<u8> {
     let mut bytes = flushed.to_vec();
-    // The length is such a thing as well.
+    // An unsynced change of the length may be lost too.
     let length = if random::next().is_multiple_of(2) { written.len() } else { flushed.len() };
     bytes.resize(length, 0);
     for (page, new) in bytes.chunks_mut(PAGE).zip(written.chunks(PAGE)) {
@@ -184,7 +182,7 @@ fn survivors(flushed: &[u8], written: &[u8]) -> Vec<u8> {
 
 fn copy_dir(from: &Path, to: &Path, content: &mut impl FnMut(&Path, Vec<u8>) -> Vec<u8>) -> io::Result<()> {
     fs::create_dir_all(to)?;
-    // In an order that does not depend on the file system.
+    // Sort the names, because directory order is not deterministic.
     let mut names: Vec<_> =
         fs::read_dir(from)?.map(|entry| entry.map(|entry| entry.file_name())).collect::<Result<_, _>>()?;
     names.sort();
@@ -200,18 +198,20 @@ fn copy_dir(from: &Path, to: &Path, content: &mut impl FnMut(&Path, Vec<u8>) -> 
 }
 
 impl State {
-    /// The power is lost.
-    fn note_bereft(&mut self) {
-        // A disk that is in trouble has put nothing in order since.
-        let end = if self.trouble == Trouble::None { sim::elapsed() } else { self.at_work_since };
-        let fresh =
-            self.written.iter().filter(|(_, written)| end.saturating_sub(self.at_work_since.max(**written)) < AT_REST);
-        self.bereft.extend(fresh.filter_map(|(name, _)| u64::from_str_radix(name.split('-').next()?, 16).ok()));
-        self.bereft.extend(replicas::restless_since(end.saturating_sub(AT_REST)));
+    /// Records which partitions may lose records if the power fails now.
+    fn record_possible_losses(&mut self) {
+        // A faulty disk may have written no clean marker since the fault began.
+        let end = if self.fault == DiskFault::None { sim::elapsed() } else { self.stable_since };
+        let fresh = self
+            .written
+            .iter()
+            .filter(|(_, written)| end.saturating_sub(self.stable_since.max(**written)) < CLEAN_AFTER);
+        self.possibly_lost.extend(fresh.filter_map(|(name, _)| u64::from_str_radix(name.split('-').next()?, 16).ok()));
+        self.possibly_lost.extend(replicas::not_led_since(end.saturating_sub(CLEAN_AFTER)));
     }
 
-    /// The name of an open file; `None` if it is of a run that has crashed: what that still flushes while it is being
-    /// ended never reaches the device.
+    /// Returns the name of an open file, or `None` if it belongs to a crashed incarnation, whose late fsyncs must have
+    /// no effect.
     fn name_of(&self, file: &File) -> io::Result<Option<String>> {
         let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         let is_current = self.dir.is_empty() || path.components().any(|part| part.as_os_str() == self.dir);
@@ -223,7 +223,7 @@ impl Disk for SimDisk {
     fn write(&self, file: &File, position: u64, pieces: &mut [IoSlice<'_>], synced: bool) -> io::Result<()> {
         let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
         trace::event("write", &[self.node, position, u64::from(synced)], &bytes);
-        self.may_fail(Trouble::Writes)?;
+        self.may_fail(DiskFault::Writes)?;
         file.write_all_at(&bytes, position)?;
         let mut state = self.lock();
         let Some(name) = state.name_of(file)? else { return Ok(()) };
@@ -241,7 +241,7 @@ impl Disk for SimDisk {
 
     fn flush(&self, file: &File) -> io::Result<()> {
         trace::event("flush", &[self.node], &[]);
-        self.may_fail(Trouble::Writes)?;
+        self.may_fail(DiskFault::Writes)?;
         let mut bytes = vec![0; file.metadata()?.len() as usize];
         file.read_exact_at(&mut bytes, 0)?;
         let mut state = self.lock();
@@ -252,7 +252,7 @@ impl Disk for SimDisk {
     }
 
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
-        if self.lock().trouble == Trouble::Full {
+        if self.lock().fault == DiskFault::Full {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         RealDisk.reserve(file, position, length)
@@ -261,8 +261,8 @@ impl Disk for SimDisk {
     fn start_writeback(&self, _file: &File, _position: u64, _length: u64) {}
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.may_fail(Trouble::Reads)?;
-        if self.lock().trouble == Trouble::Unreadable {
+        self.may_fail(DiskFault::Reads)?;
+        if self.lock().fault == DiskFault::Unreadable {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         RealDisk.read(file, position, buffer)

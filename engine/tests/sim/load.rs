@@ -1,4 +1,4 @@
-//! What clients do while things go wrong: they work on all topics through all nodes, and write everything down.
+//! The client workload. It uses all topics through all nodes and records a history.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -14,59 +14,59 @@ use walrus_common::types::{Durability, split_partition};
 
 use crate::checker::Log;
 use crate::client::Client;
-use crate::consume::{read_all, read_by_cursor, read_by_offset, settled};
+use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
 use crate::history::{History, Nanos, Outcome};
 use crate::produce::{append, put};
-use crate::{configure, numbered};
+use crate::{configure, idempotent_producer};
 
 const PRODUCERS: u32 = 3;
-/// The one that numbers its batches.
-pub const NUMBERED: u32 = PRODUCERS + 2;
+/// The id of the idempotent producer.
+pub const IDEMPOTENT_PRODUCER: u32 = PRODUCERS + 2;
 const READERS: u64 = 2;
 
-/// A topic, and everything that happened to it.
+/// A topic and its history.
 #[derive(Debug)]
 pub struct Topic {
     pub name: String,
     pub durability: Durability,
     pub segment_entries: u64,
-    /// Nobody writes to it any more.
-    pub rests: Cell<bool>,
-    /// Its id, once all is over.
+    /// True once producers have stopped choosing this topic.
+    pub is_idle: Cell<bool>,
+    /// The partition id, which is set at the end of the run.
     pub id: Cell<u64>,
     pub history: RefCell<History>,
-    /// What each node shows when all is over.
+    /// The final contents, as read through each node.
     pub logs: RefCell<Vec<Log>>,
 }
 
 impl Topic {
     pub fn new(number: usize, durability: Durability, segment_entries: u64) -> Self {
-        let (rests, id, history, logs) = Default::default();
-        // Every other one is a partition of a topic that has two.
+        let (is_idle, id, history, logs) = Default::default();
+        // Every second one is partition 1 of a topic with two partitions.
         let name = if number.is_multiple_of(2) { format!("t{number}/1") } else { format!("t{number}") };
-        Topic { name, durability, segment_entries, rests, id, history, logs }
+        Topic { name, durability, segment_entries, is_idle, id, history, logs }
     }
 
-    /// A client was told this, or lost its connection.
+    /// Counts an error reply or a lost connection.
     pub fn error(&self, code: &str) {
         *self.history.borrow_mut().errors.entry(code.to_owned()).or_default() += 1;
     }
 }
 
-/// What the clients and the driver share.
+/// State shared between the clients and the driver of the run.
 pub struct Shared {
     pub topics: Vec<Topic>,
-    /// Nodes that have ever been started: 1 to this.
+    /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
-    /// The node that is to leave, until it has left.
+    /// The node being decommissioned, until it has been removed.
     pub leaving: Cell<Option<u64>>,
-    /// Clients still at work.
+    /// Number of clients that are still running.
     pub working: Cell<usize>,
-    /// No new requests.
+    /// Tells the clients to stop sending requests.
     pub stop: Cell<bool>,
-    /// Everything is well again: read all topics on every node.
+    /// Starts the final read of all topics through every node.
     pub read_all: Cell<bool>,
-    /// That is done.
+    /// Set when the final read has finished.
     pub all_read: Cell<bool>,
 }
 
@@ -76,7 +76,7 @@ impl Shared {
         Shared { topics, nodes: Cell::new(nodes), leaving, working, stop, read_all, all_read }
     }
 
-    /// Records that were acknowledged and records that were sent, in all topics.
+    /// Returns the numbers of acknowledged and of sent records, across all topics.
     pub fn acked_and_sent(&self) -> (usize, usize) {
         let histories = self.topics.iter().map(|topic| topic.history.borrow());
         histories.fold((0, 0), |(acked, sent), history| (acked + history.acked(), sent + history.sent.len()))
@@ -86,13 +86,13 @@ impl Shared {
         1 + random::next() % self.nodes.get()
     }
 
-    /// The place of a topic that still takes records. (The first one always does.)
+    /// Returns the index of a random topic that is not idle. The first topic is never idle.
     pub fn any_busy_topic(&self) -> usize {
-        let place = self.any_topic();
-        if self.topics[place].rests.get() { 0 } else { place }
+        let topic_index = self.any_topic();
+        if self.topics[topic_index].is_idle.get() { 0 } else { topic_index }
     }
 
-    /// The place of a topic.
+    /// Returns the index of a random topic.
     pub fn any_topic(&self) -> usize {
         (random::next() % self.topics.len() as u64) as usize
     }
@@ -106,15 +106,15 @@ pub async fn pause(from_ms: u64, to_ms: u64) {
     sleep(Duration::from_millis(from_ms + random::next() % (to_ms - from_ms))).await;
 }
 
-/// The outcome that an `ERR` code promises.
+/// Returns what an error code implies about the write.
 pub fn outcome_of(code: ErrorCode) -> Outcome {
     match code.retry() {
         Retry::MayRepeat => Outcome::Unknown,
-        Retry::Safe | Retry::Useless => Outcome::Refused,
+        Retry::Safe | Retry::Useless => Outcome::Rejected,
     }
 }
 
-/// Registers the topics, works until it is told to stop, and reads everything at the end.
+/// Creates the topics, runs the clients until they are stopped, and then reads all topics.
 pub async fn run(shared: Rc<Shared>) {
     for topic in &shared.topics {
         while !register(shared.any_node(), topic).await.unwrap_or(false) {
@@ -122,14 +122,14 @@ pub async fn run(shared: Rc<Shared>) {
         }
         trace::note(
             "clients",
-            format!("{}: {:?}, {} records a segment", topic.name, topic.durability, topic.segment_entries),
+            format!("{}: {:?}, {} records per segment", topic.name, topic.durability, topic.segment_entries),
         );
     }
     for producer in 1..=PRODUCERS {
         work(&shared, put(Rc::clone(&shared), producer));
     }
     work(&shared, append(Rc::clone(&shared), PRODUCERS + 1));
-    work(&shared, numbered::produce(Rc::clone(&shared), NUMBERED));
+    work(&shared, idempotent_producer::produce(Rc::clone(&shared), IDEMPOTENT_PRODUCER));
     work(&shared, configure::run(Rc::clone(&shared)));
     for reader in 0..READERS {
         work(&shared, read_by_offset(Rc::clone(&shared), reader));
@@ -138,8 +138,8 @@ pub async fn run(shared: Rc<Shared>) {
         work(&shared, read_by_cursor(Rc::clone(&shared), topic));
     }
     while !shared.read_all.get() {
-        // The cluster may have other worries: it is told again.
-        let _ = tell_to_leave(&shared).await;
+        // The request may fail during a fault. It is repeated until the node has left.
+        let _ = request_leave(&shared).await;
         pause(20, 30).await;
     }
     for topic in &shared.topics {
@@ -149,9 +149,9 @@ pub async fn run(shared: Rc<Shared>) {
             trace::note("clients", format!("node {node} has {records} records of {}, {gaps} gaps", topic.name));
             topic.logs.borrow_mut().push(log);
         }
-        let (id, settled) = settled(shared.any_node(), &topic.name).await;
+        let (id, final_state) = final_state(shared.any_node(), &topic.name).await;
         topic.id.set(id);
-        topic.history.borrow_mut().settled = settled;
+        topic.history.borrow_mut().final_state = final_state;
     }
     shared.all_read.set(true);
 }
@@ -165,10 +165,10 @@ fn work(shared: &Rc<Shared>, task: impl Future<Output = ()> + 'static) {
     });
 }
 
-async fn tell_to_leave(shared: &Shared) -> io::Result<()> {
+async fn request_leave(shared: &Shared) -> io::Result<()> {
     if shared.leaving.get().is_some() {
         let mut client = Client::connect(shared.any_node()).await?;
-        // It may have left meanwhile, and be back as another one.
+        // Check again: the node may have left and rejoined while we were connecting.
         if let Some(node_id) = shared.leaving.get() {
             client.call(&Request::Leave { node_id, lost: false }).await?;
         }

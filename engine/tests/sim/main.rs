@@ -1,15 +1,15 @@
-//! The deterministic simulation: three real nodes on one thread, on a simulated network, clock and
-//! disk, under random crashes, partitions and delays, with a checker of everything that clients saw.
+//! Deterministic simulation. Three or four real nodes run on one thread with a simulated network, clock and disk, under
+//! random crashes, partitions and delays. A checker verifies everything that clients observed.
 //!
-//! One seed is one run, in a process of its own: no state of an earlier run can leak into it.
+//! Each seed runs in its own process, so that no state leaks between runs.
 //!
 //! ```text
-//! sim                         50 seeds, two of them twice, and the three bugs that are found most quickly
-//! sim --bugs                  every bug that must be found
-//! sim --seeds 1000            more of them        (--first 7: not from 0 on)
-//! sim --seed 42 [--trace]     one, here and now   (--trace: everything that happens)
-//! sim --bug NAME --seeds 20   with a bug switched on, until it is found
-//! sim --steps DIR --seeds 20  what `make trace-check` compares with the specification
+//! sim                         50 seeds, a determinism check, and three injected bugs that are quick to find
+//! sim --bugs                  check that every injected bug is found
+//! sim --seeds 1000            run 1000 seeds (--first 7 starts at seed 7)
+//! sim --seed 42 [--trace]     run one seed in this process (--trace prints every event)
+//! sim --bug NAME --seeds 20   enable an injected bug and run seeds until it is found
+//! sim --steps DIR --seeds 20  write the traces that `make trace-check` validates against the specification
 //! ```
 
 #[path = "../cluster/support/checker.rs"]
@@ -29,8 +29,8 @@ mod frames;
 #[path = "../cluster/support/history.rs"]
 #[allow(dead_code, reason = "the real clusters' tests use more of it")]
 mod history;
+mod idempotent_producer;
 mod load;
-mod numbered;
 mod produce;
 mod run;
 mod seeds;
@@ -40,19 +40,19 @@ use std::process::ExitCode;
 
 use walrus_common::injected_bugs;
 
-/// What the command line asks for.
+/// Command line options.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Run this one here.
+    /// Run only this seed, in this process.
     seed: Option<u64>,
-    /// Run so many, from `first` on, each in a process of its own.
+    /// Run this many seeds, starting at `first`, each in its own process.
     seeds: Option<u64>,
     first: u64,
     bug: Option<String>,
-    /// Look for all bugs, one after the other.
+    /// Search for every injected bug in turn.
     bugs: bool,
     trace: bool,
-    /// Write the protocol's steps there: a file a seed.
+    /// The directory for protocol traces, one file per seed.
     steps: Option<PathBuf>,
 }
 
@@ -61,8 +61,8 @@ impl Options {
         let mut options = Options::default();
         let mut args = std::env::args().skip(1);
         while let Some(arg) = args.next() {
-            let mut value = || args.next().ok_or_else(|| format!("{arg} wants a value"));
-            let number = |text: String| text.parse().map_err(|_| format!("{text} is no number"));
+            let mut value = || args.next().ok_or_else(|| format!("{arg} requires a value"));
+            let number = |text: String| text.parse().map_err(|_| format!("{text} is not a number"));
             match arg.as_str() {
                 "--seed" => options.seed = Some(number(value()?)?),
                 "--seeds" => options.seeds = Some(number(value()?)?),
@@ -71,7 +71,7 @@ impl Options {
                 "--bugs" => options.bugs = true,
                 "--trace" => options.trace = true,
                 "--steps" => options.steps = Some(value()?.into()),
-                // `cargo test` hands its own arguments to every test.
+                // `cargo test` passes its own arguments to every test binary.
                 _ => {}
             }
         }
@@ -79,7 +79,7 @@ impl Options {
             && !injected_bugs::ALL.iter().any(|(known, _)| known == name)
         {
             let names: Vec<&str> = injected_bugs::ALL.iter().map(|(name, _)| *name).collect();
-            return Err(format!("there is no bug {name}; there are {}", names.join(", ")));
+            return Err(format!("unknown bug {name}; choose one of: {}", names.join(", ")));
         }
         Ok(options)
     }
@@ -93,12 +93,12 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let well = match (options.seed, options.seeds, &options.bug) {
+    let succeeded = match (options.seed, options.seeds, &options.bug) {
         (Some(seed), _, _) => run::one(seed, &options),
         (None, Some(seeds), Some(bug)) => seeds::find_bug(bug, options.first..options.first + seeds),
         (None, Some(seeds), None) => seeds::run_all(options.first..options.first + seeds, options.steps.as_deref()),
         (None, None, _) if options.bugs => seeds::find_all_bugs(),
         (None, None, _) => seeds::test(),
     };
-    if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,4 +1,4 @@
-//! Producers that write down what they sent and what they were told.
+//! Text protocol producers that record each write and its outcome in the history.
 
 use std::io;
 use std::rc::Rc;
@@ -12,10 +12,10 @@ use crate::client::Client;
 use crate::history::{Id, Outcome, Sent, encode};
 use crate::load::{Shared, Topic, now, outcome_of, pause};
 
-/// Records of one `APPEND`.
+/// Records per `APPEND`.
 const APPEND_RECORDS: u64 = 3;
 
-/// A producer of `PUT`s, some at a time, to any topics.
+/// Sends bursts of pipelined `PUT`s to random topics.
 pub async fn put(shared: Rc<Shared>, number: u32) {
     let mut producer = Producer { shared, number, sequence: 0, connection: 0 };
     while !producer.shared.stop.get() {
@@ -42,8 +42,8 @@ impl Producer {
             let burst = 1 + random::next() % 6;
             let mut frames = Vec::new();
             let sent: Vec<(usize, usize)> = (0..burst).map(|_| self.next_record(&mut frames)).collect();
-            let well = self.send_and_settle(&mut client, &frames, &sent).await?;
-            if !well || random::next().is_multiple_of(16) {
+            let succeeded = self.send_and_record(&mut client, &frames, &sent).await?;
+            if !succeeded || random::next().is_multiple_of(16) {
                 return Ok(());
             }
             pause(5, 60).await;
@@ -51,22 +51,23 @@ impl Producer {
         Ok(())
     }
 
-    /// Adds the next record's frame; returns its topic, and its place in that topic's history.
+    /// Appends the next record's frame to `frames`. Returns the index of its topic and its index in that topic's
+    /// history.
     fn next_record(&mut self, frames: &mut Vec<u8>) -> (usize, usize) {
-        let place = self.shared.any_busy_topic();
-        let topic = &self.shared.topics[place];
+        let topic_index = self.shared.any_busy_topic();
+        let topic = &self.shared.topics[topic_index];
         let id = Id { producer: self.number, sequence: self.sequence };
         self.sequence += 1;
         Request::Put { topic: &topic.name, payload: &encode(id) }.encode(frames);
-        let (connection, asked_at) = (self.connection, now());
+        let (connection, sent_at) = (self.connection, now());
         let mut history = topic.history.borrow_mut();
-        history.sent.push(Sent { id, connection, asked_at, answered_at: asked_at, outcome: Outcome::Unknown });
-        (place, history.sent.len() - 1)
+        history.sent.push(Sent { id, connection, sent_at, completed_at: sent_at, outcome: Outcome::Unknown });
+        (topic_index, history.sent.len() - 1)
     }
 
-    /// False: something was refused, and another node may do better.
-    async fn send_and_settle(&self, client: &mut Client, frames: &[u8], sent: &[(usize, usize)]) -> io::Result<bool> {
-        let mut well = true;
+    /// Sends the frames and records the outcomes. Returns false if any reply was an error.
+    async fn send_and_record(&self, client: &mut Client, frames: &[u8], sent: &[(usize, usize)]) -> io::Result<bool> {
+        let mut succeeded = true;
         client.send(frames).await?;
         for (topic, index) in sent {
             let body = client.reply().await?;
@@ -75,29 +76,29 @@ impl Producer {
                 Ok(Reply::Ok) => Outcome::Acked(None),
                 Ok(Reply::Err { code, .. }) => {
                     topic.error(code.name());
-                    well = false;
+                    succeeded = false;
                     outcome_of(code)
                 }
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             };
             let sent = &mut topic.history.borrow_mut().sent[*index];
-            (sent.answered_at, sent.outcome) = (now(), outcome);
+            (sent.completed_at, sent.outcome) = (now(), outcome);
             trace::event("reply", &[u64::from(self.number), sent.id.sequence, client.node], &body);
         }
-        Ok(well)
+        Ok(succeeded)
     }
 }
 
-/// A producer that sends one `APPEND` after the other, each to any topic.
+/// Sends one `APPEND` at a time, each to a random topic.
 pub async fn append(shared: Rc<Shared>, producer: u32) {
     let (mut sequence, mut connection) = (0, 0);
     while !shared.stop.get() {
         connection += 1;
         if let Ok(mut client) = Client::connect(shared.any_node()).await {
-            let mut well = true;
-            while well && !shared.stop.get() {
+            let mut succeeded = true;
+            while succeeded && !shared.stop.get() {
                 let topic = &shared.topics[shared.any_busy_topic()];
-                well = append_once(topic, &mut client, Id { producer, sequence }, connection).await;
+                succeeded = append_once(topic, &mut client, Id { producer, sequence }, connection).await;
                 sequence += APPEND_RECORDS;
                 pause(10, 80).await;
             }
@@ -106,38 +107,38 @@ pub async fn append(shared: Rc<Shared>, producer: u32) {
     }
 }
 
-/// Sends one batch. `false`: go to another node.
+/// Sends one batch. Returns false if the producer should move to another node.
 async fn append_once(topic: &Topic, client: &mut Client, first: Id, connection: u32) -> bool {
     let ids = (first.sequence..first.sequence + APPEND_RECORDS).map(|sequence| Id { sequence, ..first });
     let mut list = Vec::new();
     ids.clone().for_each(|id| put_record(&mut list, &encode(id)));
     let records = Records::parse(&list).expect("these are records");
-    let asked_at = now();
+    let sent_at = now();
     let index = topic.history.borrow().sent.len();
     for id in ids {
-        let sent = Sent { id, connection, asked_at, answered_at: asked_at, outcome: Outcome::Unknown };
+        let sent = Sent { id, connection, sent_at, completed_at: sent_at, outcome: Outcome::Unknown };
         topic.history.borrow_mut().sent.push(sent);
     }
     let body = client.call(&Request::Append { topic: &topic.name, records }).await;
-    let settle = |outcome: &dyn Fn(u64) -> Outcome| {
+    let record_outcome = |outcome: &dyn Fn(u64) -> Outcome| {
         let mut history = topic.history.borrow_mut();
         for (offset, sent) in (0..APPEND_RECORDS).zip(&mut history.sent[index..]) {
-            (sent.answered_at, sent.outcome) = (now(), outcome(offset));
+            (sent.completed_at, sent.outcome) = (now(), outcome(offset));
         }
     };
     match body.as_deref().map(Reply::parse) {
         Ok(Ok(Reply::Payload(payload))) => {
             let appended = Appended::parse(payload).expect("the reply to an APPEND has its numbers");
-            settle(&|offset| Outcome::Acked(Some(appended.first_offset + offset)));
+            record_outcome(&|offset| Outcome::Acked(Some(appended.first_offset + offset)));
             true
         }
         Ok(Ok(Reply::Err { code, .. })) => {
-            settle(&|_| outcome_of(code));
+            record_outcome(&|_| outcome_of(code));
             topic.error(code.name());
             false
         }
         _ => {
-            settle(&|_| Outcome::Unknown);
+            record_outcome(&|_| Outcome::Unknown);
             topic.error("(connection lost)");
             false
         }

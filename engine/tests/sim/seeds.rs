@@ -1,4 +1,4 @@
-//! Many seeds, each in a process of its own.
+//! Runs many seeds, each in its own process.
 
 use std::ops::Range;
 use std::path::Path;
@@ -9,12 +9,12 @@ use std::time::Instant;
 
 use walrus_common::injected_bugs;
 
-/// Seeds of a plain `cargo test`.
+/// Number of seeds in a plain `cargo test`.
 const TEST_SEEDS: u64 = 50;
-/// Within so many seeds each bug has to be found. (Most are found by one of the first twenty.)
+/// Every injected bug must be found within this many seeds. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
-/// Bugs that are found at once: a plain `cargo test` looks whether the simulation can fail at all.
-const QUICK_BUGS: [&str; 3] = ["acked-by-one", "producers-forgotten", "seal-at-one-committed-tail"];
+/// Injected bugs that are quick to find. A plain `cargo test` uses them to check that the simulation can fail at all.
+const QUICK_BUGS: [&str; 3] = ["acked-by-one", "producers-forgotten", "seal-at-one-high-watermark"];
 
 fn command(seed: u64) -> Command {
     let program = std::env::current_exe().expect("a running program has a path");
@@ -41,7 +41,7 @@ fn text(output: &Output) -> String {
     format!("{out}{err}{end}")
 }
 
-/// Runs seeds, as many at a time as there are processors, until `each` says that it is enough.
+/// Runs seeds on all processors until `each` returns false.
 fn in_parallel(seeds: Range<u64>, bug: Option<&str>, steps: Option<&Path>, each: impl Fn(u64, Output) -> bool + Sync) {
     let next = AtomicU64::new(seeds.start);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -62,41 +62,41 @@ fn in_parallel(seeds: Range<u64>, bug: Option<&str>, steps: Option<&Path>, each:
     });
 }
 
-/// Runs all of them; false if one broke a promise. `steps`: where to write the protocol's steps.
+/// Runs all `seeds` and returns false if any fails. `steps` is the directory for protocol traces.
 pub fn run_all(seeds: Range<u64>, steps: Option<&Path>) -> bool {
     let began = Instant::now();
     let failed = Mutex::new(Vec::new());
     in_parallel(seeds.clone(), None, steps, |seed, output| {
         if !output.status.success() {
             println!("seed {seed}:\n{}", text(&output));
-            failed.lock().expect("nobody panics here").push(seed);
+            failed.lock().expect("the mutex is not poisoned").push(seed);
         }
         true
     });
-    let failed = failed.into_inner().expect("nobody panics here");
+    let failed = failed.into_inner().expect("the mutex is not poisoned");
     let (count, seconds) = (seeds.end - seeds.start, began.elapsed().as_secs_f64());
-    println!("simulation: {count} seeds in {seconds:.1} s, {:.0} a minute", count as f64 / seconds * 60.0);
+    println!("simulation: {count} seeds in {seconds:.1} s, {:.0} per minute", count as f64 / seconds * 60.0);
     if !failed.is_empty() {
-        println!("simulation: {} of them BROKEN: {failed:?}", failed.len());
+        println!("simulation: {} of them FAILED: {failed:?}", failed.len());
     }
     failed.is_empty()
 }
 
-/// Runs seeds with a bug switched on until it is found; false if it is not.
+/// Runs seeds with an injected bug until one detects it. Returns false if none does.
 pub fn find_bug(bug: &str, seeds: Range<u64>) -> bool {
     let found = Mutex::new(None::<(u64, String)>);
     in_parallel(seeds.clone(), Some(bug), None, |seed, output| {
-        // A machine without memory, or a false alarm, is no find.
+        // A failure counts only if the seed passes without the bug, which rules out false alarms and a lack of memory.
         if output.status.success() || !run(seed, None, None).status.success() {
             return true;
         }
-        let mut found = found.lock().expect("nobody panics here");
+        let mut found = found.lock().expect("the mutex is not poisoned");
         if found.as_ref().is_none_or(|(first, _)| seed < *first) {
             *found = Some((seed, text(&output)));
         }
         false
     });
-    let found = found.into_inner().expect("nobody panics here");
+    let found = found.into_inner().expect("the mutex is not poisoned");
     let Some((seed, text)) = found else {
         println!("bug {bug}: NOT found by seeds {seeds:?}");
         return false;
@@ -107,26 +107,26 @@ pub fn find_bug(bug: &str, seeds: Range<u64>) -> bool {
     true
 }
 
-/// The same seed twice is the same run, also if somebody wants to see all of it.
+/// Returns true if two runs of `seed`, one of them with `--trace`, produce the same trace hash.
 fn is_deterministic(seed: u64) -> bool {
     let shown = command(seed).arg("--trace").output().expect("this program can be started");
     let (one, other) = (text(&run(seed, None, None)), text(&shown));
     let same = one.lines().last() == other.lines().last();
     if !same {
-        println!("seed {seed} is not the same run twice:\n{:?}\n{:?}", one.lines().last(), other.lines().last());
+        println!("seed {seed} is not deterministic:\n{:?}\n{:?}", one.lines().last(), other.lines().last());
     }
     same
 }
 
-/// What a plain `cargo test` does.
+/// Runs the checks of a plain `cargo test`.
 pub fn test() -> bool {
     let deterministic = (0..2).all(is_deterministic);
-    let well = run_all(0..TEST_SEEDS, None);
+    let succeeded = run_all(0..TEST_SEEDS, None);
     let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0..BUG_SEEDS));
-    deterministic && well && found
+    deterministic && succeeded && found
 }
 
-/// Hunts every bug; false if one is not found.
+/// Searches for every injected bug. Returns false if any is missed.
 pub fn find_all_bugs() -> bool {
     let missed = injected_bugs::ALL.iter().filter(|(name, _)| !find_bug(name, 0..BUG_SEEDS)).count();
     println!("simulation: {} of {} bugs found", injected_bugs::ALL.len() - missed, injected_bugs::ALL.len());

@@ -1,4 +1,4 @@
-//! A real broker in a process of its own, for tests of what users run.
+//! Runs the `walrus` binary as a child process, for end-to-end tests.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -6,22 +6,22 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-/// A running `walrus` on a free port and a temporary directory; killed when it is dropped.
+/// A running `walrus` with a free port and a temporary directory. Dropping it kills the process.
 pub struct Broker {
     process: Child,
     addr: String,
     log: Receiver<String>,
-    // Removed after the process is gone: fields are dropped after `drop`.
+    // Fields are dropped after `drop` has run, so the directory outlives the process.
     _data_dir: tempfile::TempDir,
 }
 
 impl Broker {
-    /// Starts one, and returns when it is ready.
+    /// Starts a broker and waits until it is ready.
     pub fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// The same with more arguments.
+    /// Like [`Broker::start`], with additional command line arguments.
     pub fn start_with(arguments: &[&str]) -> Self {
         let data_dir = tempfile::tempdir().expect("a temporary directory");
         let mut process = Command::new(env!("CARGO_BIN_EXE_walrus"))
@@ -41,7 +41,7 @@ impl Broker {
                 break rest.split_whitespace().next().expect("an address").to_owned();
             }
         };
-        // A full pipe would stop the broker.
+        // Keep draining the log, because a full pipe would block the broker.
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || log.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
         Broker { process, addr, log: lines, _data_dir: data_dir }
@@ -54,7 +54,7 @@ impl Broker {
         lines.find(|line| line.contains(text)).unwrap_or_else(|| panic!("`{text}` was not logged"))
     }
 
-    /// `host:port` for clients.
+    /// Returns the client address as `host:port`.
     pub fn addr(&self) -> &str {
         &self.addr
     }

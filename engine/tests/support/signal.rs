@@ -1,16 +1,20 @@
-//! Signals to processes that a test has started.
+//! Sends signals to child processes.
 
 use std::process::Child;
 
-/// Sends it. After SIGSTOP this returns once all threads stand still: until then one could still answer.
+/// Sends `signal`. For SIGSTOP, waits until all threads have stopped, because until then one could still respond.
 pub fn send(child: &Child, signal: i32) {
     let pid = child.id();
-    // SAFETY: whoever holds the child has not waited for it, so its id is its own.
-    assert_eq!(unsafe { libc::kill(pid.cast_signed(), signal) }, 0, "process {pid} takes a signal");
+    // SAFETY: the child has not been reaped, so its process id has not been reused.
+    assert_eq!(unsafe { libc::kill(pid.cast_signed(), signal) }, 0, "failed to signal process {pid}");
     if signal == libc::SIGSTOP {
         // SAFETY: all zeros are a value of this plain C structure.
         let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
-        // SAFETY: `info` has room for what the call fills in; it reports a stop only, and reaps nothing.
-        assert_eq!(unsafe { libc::waitid(libc::P_PID, pid, &raw mut info, libc::WSTOPPED) }, 0, "{pid} stops");
+        // SAFETY: `info` is valid for writes. `WSTOPPED` only reports a stop and does not reap the child.
+        assert_eq!(
+            unsafe { libc::waitid(libc::P_PID, pid, &raw mut info, libc::WSTOPPED) },
+            0,
+            "failed to wait for {pid} to stop"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Loaded into a process before the C library, and compiled by `wall_clock.rs`: the wall clock shows so many seconds
-//! more as the machine's file says at that moment. All other clocks are the system's.
+//! An `LD_PRELOAD` library, compiled at run time by `mod.rs`. It shifts `CLOCK_REALTIME` by the number of seconds
+//! currently stored in the file named by `MACHINE_CLOCK`. Other clocks are unchanged.
 
 use std::ffi::{c_char, c_int, c_long, c_void};
 use std::fs::File;
@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
 const CLOCK_REALTIME: c_int = 0;
-/// `RTLD_NEXT`: the library that would have been asked without this one.
+/// `RTLD_NEXT`: resolves a symbol in the next library, which is libc.
 const NEXT: *mut c_void = std::ptr::without_provenance_mut(usize::MAX);
 
 #[repr(C)]
@@ -23,16 +23,16 @@ unsafe extern "C" {
 }
 
 /// # Safety
-/// As the function of the C library.
+/// The same requirements as for libc's `clock_gettime`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Time) -> c_int {
     static SYSTEM: OnceLock<ClockGettime> = OnceLock::new();
     // SAFETY: the C library has this function, of this type.
     let system = SYSTEM.get_or_init(|| unsafe { std::mem::transmute(dlsym(NEXT, c"clock_gettime".as_ptr())) });
-    // SAFETY: the caller has promised what it asks for.
+    // SAFETY: the caller meets the requirements of `clock_gettime`.
     let result = unsafe { system(clock, time) };
     if clock == CLOCK_REALTIME && result == 0 {
-        // SAFETY: it was written just now.
+        // SAFETY: the successful call has just initialized `*time`.
         unsafe { (*time).seconds += seconds_ahead() };
     }
     result

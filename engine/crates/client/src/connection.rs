@@ -1,4 +1,4 @@
-//! One TCP connection: connecting with messages that help, frames in, bytes out.
+//! One TCP connection to a broker: connecting, failing over, writing requests and reading frames.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -14,10 +14,10 @@ use crate::protocol::{ErrorCode, Reply, Request};
 use crate::read_buffer::ReadBuffer;
 use crate::socket::{Interest, wait_until_ready};
 
-/// Largest reply that a client takes. Memory grows only as bytes arrive.
+/// Maximum size of a reply. The buffer grows only as bytes arrive.
 const MAX_REPLY_BYTES: usize = 1 << 30;
 
-/// How a client connects and how long it waits.
+/// The broker address and timeouts of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientConfig {
     /// `host:port` of any node, or of several nodes separated by commas. Default `127.0.0.1:9091`.
@@ -25,9 +25,9 @@ pub struct ClientConfig {
     /// With several nodes, each new connection goes to the first one that is ready. `Client` and `Reader` reconnect
     /// after `NotReady` or `Timeout`, so a retried request leaves a node that is cut off from its cluster.
     pub addr: String,
-    /// Longest wait for the connection. Default 5 s.
+    /// Timeout for connecting. Default 5 s.
     pub connect_timeout: Duration,
-    /// Longest wait for a reply, or for the broker to take bytes. Default 30 s.
+    /// Timeout for sending a request, and for receiving its reply. Default 30 s.
     pub request_timeout: Duration,
 }
 
@@ -38,7 +38,7 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
-    /// The defaults, with this address.
+    /// Creates a configuration with this address and the default timeouts.
     pub fn new(addr: impl Into<String>) -> Self {
         ClientConfig {
             addr: addr.into(),
@@ -58,13 +58,13 @@ impl ClientConfig {
     }
 }
 
-/// The end of a wait that begins now. [`Duration::MAX`] means for ever: a year, so that the sum is a time.
+/// Returns the deadline for a timeout that starts now. Caps it at a year, so that [`Duration::MAX`] does not overflow.
 pub(crate) fn deadline(timeout: Duration) -> Instant {
     const YEAR: Duration = Duration::from_hours(365 * 24);
     Instant::now() + timeout.min(YEAR)
 }
 
-/// The socket, non-blocking, with waiting of our own: so a sender can read while it cannot write.
+/// A non-blocking socket with explicit waits, so that a sender can read replies while its writes are blocked.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
@@ -106,13 +106,13 @@ impl Connection {
         Ok(Connection { stream, addr: config.addr.clone() })
     }
 
-    /// A second handle to the same socket.
+    /// Returns a second handle to the same socket.
     pub(crate) fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.try_clone().map_err(|source| self.io(source))?;
         Ok(Connection { stream, addr: self.addr.clone() })
     }
 
-    /// Writes what the socket takes now; 0 means that it is full.
+    /// Writes without blocking and returns the number of bytes written, which is 0 if the socket is full.
     pub(crate) fn try_write(&mut self, pieces: &[IoSlice<'_>]) -> Result<usize, ClientError> {
         loop {
             match self.stream.write_vectored(pieces) {
@@ -124,7 +124,7 @@ impl Connection {
         }
     }
 
-    /// Reads what is there into `buffer`; `false` means that nothing was.
+    /// Reads into `buffer` without blocking. Returns false if no data was available.
     pub(crate) fn try_read(&mut self, buffer: &mut ReadBuffer) -> Result<bool, ClientError> {
         loop {
             match self.stream.read(buffer.space()) {
@@ -142,14 +142,15 @@ impl Connection {
         }
     }
 
-    /// Waits until the socket can do one of what is asked for; `false` when the time is over.
+    /// Waits until the socket is ready for `interest`. Returns false on timeout.
     pub(crate) fn wait(&self, interest: Interest, timeout: Duration) -> Result<bool, ClientError> {
         wait_until_ready(&self.stream, interest, timeout).map_err(|source| self.io(source))
     }
 
-    /// Writes everything. What the broker sends meanwhile goes into `replies`, so that neither
-    /// side waits for the other for ever. A broker that hangs up may have said why: then this is no
-    /// error but `false`, and the end of the stream follows what it said.
+    /// Writes all of `pieces`, reading into `replies` meanwhile so that client and broker cannot deadlock.
+    ///
+    /// Returns false, instead of an error, if the broker closed the connection after sending a reply. That reply may
+    /// explain why, so the caller should read it.
     pub(crate) fn write_all(
         &mut self,
         pieces: &mut [IoSlice<'_>],
@@ -173,7 +174,7 @@ impl Connection {
         timeout: Duration,
     ) -> Result<(), ClientError> {
         let deadline = deadline(timeout);
-        // Empty pieces go, so that an empty list means that everything is written.
+        // Drop leading empty slices, so that an empty list means that everything is written.
         IoSlice::advance_slices(&mut pieces, 0);
         while !pieces.is_empty() {
             let written = self.try_write(pieces)?;
@@ -192,7 +193,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads until `buffer` starts with a whole frame, and returns the length of its body.
+    /// Reads until `buffer` starts with a complete frame, and returns the length of its body.
     pub(crate) fn read_frame(&mut self, buffer: &mut ReadBuffer, timeout: Duration) -> Result<usize, ClientError> {
         let deadline = deadline(timeout);
         loop {
@@ -211,7 +212,7 @@ impl Connection {
         }
     }
 
-    /// Did the broker close this idle connection, or send what nobody asked for?
+    /// Returns true if the broker has closed this idle connection or sent unsolicited bytes.
     pub(crate) fn is_stale(&self) -> bool {
         let nothing_there = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
         !self.stream.peek(&mut [0]).is_err_and(nothing_there)
@@ -236,7 +237,7 @@ impl Connection {
     }
 }
 
-/// Tries each address of the host in turn.
+/// Connects to the first address of the host that accepts.
 fn connect(config: &ClientConfig) -> Result<TcpStream, ClientError> {
     let addr = || config.addr.clone();
     let resolve = |source| ClientError::Resolve { addr: addr(), source };

@@ -1,4 +1,4 @@
-//! What can go wrong between a client and its broker.
+//! The client's error type.
 
 use std::io;
 use std::time::Duration;
@@ -6,89 +6,89 @@ use std::time::Duration;
 use crate::protocol::error_code::{ErrorCode, Retry};
 use crate::protocol::reply::ReplyError;
 
-/// Errors of the client. Each text names the address and, where there is one, the remedy.
+/// An error from the client. Messages name the broker's address and, where possible, a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody listens there.
+    /// Nothing listens at the address.
     #[error("connection refused at {addr}; is `walrus --node-id 1` running?")]
     Refused {
-        /// Where.
+        /// The address that was tried.
         addr: String,
     },
-    /// The address is not of the form `host:port`, or its host has no address.
+    /// The address is not of the form `host:port`, or the host name does not resolve.
     #[error("cannot resolve `{addr}`: {source}; an address looks like 127.0.0.1:9091")]
     Resolve {
-        /// What was given.
+        /// The configured address.
         addr: String,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The connection was not made for another reason.
+    /// Connecting failed for another reason.
     #[error("cannot connect to {addr}: {source}")]
     Connect {
-        /// Where to.
+        /// The address that was tried.
         addr: String,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The broker did not answer in time; a write may have been stored all the same.
-    #[error("no reply from {addr} within {} ms; a write may have been stored, and `get` may have taken a record", .after.as_millis())]
+    /// The broker did not reply in time. A write may still have been stored.
+    #[error("no reply from {addr} within {} ms; a write may have been stored, and `get` may have consumed a record", .after.as_millis())]
     TimedOut {
-        /// The broker.
+        /// The broker's address.
         addr: String,
-        /// How long was waited.
+        /// The timeout that expired.
         after: Duration,
     },
     /// The broker closed the connection.
     #[error(
-        "{addr} closed the connection; a write that it had not answered may have been stored, and `get` may have taken a record"
+        "{addr} closed the connection; an unacknowledged write may have been stored, and `get` may have consumed a record"
     )]
     Closed {
-        /// The broker.
+        /// The broker's address.
         addr: String,
     },
     /// Sending or receiving failed.
     #[error("connection to {addr}: {source}")]
     Io {
-        /// The broker.
+        /// The broker's address.
         addr: String,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The broker answered `ERR`.
+    /// The broker replied with `ERR`.
     #[error("{code}: {text}")]
-    Refusal {
-        /// The stable code.
+    Rejected {
+        /// The stable error code.
         code: ErrorCode,
-        /// The broker's text for people.
+        /// The broker's human-readable message.
         text: String,
     },
-    /// The broker answered something that the protocol does not know.
+    /// The reply is not valid in the Walrus protocol.
     #[error("{addr} does not speak the Walrus protocol: {reason}")]
     NotWalrus {
-        /// The broker.
+        /// The broker's address.
         addr: String,
-        /// What was odd.
+        /// What was wrong with the reply.
         reason: String,
     },
-    /// The request would be refused; it was not sent.
+    /// The request is invalid and was not sent.
     #[error("{0}")]
     BadRequest(String),
 }
 
 impl ClientError {
-    /// The broker's code, if it was the broker that refused.
+    /// Returns the error code if the broker rejected the request.
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
-            ClientError::Refusal { code, .. } => Some(*code),
+            ClientError::Rejected { code, .. } => Some(*code),
             _ => None,
         }
     }
 
-    /// May the same request be sent again?
+    /// Returns whether the request can be retried.
     pub fn retry(&self) -> Retry {
         match self {
-            ClientError::Refusal { code, .. } => code.retry(),
+            ClientError::Rejected { code, .. } => code.retry(),
             ClientError::Refused { .. } | ClientError::Connect { .. } => Retry::Safe,
             ClientError::TimedOut { .. } | ClientError::Closed { .. } | ClientError::Io { .. } => Retry::MayRepeat,
             ClientError::Resolve { .. } | ClientError::NotWalrus { .. } | ClientError::BadRequest(_) => Retry::Useless,

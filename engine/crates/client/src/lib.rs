@@ -1,9 +1,9 @@
-//! The client: what the command line, the benchmark drivers and the tests talk to a broker with.
+//! A client for the Walrus text protocol, used by `walrus-cli`, the benchmark drivers and the tests.
 //!
-//! * [`Client`] asks and waits, one method a verb.
-//! * [`Pipeline`] sends without waiting and counts the replies, for throughput; its halves
-//!   ([`Sender`], [`Receiver`]) may live in two threads.
-//! * [`Reader`] walks over a topic by offset, asking for the next batch before it hands on one.
+//! * [`Client`] sends one request at a time and has a method for each verb.
+//! * [`Pipeline`] keeps many writes in flight, for throughput. Its halves, [`Sender`] and [`Receiver`], can run on
+//!   separate threads.
+//! * [`Reader`] reads a partition sequentially and prefetches the next batch.
 //!
 //! All of them block the calling thread, and none needs an async runtime.
 #![warn(missing_docs)]
@@ -34,13 +34,13 @@ use self::read_buffer::ReadBuffer;
 pub use self::reader::{Reader, ReaderConfig};
 pub use self::record_batch::RecordBatch;
 
-/// A connection that was unused for so long is checked before it is used again: a broker that has stopped meanwhile would
-/// leave it open whether the request was carried out. Whoever sends without a pause pays nothing.
+/// A connection that has been idle this long is checked before reuse. Sending to a broker that has since stopped would
+/// leave the request's outcome unknown. Back-to-back requests skip the check.
 const IDLE_BEFORE_CHECK: Duration = Duration::from_millis(1);
 
-/// Asks a broker and waits for each answer.
+/// A blocking client that sends one request at a time.
 ///
-/// After an error of the connection the next call connects anew; nothing is ever sent twice.
+/// After a connection error, the next call reconnects. Requests are never retried automatically.
 #[derive(Debug)]
 pub struct Client {
     config: ClientConfig,
@@ -48,8 +48,8 @@ pub struct Client {
     used_at: Instant,
     out: Vec<u8>,
     input: ReadBuffer,
-    /// Bytes of the last reply; dropped at the next call, because callers borrow from it.
-    answered_bytes: usize,
+    /// Size of the last reply. The caller borrows from it, so it is consumed only by the next call.
+    reply_bytes: usize,
 }
 
 impl Client {
@@ -58,7 +58,7 @@ impl Client {
         Client::with_config(ClientConfig::new(addr))
     }
 
-    /// Connects.
+    /// Connects with the given configuration.
     pub fn with_config(config: ClientConfig) -> Result<Self, ClientError> {
         let connection = Some(Connection::open(&config)?);
         Ok(Client {
@@ -67,16 +67,16 @@ impl Client {
             used_at: Instant::now(),
             out: Vec::new(),
             input: ReadBuffer::new(64 << 10),
-            answered_bytes: 0,
+            reply_bytes: 0,
         })
     }
 
-    /// The broker's address, as it was given.
+    /// Returns the configured address.
     pub fn addr(&self) -> &str {
         &self.config.addr
     }
 
-    /// Creates a topic. The same again is fine.
+    /// Creates a topic. Succeeds if it already exists with the same settings.
     pub fn register(&mut self, topic: &str, settings: TopicSettings) -> Result<(), ClientError> {
         self.expect_ok(&Request::Register { topic, settings })
     }
@@ -86,7 +86,8 @@ impl Client {
         self.expect_ok(&Request::Put { topic, payload })
     }
 
-    /// Reads the next record of a cursor (`None`: the shared one), and moves it. `None` at the end.
+    /// Reads the next record and advances the cursor of `group`, or the shared cursor if `group` is `None`. Returns
+    /// `None` if there is no new record.
     pub fn get(&mut self, topic: &str, group: Option<&str>) -> Result<Option<&[u8]>, ClientError> {
         let addr = self.config.addr.clone();
         match self.call(&Request::Get { topic, group })? {
@@ -97,22 +98,22 @@ impl Client {
         }
     }
 
-    /// A topic's segments, leaders and settings, as JSON.
+    /// Returns a topic's segments, leaders and settings as JSON.
     pub fn state(&mut self, topic: &str) -> Result<&str, ClientError> {
         self.expect_json(&Request::State { topic })
     }
 
-    /// The node's metrics, as JSON.
+    /// Returns the node's metrics as JSON.
     pub fn metrics(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::Metrics)
     }
 
-    /// The topics, as JSON.
+    /// Returns the list of topics as JSON.
     pub fn topics(&mut self) -> Result<&str, ClientError> {
         self.expect_json(&Request::Topics)
     }
 
-    /// Appends records as one batch: all or none.
+    /// Appends records as one atomic batch.
     pub fn append<'r>(
         &mut self,
         topic: &str,
@@ -128,8 +129,8 @@ impl Client {
         }
     }
 
-    /// Reads by offset: at most `max_records`, at most about `max_bytes`. At the tail it waits
-    /// up to `wait` for data.
+    /// Reads up to `max_records` records and roughly `max_bytes` bytes from `offset`. At the end of the partition,
+    /// waits up to `wait` for new records.
     pub fn fetch(
         &mut self,
         topic: &str,
@@ -153,42 +154,42 @@ impl Client {
         }
     }
 
-    /// Moves a cursor.
+    /// Sets a group's cursor.
     pub fn seek(&mut self, topic: &str, group: &str, to: SeekTo) -> Result<(), ClientError> {
         self.expect_ok(&Request::Seek { topic, group, to })
     }
 
-    /// The groups that read a topic, with their offsets and lags, as JSON.
+    /// Returns a topic's consumer groups, with their offsets and lag, as JSON.
     pub fn groups(&mut self, topic: &str) -> Result<&str, ClientError> {
         self.expect_json(&Request::Groups { topic })
     }
 
-    /// Deletes a group: if it is used again, it begins anew.
+    /// Deletes a group's cursor. Using the name again creates a new group.
     pub fn delete_group(&mut self, topic: &str, group: &str) -> Result<(), ClientError> {
         self.expect_ok(&Request::DeleteGroup { topic, group })
     }
 
-    /// Removes a topic and its data.
+    /// Deletes a topic and its records.
     pub fn delete(&mut self, topic: &str) -> Result<(), ClientError> {
         self.expect_ok(&Request::Delete { topic })
     }
 
-    /// Lets a node go for good, once others hold copies of what it holds.
+    /// Decommissions a node. It is removed once its replicas have moved to other nodes.
     pub fn leave(&mut self, node_id: u64) -> Result<(), ClientError> {
         self.expect_ok(&Request::Leave { node_id, lost: false })
     }
 
-    /// Lets a node go whose disk is lost. What no other node holds is lost with it, and reported.
-    pub fn give_up(&mut self, node_id: u64) -> Result<(), ClientError> {
+    /// Decommissions a node whose disk is lost. Records that no other node holds are reported as lost.
+    pub fn leave_lost(&mut self, node_id: u64) -> Result<(), ClientError> {
         self.expect_ok(&Request::Leave { node_id, lost: true })
     }
 
-    /// Is the broker there?
+    /// Checks that the broker responds.
     pub fn ping(&mut self) -> Result<(), ClientError> {
         self.expect_ok(&Request::Ping)
     }
 
-    /// Sends one request and waits for its reply. `ERR` comes back as [`ClientError::Refusal`].
+    /// Sends a request and waits for the reply. An `ERR` reply is returned as [`ClientError::Rejected`].
     pub fn call(&mut self, request: &Request<'_>) -> Result<Reply<'_>, ClientError> {
         check_names(request)?;
         self.out.clear();
@@ -197,42 +198,42 @@ impl Client {
         let addr = self.config.addr.clone();
         let body = self.exchange(timeout)?;
         match Reply::parse(body).map_err(|error| ClientError::not_walrus(&addr, error))? {
-            Reply::Err { code, text } => Err(ClientError::Refusal { code, text: text.into() }),
+            Reply::Err { code, text } => Err(ClientError::Rejected { code, text: text.into() }),
             reply => Ok(reply),
         }
     }
 
-    /// Sends any body as one frame and returns the body of the reply, whatever it is.
+    /// Sends `body` as one frame and returns the body of the reply without parsing it.
     pub fn call_raw(&mut self, body: &[u8]) -> Result<&[u8], ClientError> {
         self.out.clear();
         put_frame(&mut self.out, body);
         self.exchange(self.config.request_timeout)
     }
 
-    /// Sends `self.out` and waits for one frame. A connection that failed is dropped: what comes
-    /// on it later would answer the wrong request.
+    /// Sends `self.out` and waits for one frame. Drops the connection on failure, because a late reply would be matched
+    /// to the wrong request.
     fn exchange(&mut self, timeout: Duration) -> Result<&[u8], ClientError> {
         let mut connection = self.checked_connection()?;
-        let whole = connection.write_all(&mut [IoSlice::new(&self.out)], Some(&mut self.input), timeout)?;
+        let fully_written = connection.write_all(&mut [IoSlice::new(&self.out)], Some(&mut self.input), timeout)?;
         let body_bytes = connection.read_frame(&mut self.input, timeout)?;
         self.used_at = Instant::now();
-        self.answered_bytes = PREFIX_BYTES + body_bytes;
-        let body = &self.input.filled()[PREFIX_BYTES..self.answered_bytes];
-        self.connection = (whole && !self.config.should_fail_over(body)).then_some(connection);
+        self.reply_bytes = PREFIX_BYTES + body_bytes;
+        let body = &self.input.filled()[PREFIX_BYTES..self.reply_bytes];
+        self.connection = (fully_written && !self.config.should_fail_over(body)).then_some(connection);
         Ok(body)
     }
 
-    /// Takes the connection out, or makes a new one if it is gone.
+    /// Takes the current connection, or opens a new one if it is missing or stale.
     fn checked_connection(&mut self) -> Result<Connection, ClientError> {
         let idle = self.used_at.elapsed() > IDLE_BEFORE_CHECK;
         if let Some(connection) = self.connection.take()
             && !(idle && connection.is_stale())
         {
-            self.input.consume(std::mem::take(&mut self.answered_bytes));
+            self.input.consume(std::mem::take(&mut self.reply_bytes));
             return Ok(connection);
         }
         self.input.consume(self.input.filled().len());
-        self.answered_bytes = 0;
+        self.reply_bytes = 0;
         Connection::open(&self.config)
     }
 
@@ -254,7 +255,7 @@ impl Client {
     }
 }
 
-/// Names with spaces would change the meaning of the request, so they never leave the client.
+/// Validates names before sending, because a name with a space would change the meaning of the request.
 fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
     let (topic, group) = match *request {
         Request::Get { topic, group } => (topic, group),
@@ -268,13 +269,13 @@ fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         | Request::Delete { topic } => (topic, None),
         Request::Metrics | Request::Topics | Request::Leave { .. } | Request::Ping => return Ok(()),
     };
-    let is_whole = matches!(request, Request::Register { .. } | Request::Delete { .. });
-    let checked = if is_whole { check_name("topic", topic) } else { check_partition(topic) };
+    let needs_topic = matches!(request, Request::Register { .. } | Request::Delete { .. });
+    let checked = if needs_topic { check_name("topic", topic) } else { check_partition(topic) };
     checked?;
     group.map_or(Ok(()), |group| check_name("group", group))
 }
 
-/// A topic, or one of its partitions.
+/// Validates the name of a topic or of one of its partitions.
 fn check_partition(topic: &str) -> Result<(), ClientError> {
     if valid_partition(topic.as_bytes()) { Ok(()) } else { check_name("topic", topic) }
 }
@@ -284,12 +285,12 @@ fn check_name(what: &str, name: &str) -> Result<(), ClientError> {
         return Ok(());
     }
     Err(ClientError::BadRequest(format!(
-        "`{}` is no {what} name; one is 1 to 249 of the characters A-Z a-z 0-9 . _ -",
+        "invalid {what} name `{}`; use 1 to 249 of the characters A-Z a-z 0-9 . _ -",
         name.escape_debug()
     )))
 }
 
-/// How long the broker was asked to wait before it answers.
+/// Returns how long the request allows the broker to wait before replying.
 fn server_wait(request: &Request<'_>) -> Duration {
     match request {
         Request::Fetch { wait_ms: Some(wait_ms), .. } => Duration::from_millis(*wait_ms),

@@ -1,4 +1,4 @@
-//! Many requests in flight: frames are coalesced into large writes, replies are counted.
+//! Pipelined writes: requests are coalesced into large socket writes, and replies are counted.
 //!
 //! ```text
 //!  push_put ─▶ │ frame │ frame │ … ├─ flush, or full ─▶ socket ─▶ broker
@@ -6,8 +6,7 @@
 //!  Outcome::Ok(137), Outcome::Err, Outcome::Ok(2) ◀─ recv_replies ◀┘
 //! ```
 //!
-//! When to flush is the caller's decision: linger is a matter of the workload. How much may be
-//! in flight is the caller's, too.
+//! The caller decides when to flush and how many requests to keep in flight, because both depend on the workload.
 
 use std::io::IoSlice;
 use std::net::Shutdown;
@@ -26,18 +25,18 @@ use crate::read_buffer::ReadBuffer;
 use crate::record_batch::RecordBatch;
 use crate::socket::Interest;
 
-/// A batch of this size is worth a write of its own; smaller ones are collected.
+/// Batches of at least this size are written directly. Smaller ones are copied into the write buffer.
 const DIRECT_BYTES_MIN: usize = 16 << 10;
-/// Largest reply to a request of a pipeline.
+/// Maximum size of a reply to a pipelined request.
 const MAX_REPLY_BYTES: usize = 64 << 10;
 
-/// How a [`Pipeline`] buffers.
+/// The buffer sizes of a [`Pipeline`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PipelineConfig {
-    /// Requests are collected up to this many bytes, then written. One larger request is written
-    /// alone. Default 256 KiB.
+    /// Requests are buffered up to this many bytes and then written. A larger request is written on its own. Default
+    /// 256 KiB.
     pub max_write_bytes: usize,
-    /// Room for replies that one read may take. Default 64 KiB: ten thousand `OK`s.
+    /// Size of the read buffer in bytes. Default 64 KiB, which holds about ten thousand `OK` replies.
     pub read_bytes: usize,
 }
 
@@ -47,21 +46,23 @@ impl Default for PipelineConfig {
     }
 }
 
-/// What became of requests, in the order in which they were pushed.
+/// The result of one or more requests, reported in the order in which they were pushed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome<'a> {
-    /// So many requests in a row succeeded.
+    /// This many consecutive requests succeeded.
     Ok(u64),
-    /// One request was refused.
+    /// One request was rejected.
     Err {
-        /// The stable code.
+        /// The stable error code.
         code: ErrorCode,
-        /// The broker's text for people.
+        /// The broker's human-readable message.
         text: &'a str,
     },
 }
 
-/// Sends without waiting, in one thread. After an error of sending it sends no more, but what the broker still answers can be received.
+/// Sends writes without waiting for their replies, from a single thread.
+///
+/// After a send error it can no longer send, but outstanding replies can still be received.
 #[derive(Debug)]
 pub struct Pipeline {
     sender: Sender,
@@ -69,7 +70,7 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// Connects.
+    /// Connects to the broker.
     pub fn connect(client: &ClientConfig, config: PipelineConfig) -> Result<Self, ClientError> {
         let connection = Connection::open(client)?;
         let receiver =
@@ -84,26 +85,25 @@ impl Pipeline {
         Ok(Pipeline { sender, receiver })
     }
 
-    /// The two halves, for two threads. The receiver must then be drained while the sender sends:
-    /// a broker stops reading from a client that never reads.
+    /// Splits the pipeline for use on two threads. Keep draining the receiver while sending, because the broker stops
+    /// reading from a client that does not read its replies.
     pub fn split(self) -> (Sender, Receiver) {
         (self.sender, self.receiver)
     }
 
-    /// Adds a `PUT`. Writes what was collected first if it would grow too large.
+    /// Queues a `PUT`, flushing first if the write buffer is full.
     #[inline]
     pub fn push_put(&mut self, topic: &str, payload: &[u8]) -> Result<(), ClientError> {
-        self.make_room(topic, payload.len())?;
+        self.flush_if_full(topic, payload.len())?;
         self.sender.encode_put(topic, payload)
     }
 
-    /// Adds an `APPEND` of these records. A large batch is written at once, from where it lies,
-    /// behind what was collected before.
+    /// Queues an `APPEND`. A large batch is written immediately, without copying, after the requests already queued.
     pub fn push_append(&mut self, topic: &str, batch: &RecordBatch) -> Result<(), ClientError> {
         self.sender.append(topic, batch, Some(&mut self.receiver.input))
     }
 
-    /// Writes everything that was collected. Replies that arrive meanwhile are kept.
+    /// Writes all queued requests. Replies that arrive meanwhile are buffered.
     pub fn flush(&mut self) -> Result<(), ClientError> {
         self.sender.write_out(&[], Some(&mut self.receiver.input))
     }
@@ -113,29 +113,29 @@ impl Pipeline {
         self.receiver.recv_replies(wait, on_outcome)
     }
 
-    /// Has the broker closed the connection? To be asked while nothing is [in flight](Self::in_flight): then another
-    /// pipeline can go on.
+    /// Returns true if the broker has closed the connection. Call it only while nothing is [in
+    /// flight](Self::in_flight); it is then safe to continue on a new pipeline.
     pub fn is_closed(&self) -> bool {
         self.receiver.connection.is_stale()
     }
 
-    /// Bytes that were pushed and not written yet.
+    /// Returns the number of queued bytes that are not written yet.
     pub fn unsent_bytes(&self) -> usize {
         self.sender.unsent_bytes()
     }
 
-    /// Requests that were pushed and not answered yet.
+    /// Returns the number of pushed requests whose reply has not been received.
     pub fn in_flight(&self) -> u64 {
         self.sender.pushed - self.receiver.received
     }
 
     #[inline]
-    fn make_room(&mut self, topic: &str, payload_bytes: usize) -> Result<(), ClientError> {
-        if self.sender.has_room(topic, payload_bytes) { Ok(()) } else { self.flush() }
+    fn flush_if_full(&mut self, topic: &str, payload_bytes: usize) -> Result<(), ClientError> {
+        if self.sender.has_capacity(topic, payload_bytes) { Ok(()) } else { self.flush() }
     }
 }
 
-/// The half of a [`Pipeline`] that sends.
+/// The sending half of a [`Pipeline`].
 #[derive(Debug)]
 pub struct Sender {
     connection: Connection,
@@ -146,10 +146,10 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Adds a `PUT`. Writes what was collected first if it would grow too large.
+    /// Queues a `PUT`, flushing first if the write buffer is full.
     #[inline]
     pub fn push_put(&mut self, topic: &str, payload: &[u8]) -> Result<(), ClientError> {
-        if !self.has_room(topic, payload.len()) {
+        if !self.has_capacity(topic, payload.len()) {
             self.flush()?;
         }
         self.encode_put(topic, payload)
@@ -160,23 +160,23 @@ impl Sender {
         self.append(topic, batch, None)
     }
 
-    /// Writes everything that was collected.
+    /// Writes all queued requests.
     pub fn flush(&mut self) -> Result<(), ClientError> {
         self.write_out(&[], None)
     }
 
-    /// Bytes that were pushed and not written yet.
+    /// Returns the number of queued bytes that are not written yet.
     pub fn unsent_bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// Requests that were pushed so far.
+    /// Returns the total number of requests pushed.
     pub fn pushed(&self) -> u64 {
         self.pushed
     }
 
     #[inline]
-    fn has_room(&self, topic: &str, payload_bytes: usize) -> bool {
+    fn has_capacity(&self, topic: &str, payload_bytes: usize) -> bool {
         let frame_bytes = PREFIX_BYTES + b"APPEND ".len() + topic.len() + 1 + payload_bytes;
         self.out.is_empty() || self.out.len() + frame_bytes <= self.max_write_bytes
     }
@@ -197,7 +197,7 @@ impl Sender {
     ) -> Result<(), ClientError> {
         check_partition(topic)?;
         let is_large = batch.bytes() >= DIRECT_BYTES_MIN;
-        if !is_large && !self.has_room(topic, batch.bytes()) {
+        if !is_large && !self.has_capacity(topic, batch.bytes()) {
             self.write_out(&[], replies.as_deref_mut())?;
         }
         put_append_head(&mut self.out, topic, batch.bytes());
@@ -209,12 +209,12 @@ impl Sender {
         Ok(())
     }
 
-    /// Writes what was collected, and `more` behind it.
+    /// Writes the queued bytes, followed by `more`.
     fn write_out(&mut self, more: &[u8], replies: Option<&mut ReadBuffer>) -> Result<(), ClientError> {
         let pieces = &mut [IoSlice::new(&self.out), IoSlice::new(more)];
         let written = self.connection.write_all(pieces, replies, self.timeout);
         if written.is_err() {
-            // Part of it may be out. Whatever followed would be taken for the rest of a cut frame, and stored.
+            // A frame may be partly written. The broker would store any further bytes as the rest of that frame.
             let _ = self.connection.stream.shutdown(Shutdown::Write);
         }
         self.out.clear();
@@ -222,7 +222,7 @@ impl Sender {
     }
 }
 
-/// The half of a [`Pipeline`] that receives.
+/// The receiving half of a [`Pipeline`].
 #[derive(Debug)]
 pub struct Receiver {
     connection: Connection,
@@ -231,19 +231,19 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Hands on the replies that are there, in order, runs of `OK` as one. If there are none it
-    /// waits up to `wait` for the first. Returns how many came (0: none in time).
+    /// Passes the available replies to `on_outcome` in order, merging consecutive `OK`s. If there are none, waits up to
+    /// `wait` for the first. Returns the number of replies, which is 0 on timeout.
     pub fn recv_replies(
         &mut self,
         wait: Duration,
         mut on_outcome: impl FnMut(Outcome<'_>),
     ) -> Result<u64, ClientError> {
-        // Replies may be here already: a flush that had to wait has read them.
+        // A blocked flush may already have buffered some replies.
         let mut replies = self.drain(&mut on_outcome)?;
         match self.connection.try_read(&mut self.input) {
             Ok(true) => replies += self.drain(&mut on_outcome)?,
             Err(error) if replies == 0 => return Err(error),
-            // What was heard before an end counts; the next call says that it has ended.
+            // Deliver the replies first. The next call reports the error.
             Ok(false) | Err(_) => {}
         }
         if replies > 0 || wait.is_zero() {
@@ -264,12 +264,12 @@ impl Receiver {
         }
     }
 
-    /// Replies that were received so far.
+    /// Returns the total number of replies received.
     pub fn received(&self) -> u64 {
         self.received
     }
 
-    /// Hands on the complete replies of the buffer.
+    /// Passes the complete replies in the buffer to `on_outcome` and returns their number.
     fn drain(&mut self, on_outcome: &mut impl FnMut(Outcome<'_>)) -> Result<u64, ClientError> {
         let mut replies = 0;
         let mut run = 0;

@@ -1,9 +1,9 @@
-//! Bytes between the socket and the parser.
+//! The buffer between the socket and the reply parser.
 
-/// Room that each read has at least.
+/// Minimum free space offered to each read.
 const MIN_SPACE_BYTES: usize = 16 << 10;
 
-/// A buffer that is filled at its end and consumed at its front. Its memory is kept.
+/// A reusable buffer that is filled at the back and consumed from the front.
 ///
 /// ```text
 ///   │ consumed │ filled() │ space() │
@@ -23,7 +23,7 @@ impl ReadBuffer {
         ReadBuffer { bytes: vec![0; capacity_bytes], start: 0, end: 0, min_space_bytes: MIN_SPACE_BYTES }
     }
 
-    /// What was read and not consumed.
+    /// Returns the bytes that were read but not consumed.
     pub(crate) fn filled(&self) -> &[u8] {
         &self.bytes[self.start..self.end]
     }
@@ -36,13 +36,13 @@ impl ReadBuffer {
         }
     }
 
-    /// The frame at hand lacks this much. Asks for more room, though never for more than doubles
-    /// the buffer, so that a peer's announced length alone does not take memory.
+    /// Requests space for the rest of the current frame. The buffer at most doubles per read, so that a peer cannot
+    /// force a large allocation just by announcing a length.
     pub(crate) fn expect(&mut self, missing_bytes: usize) {
         self.min_space_bytes = missing_bytes.clamp(MIN_SPACE_BYTES, self.bytes.len().max(MIN_SPACE_BYTES));
     }
 
-    /// Where the next read goes; never empty.
+    /// Returns the space for the next read, which is never empty.
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.bytes.len() - self.end < self.min_space_bytes {
             self.bytes.copy_within(self.start..self.end, 0);
@@ -55,7 +55,7 @@ impl ReadBuffer {
         &mut self.bytes[self.end..]
     }
 
-    /// So many bytes were read into `space()`.
+    /// Marks `read_bytes` bytes of `space()` as filled.
     pub(crate) fn advance(&mut self, read_bytes: usize) {
         self.end += read_bytes;
         debug_assert!(self.end <= self.bytes.len(), "a read fits in the space it was given");
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_consumed_survives_moves_and_growth() {
+    fn unconsumed_bytes_survive_compaction_and_growth() {
         let mut buffer = ReadBuffer::new(0);
         let mut expected = Vec::new();
         for round in 0..50_u8 {

@@ -1,4 +1,4 @@
-//! Reading a topic from an offset on, one request ahead of the caller.
+//! Sequential reading of a partition, with prefetching.
 
 use std::io::IoSlice;
 use std::net::Shutdown;
@@ -13,19 +13,19 @@ use crate::protocol::{Reply, Request};
 use crate::read_buffer::ReadBuffer;
 use crate::{check_names, unexpected};
 
-/// Bytes of a batch for which there is room from the beginning, at most.
+/// Upper bound on the batch size for which buffer space is allocated up front.
 const BUFFER_BYTES_MAX: u64 = 4 << 20;
 
-/// What a [`Reader`] asks for.
+/// The start offset and fetch limits of a [`Reader`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReaderConfig {
     /// First offset to read.
     pub offset: u64,
-    /// Records that one batch holds at most. Default: no limit but the bytes.
+    /// Maximum number of records per batch. Default: unlimited.
     pub max_records: u64,
-    /// Bytes that one batch holds at most, about. Default 1 MiB.
+    /// Approximate maximum size of a batch in bytes. Default 1 MiB.
     pub max_bytes: u64,
-    /// How long the broker waits for data at the tail. Default 500 ms.
+    /// How long the broker waits for new records at the end of the partition. Default 500 ms.
     pub wait: Duration,
 }
 
@@ -35,8 +35,8 @@ impl Default for ReaderConfig {
     }
 }
 
-/// Walks over a topic by offset. The request for the next batch is on its way before a batch is
-/// handed on, so that broker and caller work at the same time.
+/// Reads a partition sequentially by offset. It requests the next batch before returning the current one, so that the
+/// broker and the caller work in parallel.
 #[derive(Debug)]
 pub struct Reader {
     client: ClientConfig,
@@ -45,17 +45,17 @@ pub struct Reader {
     connection: Connection,
     out: Vec<u8>,
     input: ReadBuffer,
-    /// Bytes of the reply that the caller has borrowed.
-    handed_bytes: usize,
-    /// A request is on its way.
-    asked: bool,
+    /// Size of the reply that the caller is borrowing.
+    borrowed_bytes: usize,
+    /// True while a request is in flight.
+    in_flight: bool,
 }
 
 impl Reader {
-    /// Connects; the first request is sent by the first [`Reader::next_batch`].
+    /// Connects. No request is sent until [`Reader::next_batch`] is called.
     pub fn open(client: ClientConfig, topic: &str, config: ReaderConfig) -> Result<Self, ClientError> {
         let connection = Connection::open(&client)?;
-        // It grows if need be.
+        // The buffer grows on demand.
         let input = ReadBuffer::new(2 * config.max_bytes.min(BUFFER_BYTES_MAX) as usize);
         Ok(Reader {
             client,
@@ -64,41 +64,42 @@ impl Reader {
             connection,
             out: Vec::new(),
             input,
-            handed_bytes: 0,
-            asked: false,
+            borrowed_bytes: 0,
+            in_flight: false,
         })
     }
 
-    /// Offset of the first record that the next batch will hold.
+    /// Returns the offset from which the next batch is read.
     pub fn next_offset(&self) -> u64 {
         self.config.offset
     }
 
-    /// The next records; none when there were none at the tail within [`ReaderConfig::wait`]. After an error it may be called
-    /// again, and goes on where it was.
+    /// Returns the next batch, which is empty if no record arrived within [`ReaderConfig::wait`]. After an error,
+    /// calling it again resumes at the same offset.
     pub fn next_batch(&mut self) -> Result<Fetched<'_>, ClientError> {
-        self.input.consume(std::mem::take(&mut self.handed_bytes));
+        self.input.consume(std::mem::take(&mut self.borrowed_bytes));
         let before = self.input.filled().len();
         let body_bytes = match self.receive() {
             Err(error @ ClientError::TimedOut { .. }) => {
-                // The other end may be gone without a word. If something comes, it is merely slow.
+                // If no bytes arrived at all, the connection may be dead, so force a reconnect. Otherwise it is only
+                // slow.
                 if self.input.filled().len() == before {
                     let _ = self.connection.stream.shutdown(Shutdown::Both);
                 }
                 return Err(error);
             }
-            // The broker does not wait for ever for a caller that pauses. Reading moves nothing, so it may be asked again.
+            // The broker closes idle connections. A fetch has no side effects, so it is safe to repeat.
             Err(ClientError::Closed { .. } | ClientError::Io { .. }) => {
                 self.connection = Connection::open(&self.client)?;
                 self.input.consume(self.input.filled().len());
-                self.asked = false;
+                self.in_flight = false;
                 self.receive()?
             }
             received => received?,
         };
-        self.asked = false;
-        self.handed_bytes = PREFIX_BYTES + body_bytes;
-        let Reader { client, config, topic, connection, out, input, asked, .. } = self;
+        self.in_flight = false;
+        self.borrowed_bytes = PREFIX_BYTES + body_bytes;
+        let Reader { client, config, topic, connection, out, input, in_flight, .. } = self;
         let body = &input.filled()[PREFIX_BYTES..PREFIX_BYTES + body_bytes];
         if client.should_fail_over(body) {
             // The next call reconnects.
@@ -106,20 +107,20 @@ impl Reader {
         }
         let fetched = parse(body, &client.addr)?;
         config.offset = fetched.next_offset;
-        *asked = ask(connection, client, out, topic, config).is_ok();
-        if !*asked {
-            // Half a request may be out. The next call connects again.
+        *in_flight = send_fetch(connection, client, out, topic, config).is_ok();
+        if !*in_flight {
+            // The request may be partly written. The next call reconnects.
             let _ = connection.stream.shutdown(Shutdown::Both);
         }
         Ok(fetched)
     }
 
-    /// Waits for the reply to the request that is on its way, or to a new one; returns the length of its body.
+    /// Sends a request unless one is in flight, waits for the reply, and returns the length of its body.
     fn receive(&mut self) -> Result<usize, ClientError> {
-        if !self.asked {
+        if !self.in_flight {
             let Reader { client, config, topic, connection, out, .. } = self;
-            ask(connection, client, out, topic, config)?;
-            self.asked = true;
+            send_fetch(connection, client, out, topic, config)?;
+            self.in_flight = true;
         }
         self.connection.read_frame(&mut self.input, self.client.request_timeout.saturating_add(self.config.wait))
     }
@@ -128,14 +129,14 @@ impl Reader {
 fn parse<'b>(body: &'b [u8], addr: &str) -> Result<Fetched<'b>, ClientError> {
     match Reply::parse(body) {
         Ok(Reply::Payload(payload)) => Fetched::parse(payload).map_err(|error| ClientError::not_walrus(addr, error)),
-        Ok(Reply::Err { code, text }) => Err(ClientError::Refusal { code, text: text.into() }),
+        Ok(Reply::Err { code, text }) => Err(ClientError::Rejected { code, text: text.into() }),
         Ok(_) => Err(unexpected(addr, "FETCH")),
         Err(error) => Err(ClientError::not_walrus(addr, error)),
     }
 }
 
 /// Sends the request for the batch at `config.offset`.
-fn ask(
+fn send_fetch(
     connection: &mut Connection,
     client: &ClientConfig,
     out: &mut Vec<u8>,

@@ -1,8 +1,8 @@
-//! Records that go out together.
+//! A batch of records for one `APPEND` request.
 
 use walrus_common::records::put_record;
 
-/// Records for one `APPEND`, encoded as they are pushed: sending them copies nothing more.
+/// The records of one `APPEND`. They are encoded as they are pushed, so a large batch is sent without another copy.
 #[derive(Debug, Default, Clone)]
 pub struct RecordBatch {
     encoded: Vec<u8>,
@@ -10,44 +10,44 @@ pub struct RecordBatch {
 }
 
 impl RecordBatch {
-    /// An empty one with memory for so many bytes (see [`RecordBatch::bytes`]), which is in place: none
-    /// of it is given by the operating system only when a record comes.
+    /// Creates an empty batch with capacity for `bytes` encoded bytes (see [`RecordBatch::bytes`]). The memory is
+    /// touched up front, so that pushing records causes no page faults.
     pub fn with_capacity(bytes: usize) -> Self {
-        // Written to, since memory that never was is not there yet.
+        // Fill with a non-zero value, because zeroed pages are mapped lazily.
         let mut encoded = vec![1; bytes];
         encoded.clear();
         RecordBatch { encoded, records: 0 }
     }
 
-    /// Copies a record in.
+    /// Copies a record into the batch.
     #[inline]
     pub fn push(&mut self, record: &[u8]) {
         put_record(&mut self.encoded, record);
         self.records += 1;
     }
 
-    /// How many records it holds.
+    /// Returns the number of records.
     pub fn len(&self) -> u64 {
         self.records
     }
 
-    /// It holds none.
+    /// Returns true if the batch has no records.
     pub fn is_empty(&self) -> bool {
         self.records == 0
     }
 
-    /// Bytes that it takes on the wire.
+    /// Returns the encoded size in bytes.
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    /// Empties it and keeps its memory.
+    /// Removes all records and keeps the allocation.
     pub fn clear(&mut self) {
         self.encoded.clear();
         self.records = 0;
     }
 
-    /// As it goes over the wire.
+    /// Returns the records in wire format.
     pub(crate) fn encoded(&self) -> &[u8] {
         &self.encoded
     }

@@ -1,23 +1,23 @@
-//! Waiting for a socket with sub-millisecond timeouts, which `std` has no call for.
+//! Waits for socket readiness with sub-millisecond timeouts, which `std` does not offer.
 
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// What to wait for.
+/// The readiness to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Interest {
-    /// Bytes to read (or the end of the stream).
+    /// Data or the end of the stream can be read.
     Read,
-    /// Room to write.
+    /// Data can be written.
     Write,
-    /// Whichever comes first.
+    /// Readable or writable.
     Either,
 }
 
-/// Waits until `stream` is ready, has failed or was closed (`true`), or the time is over
-/// (`false`). A signal may end the wait early, as "ready": callers try, and wait again.
+/// Waits until `stream` is ready, has failed or is closed. Returns false on timeout. A signal causes a spurious true,
+/// so callers must be prepared to wait again.
 pub(crate) fn wait_until_ready(stream: &TcpStream, interest: Interest, timeout: Duration) -> io::Result<bool> {
     let events = match interest {
         Interest::Read => libc::POLLIN,

@@ -1,5 +1,5 @@
-//! The client against scripted peers: what a sound broker never does (garbage, silence, hanging
-//! up) and what it does seldom. Tests against the real broker are in `tests/`.
+//! Tests the client against scripted peers, which can send garbage, stay silent or disconnect. Tests against a real
+//! broker are in `engine/tests`.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use crate::*;
 
 const MAX: usize = 1 << 20;
 
-/// Runs `script` with the first connection, on a port of its own.
+/// Listens on a free port and runs `script` on the first connection.
 fn peer(script: impl FnOnce(TcpStream) + Send + 'static) -> (ClientConfig, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let addr = listener.local_addr().expect("an address").to_string();
@@ -20,7 +20,7 @@ fn peer(script: impl FnOnce(TcpStream) + Send + 'static) -> (ClientConfig, JoinH
     (ClientConfig::new(addr), thread)
 }
 
-/// Answers each request by `answer` until the client hangs up.
+/// Replies to each request using `answer` until the client disconnects.
 fn serve(mut stream: TcpStream, mut answer: impl FnMut(Request<'_>, &mut Vec<u8>)) {
     let (mut input, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
     while let Ok(read_bytes @ 1..) = stream.read(&mut chunk) {
@@ -41,7 +41,7 @@ fn serve(mut stream: TcpStream, mut answer: impl FnMut(Request<'_>, &mut Vec<u8>
 #[test]
 fn refused_connections_name_the_address_and_the_remedy() {
     let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port");
-    let error = Client::connect(&free.to_string()).expect_err("nobody listens");
+    let error = Client::connect(&free.to_string()).expect_err("nothing listens");
     assert_eq!(error.to_string(), format!("connection refused at {free}; is `walrus --node-id 1` running?"));
     assert_eq!(error.retry(), Retry::Safe);
     assert!(matches!(Client::connect("nonsense"), Err(ClientError::Resolve { .. })));
@@ -92,7 +92,7 @@ fn bad_names_are_not_sent() {
 }
 
 #[test]
-fn silence_is_a_timeout_and_garbage_is_told_from_it() {
+fn no_reply_is_a_timeout_and_garbage_is_a_protocol_error() {
     let (mut config, thread) = peer(|mut stream| {
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest);
@@ -169,13 +169,13 @@ fn a_pipeline_reports_outcomes_in_order() {
     thread.join().expect("the peer ends");
 }
 
-/// What the peer gets is the beginning of what was pushed, up to the failure and not a byte further.
+/// The peer must receive a prefix of what was pushed, and nothing after the failed write.
 #[test]
 fn after_a_failed_write_nothing_follows_it() {
     let (may_read, go_on) = std::sync::mpsc::channel();
     let (received, all) = std::sync::mpsc::channel();
     let (mut config, thread) = peer(move |mut stream| {
-        go_on.recv().expect("the client has given up");
+        go_on.recv().expect("the client has timed out");
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).expect("the end");
         received.send(bytes).expect("the test waits");
@@ -189,7 +189,7 @@ fn after_a_failed_write_nothing_follows_it() {
         pipeline.push_put("t", &payload).err()
     });
     assert!(matches!(error, Some(ClientError::TimedOut { .. })), "{error:?}");
-    pipeline.push_put("t", b"more").expect("it is only collected");
+    pipeline.push_put("t", b"more").expect("it is only queued");
     assert!(pipeline.flush().is_err(), "this pipeline has ended");
     may_read.send(()).expect("the peer waits");
     let received = all.recv().expect("what the peer got");
@@ -198,14 +198,14 @@ fn after_a_failed_write_nothing_follows_it() {
 }
 
 #[test]
-fn for_ever_is_a_timeout() {
+fn the_maximum_duration_is_a_valid_timeout() {
     let (mut config, thread) = peer(|stream| serve(stream, |_, out| reply::put_ok(out)));
     config.request_timeout = Duration::MAX;
     Client::with_config(config).and_then(|mut client| client.ping()).expect("an answer");
     thread.join().expect("the peer ends");
 }
 
-/// The peer answers at once and blocks when nobody reads; a client that only wrote would hang.
+/// The peer replies immediately and blocks if its replies are not read, so a client that only wrote would deadlock.
 #[test]
 fn one_thread_can_push_without_ever_receiving() {
     const PUTS: u64 = 400_000;
@@ -249,7 +249,7 @@ fn the_halves_work_in_two_threads() {
 }
 
 #[test]
-fn a_reader_walks_on_and_asks_ahead() {
+fn a_reader_prefetches_and_returns_records_in_order() {
     let (config, thread) = peer(|stream| {
         serve(stream, |request, out| {
             let Request::Fetch { offset, .. } = request else { panic!("{request}") };

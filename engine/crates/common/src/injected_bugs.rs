@@ -1,68 +1,68 @@
-//! Bugs that can be switched on, to prove that the simulation would find them: each breaks one rule, at one
-//! place in the code. Without the feature `sim` none can be on, and nothing of them is compiled.
+//! Deliberate bugs that prove that the simulation can find them. Each breaks one rule at one place in the code. Without
+//! the `sim` feature they cannot be enabled and are optimized away.
 
 #[cfg(feature = "sim")]
 use std::cell::Cell;
 
-/// A rule that is broken.
+/// A bug that can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A leader acknowledges what it alone has stored.
+    /// A leader acknowledges records that only it has stored.
     AckedByOne,
-    /// A recovery looks for nodes to copy to before all that have a copy have been heard.
-    CopiedUnheard,
-    /// After a crash of the machine a copy that may have lost its tail passes for whole.
+    /// A recovery picks new nodes to copy to before all existing replicas have replied.
+    CopiedBeforeAllReplied,
+    /// A replica that may have lost its tail in a power failure does not become suspect.
     CrashForgotten,
-    /// A recovery is content with one certain copy less than it needs.
+    /// A recovery accepts one fewer exact fence response than it needs.
     FewerWitnesses,
-    /// A replica promises an epoch in memory only, and forgets it when its process ends.
+    /// A replica keeps its fence epoch only in memory and loses it on restart.
     FenceNotPersisted,
-    /// A lease is counted from the moment when the reply came, not from when the request left.
+    /// A lease is timed from the arrival of the response instead of the sending of the request.
     LeaseFromReply,
-    /// A leaving node is named no more, though nobody has asked whether the others hold what it held.
-    LetGoUnasked,
-    /// A new Raft leader gives segments away without waiting for the leases that its predecessor granted.
+    /// A leaving node is removed from replica sets without checking that the other replicas are complete.
+    DecommissionUnchecked,
+    /// A new Raft leader reassigns segments without waiting for its predecessor's leases to expire.
     LeasesForgotten,
-    /// A replica goes on taking records of an epoch that it has promised to refuse.
-    OldEpochTaken,
-    /// A node that came back with an empty disk votes under its old id, and has forgotten for whom it voted.
+    /// A replica accepts records from an epoch below its fence epoch.
+    StaleEpochAccepted,
+    /// A node that returns with an empty disk votes under its old id, although it has lost its earlier vote.
     OldVoterReturns,
-    /// A copy that cannot be read for a moment counts as lost.
-    PassingErrorIsLoss,
-    /// A new leader does not read in the log which numbered batches there are.
+    /// A replica with a transient read error is treated as lost.
+    TransientErrorIsLoss,
+    /// A new leader does not rebuild the state of idempotent producers from the log.
     ProducersForgotten,
-    /// A segment is recovered once more, in the same epoch, whenever its topic changes meanwhile.
+    /// A segment is recovered again in the same epoch whenever its partition changes during the recovery.
     RecoveredTwice,
-    /// After a restart copies are removed that the metadata do not name yet.
-    RemovedByOldMetadata,
-    /// A recovery takes what one replica knows to be committed for the end of the segment.
-    SealAtOneCommittedTail,
-    /// A node shows the tail of a segment because its lease runs, though the metadata name another leader; and the lease
-    /// runs again before the node has heard of that.
-    TailByLeaseAlone,
-    /// A node is named as holder of a copy that it has not fetched yet.
-    UnfetchedCopyNamed,
+    /// After a restart, a node deletes replicas that its stale metadata does not list yet.
+    RemovedByStaleMetadata,
+    /// A recovery seals a segment at the high watermark that one replica knows.
+    SealAtOneHighWatermark,
+    /// A node serves the high watermark because its lease is valid, although the metadata names another leader. Its
+    /// lease also becomes valid again before it has applied that change.
+    HighWatermarkByLeaseOnly,
+    /// A node is added to a replica set before it has fetched the segment.
+    UnfetchedReplicaListed,
 }
 
-/// All of them, with the names by which they are chosen.
+/// All bugs, with their command-line names.
 pub const ALL: [(&str, Bug); 17] = [
     ("acked-by-one", Bug::AckedByOne),
-    ("copied-unheard", Bug::CopiedUnheard),
+    ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
     ("fewer-witnesses", Bug::FewerWitnesses),
     ("fence-not-persisted", Bug::FenceNotPersisted),
     ("lease-from-reply", Bug::LeaseFromReply),
-    ("let-go-unasked", Bug::LetGoUnasked),
+    ("decommission-unchecked", Bug::DecommissionUnchecked),
     ("leases-forgotten", Bug::LeasesForgotten),
-    ("old-epoch-taken", Bug::OldEpochTaken),
+    ("stale-epoch-accepted", Bug::StaleEpochAccepted),
     ("old-voter-returns", Bug::OldVoterReturns),
-    ("passing-error-is-loss", Bug::PassingErrorIsLoss),
+    ("transient-error-is-loss", Bug::TransientErrorIsLoss),
     ("producers-forgotten", Bug::ProducersForgotten),
     ("recovered-twice", Bug::RecoveredTwice),
-    ("removed-by-old-metadata", Bug::RemovedByOldMetadata),
-    ("seal-at-one-committed-tail", Bug::SealAtOneCommittedTail),
-    ("tail-by-lease-alone", Bug::TailByLeaseAlone),
-    ("unfetched-copy-named", Bug::UnfetchedCopyNamed),
+    ("removed-by-stale-metadata", Bug::RemovedByStaleMetadata),
+    ("seal-at-one-high-watermark", Bug::SealAtOneHighWatermark),
+    ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
+    ("unfetched-replica-listed", Bug::UnfetchedReplicaListed),
 ];
 
 #[cfg(feature = "sim")]
@@ -70,19 +70,19 @@ thread_local! {
     static ON: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
-/// Switches one on, for everything that is simulated on this thread.
+/// Enables one bug for all simulated nodes on this thread.
 #[cfg(feature = "sim")]
 pub fn switch_on(bug: Bug) {
     ON.set(Some(bug));
 }
 
-/// Is it on?
+/// Returns true if `bug` is enabled.
 #[cfg(feature = "sim")]
-pub(crate) fn is_on(bug: Bug) -> bool {
+pub fn is_on(bug: Bug) -> bool {
     ON.get() == Some(bug)
 }
 
-/// None is on outside of the simulation.
+/// Returns false, because bugs can be enabled only in the simulation.
 #[cfg(not(feature = "sim"))]
 pub const fn is_on(_bug: Bug) -> bool {
     false

@@ -1,5 +1,6 @@
 //! Types, record formats and platform abstractions that all Walrus crates share.
 
+pub mod golden;
 pub mod injected_bugs;
 pub mod platform;
 pub mod records;

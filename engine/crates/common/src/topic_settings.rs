@@ -1,43 +1,34 @@
-//! The `key=value` settings of `REGISTER`.
+//! Parses and formats the `key=value` settings of the `REGISTER` request.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::types::{AckPolicy, Durability, Rotation, TopicSettings};
 
-/// A setting that `REGISTER` does not take.
+/// An invalid setting in a `REGISTER` request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
-    /// Not of the form `key=value`.
     #[error("`{0}` is not of the form key=value")]
     NotAPair(String),
-    /// No such key.
     #[error(
-        "there is no setting `{0}`; there are partitions, rotate, replicas, tier, acks, segment_entries, segment_bytes, retention_bytes, retention_ms"
+        "there is no setting `{0}`; there are partitions, rotate, replicas, durability, acks, segment_entries, segment_bytes, retention_bytes, retention_ms"
     )]
     UnknownKey(String),
-    /// The key came twice.
     #[error("`{0}` is set twice")]
     Twice(&'static str),
-    /// The value does not fit the key.
     #[error("{key}: {reason}")]
-    BadValue {
-        /// Which setting.
-        key: &'static str,
-        /// What is wrong with its value.
-        reason: String,
-    },
+    BadValue { key: &'static str, reason: String },
 }
 
 impl TopicSettings {
-    /// Takes one `key=value`.
+    /// Applies one `key=value` pair. Fails if the key is unknown or already set, or if the value is invalid.
     pub fn set(&mut self, pair: &str) -> Result<(), SettingError> {
         let (key, value) = pair.split_once('=').ok_or_else(|| SettingError::NotAPair(clip(pair)))?;
         match key {
             "partitions" => fill(&mut self.partitions, "partitions", positive(value)),
             "rotate" => fill(&mut self.rotation, "rotate", Rotation::from_str(value)),
             "replicas" => fill(&mut self.replicas, "replicas", positive(value)),
-            "tier" => fill(&mut self.durability, "tier", Durability::from_str(value)),
+            "durability" | "tier" => fill(&mut self.durability, "durability", Durability::from_str(value)),
             "acks" => fill(&mut self.acks, "acks", AckPolicy::from_str(value)),
             "segment_entries" => fill(&mut self.segment_entries, "segment_entries", positive(value)),
             "segment_bytes" => fill(&mut self.segment_bytes, "segment_bytes", positive(value)),
@@ -49,12 +40,12 @@ impl TopicSettings {
 }
 
 impl fmt::Display for TopicSettings {
-    /// ` key=value` for each setting that is there: what stands behind the topic in `REGISTER`.
+    /// Writes ` key=value` for each setting that is present, as it follows the topic name in `REGISTER`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         pair(f, "partitions", self.partitions)?;
         pair(f, "rotate", self.rotation)?;
         pair(f, "replicas", self.replicas)?;
-        pair(f, "tier", self.durability)?;
+        pair(f, "tier", self.durability)?; // The old name of `durability`, which older brokers accept too.
         pair(f, "acks", self.acks)?;
         pair(f, "segment_entries", self.segment_entries)?;
         pair(f, "segment_bytes", self.segment_bytes)?;
@@ -82,7 +73,7 @@ fn positive<T: FromStr + PartialOrd + From<u8>>(value: &str) -> Result<T, String
     }
 }
 
-/// Error texts repeat what was wrong, but never a whole payload that went astray.
+/// Escapes `text` and truncates it to 32 characters, so that an error message never repeats an entire payload.
 pub fn clip(text: &str) -> String {
     let mut short: String = text.chars().take(32).flat_map(char::escape_debug).collect();
     if text.chars().nth(32).is_some() {
@@ -91,7 +82,7 @@ pub fn clip(text: &str) -> String {
     short
 }
 
-/// A number of nothing but digits (`u64::from_str` would take a sign).
+/// Parses a number that consists only of digits. Unlike `u64::from_str`, this rejects a sign.
 pub fn digits<T: FromStr>(word: &str) -> Option<T> {
     if word.bytes().all(|byte| byte.is_ascii_digit()) { word.parse().ok() } else { None }
 }

@@ -1,5 +1,4 @@
-//! The small nouns that every layer shares: identifiers, the durability tier, how many copies an
-//! acknowledgement waits for.
+//! Small types that all layers share: identifiers, offsets and topic settings.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
@@ -7,17 +6,17 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What an acknowledgement promises (design: durability tier).
+/// When a replica counts a record as stored.
 ///
-/// There is a third tier, `memory`, that some compared systems have; Walrus never acknowledges
-/// from process memory, so it is not a value here.
+/// Some systems in the benchmarks also offer `memory`. Walrus never acknowledges from process memory, so that is not a
+/// variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
-    /// The kernel has the bytes: they survive a crash of the process, not of the machine.
+    /// The record is in the kernel's page cache. It survives a process crash but not a power failure.
     #[default]
     PageCache,
-    /// The bytes were flushed to the device: they survive a crash of the machine.
+    /// The record has been fsynced. It survives a power failure.
     Synced,
 }
 
@@ -37,32 +36,30 @@ impl FromStr for Durability {
         match text {
             "page-cache" => Ok(Durability::PageCache),
             "synced" => Ok(Durability::Synced),
-            other => Err(format!("tier is `page-cache` or `synced`, not `{other}`")),
+            other => Err(format!("expected `page-cache` or `synced`, not `{other}`")),
         }
     }
 }
 
-/// How many copies of a record an acknowledgement waits for.
+/// How many replicas must store a record before it is acknowledged.
 ///
-/// It never waits for fewer than the write quorum, and recovery counts on no more than that: `All`
-/// only holds acknowledgements back.
+/// Recovery relies only on the write quorum. `All` delays acknowledgements further but does not change recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AckPolicy {
-    /// The write quorum: the fastest of the set decide.
+    /// The write quorum, so the fastest replicas determine the latency.
     #[default]
     Quorum,
-    /// Every copy of the segment's set: the slowest decides, and one that is lost holds writes up
-    /// until the next segment is opened without it.
+    /// Every replica of the segment. A failed replica blocks writes until the next segment is opened without it.
     All,
 }
 
 impl AckPolicy {
-    /// Copies that must have stored a record of a set of `copies` with this write quorum.
-    pub fn needed(self, write_quorum: usize, copies: usize) -> usize {
+    /// Returns the number of replicas that must store a record, given the write quorum and the replica set's size.
+    pub fn needed(self, write_quorum: usize, replicas: usize) -> usize {
         match self {
             AckPolicy::Quorum => write_quorum,
-            AckPolicy::All => write_quorum.max(copies),
+            AckPolicy::All => write_quorum.max(replicas),
         }
     }
 }
@@ -83,19 +80,19 @@ impl FromStr for AckPolicy {
         match text {
             "quorum" => Ok(AckPolicy::Quorum),
             "all" => Ok(AckPolicy::All),
-            other => Err(format!("acks is `quorum` or `all`, not `{other}`")),
+            other => Err(format!("expected `quorum` or `all`, not `{other}`")),
         }
     }
 }
 
-/// Who leads the next segment of a partition.
+/// How the leader of a partition's next segment is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rotation {
-    /// The next node, always.
+    /// Leadership moves to the next node at every rollover.
     #[default]
     Always,
-    /// The same node, unless another one leads at least two partitions fewer.
+    /// The leader stays, unless another node leads at least two fewer partitions.
     Balance,
 }
 
@@ -115,62 +112,58 @@ impl FromStr for Rotation {
         match text {
             "always" => Ok(Rotation::Always),
             "balance" => Ok(Rotation::Balance),
-            other => Err(format!("rotate is `always` or `balance`, not `{other}`")),
+            other => Err(format!("expected `always` or `balance`, not `{other}`")),
         }
     }
 }
 
-/// Partitions that a topic may have.
+/// Maximum number of partitions in a topic.
 pub const PARTITIONS_MAX: u32 = 10_000;
-/// Copies of a topic that does not say how many it wants.
+/// Default replication factor.
 pub const REPLICAS_DEFAULT: u32 = 3;
 
-/// The name of a partition: that of its topic, and for all but the first one its number behind a slash.
+/// Returns a partition's name: the topic's name for partition 0, and `topic/number` for the others.
 pub fn partition_name(topic: &str, number: u32) -> String {
     if number == 0 { topic.to_owned() } else { format!("{topic}/{number}") }
 }
 
-/// Topic and number of a partition.
+/// Splits a partition's name into its topic and number. The inverse of [`partition_name`].
 pub fn split_partition(name: &str) -> (&str, u32) {
     let numbered = name.split_once('/').and_then(|(topic, number)| Some((topic, number.parse().ok()?)));
     numbered.unwrap_or((name, 0))
 }
 
-/// Settings of a topic that is to be made; what is `None` is left to the broker's defaults.
+/// The settings of a new topic. `None` selects the broker's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TopicSettings {
-    /// Partitions.
+    /// Number of partitions.
     pub partitions: Option<u32>,
-    /// Who leads the next segment of each.
     pub rotation: Option<Rotation>,
-    /// Keep the last record of each key (so far it is only noted).
+    /// Whether the topic asks for log compaction. Compaction itself is not implemented yet.
     pub compact: Option<bool>,
-    /// Copies of each segment that are asked for.
+    /// The requested replication factor.
     pub replicas: Option<u32>,
-    /// Durability tier of acknowledgements.
     pub durability: Option<Durability>,
-    /// Copies that an acknowledgement waits for.
     pub acks: Option<AckPolicy>,
-    /// A segment is full once it holds this many records.
+    /// Number of records at which a segment rolls over.
     pub segment_entries: Option<u64>,
-    /// A segment is full once it holds this many bytes.
+    /// Size in bytes at which a segment rolls over.
     pub segment_bytes: Option<u64>,
-    /// The oldest sealed segments go once the topic holds more than this.
+    /// The oldest sealed segments are deleted once a partition holds more bytes than this.
     pub retention_bytes: Option<u64>,
-    /// Segments go once they were sealed longer ago than this.
+    /// Segments are deleted this many milliseconds after they were sealed.
     pub retention_ms: Option<u64>,
 }
 
-/// Where a `SEEK` goes.
+/// The target of a `SEEK` request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeekTo {
-    /// To the first retained record.
+    /// The first retained record.
     First,
-    /// Behind the last record: the next one to come is read.
+    /// The end of the partition, so that only new records are read.
     Last,
-    /// To this offset.
     Offset(u64),
-    /// To the first record of this time or later, in milliseconds since 1970; behind the last one if there is none.
+    /// The first record at or after this Unix time in milliseconds, or the end of the partition if there is none.
     Time(u64),
 }
 
@@ -185,39 +178,40 @@ impl fmt::Display for SeekTo {
     }
 }
 
-/// The mark that every file of a data directory bears. Each run draws a new one.
+/// A random number that is stored in the files of a data directory, to detect files that do not belong together. Each
+/// incarnation draws a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DirectoryStamp {
-    /// What they bear from this run on.
+    /// The stamp of this incarnation.
     pub now: u64,
-    /// What the last run left; 0: nobody knows, and anything is taken.
+    /// The stamp of the previous incarnation. 0 means unknown and disables the check.
     pub before: u64,
 }
 
 impl DirectoryStamp {
-    /// Was a file that bears `found` left by the last run?
-    pub fn takes(self, found: Option<u64>) -> bool {
+    /// Returns true if a file with the stamp `found` belongs to this directory.
+    pub fn accepts(self, found: Option<u64>) -> bool {
         self.before == 0 || found == Some(self.before) || found == Some(self.now)
     }
 }
 
-/// As whom a data directory was last a member of a cluster.
+/// The cluster membership that is recorded in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The cluster, 32 hex digits.
+    /// The cluster's id, as 32 hex digits.
     pub cluster_id: String,
-    /// How often the node id had come with empty metadata before.
+    /// Number of times that this node id had previously rejoined with empty metadata.
     pub generation: u64,
 }
 
-/// Position of a record in its topic. Within its segment a record has an *index*, which is a plain number: the two
-/// differ by the offset of the segment's first record.
+/// The position of a record in its partition. Within a segment, a record is addressed by its *index*: a plain `u64`
+/// that is relative to the offset of the segment's first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Offset(pub u64);
 
 impl Offset {
-    /// Records from `earlier` to this one; 0 if it is not earlier.
+    /// Returns the number of records from `earlier` to this offset, or 0 if `earlier` is later.
     pub fn since(self, earlier: Offset) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -248,7 +242,7 @@ impl Sub<u64> for Offset {
 impl Sub for Offset {
     type Output = u64;
 
-    /// Records between the two.
+    /// Returns the number of records between the two offsets.
     fn sub(self, earlier: Offset) -> u64 {
         self.0 - earlier.0
     }
@@ -260,19 +254,19 @@ impl fmt::Display for Offset {
     }
 }
 
-/// Identity of a segment: the same on every replica, and stamped into every batch, so that
-/// stale bytes of another file are never taken for this segment's data.
+/// The cluster-wide identity of a segment. Every batch contains it, so that stale bytes from another file are never
+/// mistaken for this segment's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SegmentUid {
-    /// Number of the metadata command that created the topic; never reused.
+    /// Number of the metadata command that created the partition. It is never reused.
     #[serde(rename = "topic_id")]
     pub partition_id: u64,
-    /// Position of the segment in its topic's chain, from 1.
+    /// Position of the segment in its partition's chain, starting at 1.
     pub number: u64,
 }
 
 impl SegmentUid {
-    /// The one that follows it in its topic.
+    /// Returns the uid of the partition's next segment.
     #[must_use]
     pub fn next(self) -> Self {
         SegmentUid { number: self.number + 1, ..self }

@@ -1,15 +1,16 @@
-//! The Raft thread: how a node founds, joins or finds its cluster, and which tasks then run.
+//! Start-up of the Raft thread: founds, joins or resumes a cluster, then spawns the background tasks.
 //!
 //! ```text
-//! directory        --join   what happens
-//! has a cluster    any      it starts as the member that it is
-//! empty            given    it asks to be let in, under a new generation of its node id
-//! empty            none     it founds a cluster, unless a member of one takes it for its own
-//!                           within a moment: then its disk was lost, and it asks to be let in there
-//! lacks a file,    any      it is refused: see [`MetadataError::Forgotten`]
-//! or has an old one
+//! directory          --join   action
+//! has an identity    any      resume as the same member
+//! empty              given    join under the next generation of the node id
+//! empty              none     found a cluster, unless an existing one contacts this node first:
+//!                             then the node has lost its disk, and rejoins that cluster
+//! a file is missing  any      fail with `MetadataError::Forgotten`
+//! or outdated
 //! ```
-//! An empty directory beside the records of a cluster joins that one again, and founds none.
+//! A node whose metadata directory is empty but whose store holds a cluster's records can only rejoin that cluster. It
+//! never founds a new one.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -25,15 +26,15 @@ use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
 use walrus_common::types::{DirectoryStamp, Member};
 use walrus_peer::handshake::Hello;
-use walrus_peer::{Acceptor, Known, Local, PeerListener, Peers};
+use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
 use walrus_store::Health;
 
-use crate::controller::membership;
+use crate::controller::{decommission, failure_detector, membership};
 use crate::identity::{Identity, Origin};
 use crate::lease::self_check::SelfCheck;
 use crate::lease::{Granter, Lease, self_check};
 use crate::raft::log::{RaftLog, file};
-use crate::raft::network::Nodes;
+use crate::raft::network::RaftConnections;
 use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
@@ -41,61 +42,59 @@ use crate::raft::{RaftNode, fast_election, read_index};
 use crate::state::NodeInfo;
 use crate::{MetadataError, controller, identity};
 
-/// Raft's heartbeats, in milliseconds.
+/// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
-/// A follower stands for election after the longest timeout without a heartbeat and one between
-/// these, in milliseconds. With the lease's length on top this must stay below two seconds.
+/// Range of the election timeout in milliseconds. A follower starts an election after hearing no heartbeat for the
+/// upper bound plus a random value from this range. That time plus the lease length must stay below two seconds.
 pub const ELECTION_MS: std::ops::Range<u64> = 150..300;
-/// Longest wait for one piece of a snapshot, in milliseconds.
-const SNAPSHOT_PIECE_MS: u64 = 2000;
-/// Bytes of a piece of a snapshot.
-const SNAPSHOT_PIECE_BYTES: u64 = 256 << 10;
-/// How long an empty directory without `--join` listens for a cluster that it was a member of.
-/// Members look for one that is missing about every 100 ms.
+/// Timeout for sending one snapshot chunk.
+const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 2000;
+const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
+/// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
+/// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
 
-/// What the metadata of a node need to start.
+/// The parameters of [`Metadata::open`](crate::Metadata::open).
 pub struct Setup {
-    /// Directory of their own.
+    /// The metadata directory.
     pub dir: PathBuf,
-    /// What leases are measured by.
+    /// The clock that measures leases.
     pub clock: Arc<dyn Clock>,
-    /// Whether records can be stored: without that there is no lease.
+    /// Health of the record store. A node whose disk is stalled does not renew its lease.
     pub health: Arc<Health>,
-    /// This node.
     pub node_id: u64,
     /// Disk id of the data directory, in hexadecimal.
     pub disk_id: String,
-    /// Where other nodes connect to. `None`: this node stays alone.
+    /// Listener for other nodes. `None` for a single node that accepts no peers.
     pub listener: Option<DetachedListener>,
-    /// Its address as others reach it.
+    /// Address advertised to other nodes.
     pub peer_address: String,
-    /// Address for clients.
+    /// Address advertised to clients.
     pub client_address: String,
-    /// Members of a cluster to join.
+    /// Addresses of members of the cluster to join.
     pub join: Vec<String>,
-    /// Others may know this address from an earlier life of this node: an empty directory waits a
-    /// moment whether they call, before it founds a cluster.
+    /// True if a cluster may know this node's address from before. A node with an empty directory then waits briefly to
+    /// be contacted before it founds a cluster.
     pub address_is_known: bool,
-    /// What the files of the data directory bear.
-    pub mark: DirectoryStamp,
-    /// As whom the data directory was last a member of a cluster, by what is kept beside the metadata.
+    /// The stamp shared by the files of the data directory.
+    pub stamp: DirectoryStamp,
+    /// The last cluster membership of the data directory, as recorded by the store.
     pub member: Option<Member>,
-    /// Between which election timeouts one is drawn, in milliseconds: [`ELECTION_MS`], but for tests.
+    /// Range of the election timeout in milliseconds: [`ELECTION_MS`] except in tests.
     pub election_ms: std::ops::Range<u64>,
 }
 
-/// What the thread has once it runs.
+/// What the Raft thread hands to [`crate::Metadata`] once it is running.
 pub(crate) struct Started {
-    pub(crate) agent: Arc<RaftNode>,
+    pub(crate) raft_node: Arc<RaftNode>,
     pub(crate) listener: PeerListener,
     pub(crate) foreign: watch::Receiver<Option<Hello>>,
 }
 
-/// How the start ended: what runs, and the runtime on which it does.
-pub(crate) type Begun = Result<(Started, tokio::runtime::Handle), MetadataError>;
+/// The result of start-up, with the Raft thread's runtime.
+pub(crate) type StartResult = Result<(Started, tokio::runtime::Handle), MetadataError>;
 
-/// The files, opened before anything runs, so that a damaged one is told at once.
+/// The metadata files. They are opened before any task starts, so that corruption is reported immediately.
 struct Files {
     identity_path: PathBuf,
     identity: Option<Identity>,
@@ -111,60 +110,60 @@ impl Files {
         let identity = Identity::read(&identity_path)?;
         if let Some(identity) = &identity {
             check_identity(setup, &identity_path, identity)?;
-            match file::read_mark(&log_path)? {
+            match file::read_stamp(&log_path)? {
                 None => return Err(MetadataError::forgotten(&log_path, "is missing or empty")),
-                found if !setup.mark.takes(found) => return Err(MetadataError::forgotten(&log_path, OLD)),
+                found if !setup.stamp.accepts(found) => return Err(MetadataError::forgotten(&log_path, MISMATCH)),
                 _ => {}
             }
         }
         let log = RaftLog::open(&log_path)?;
-        file::write_mark(&log_path, setup.mark.now)?;
+        file::write_stamp(&log_path, setup.stamp.now)?;
         let machine = StateMachine::open(&snapshot_path)?;
         match &identity {
             None if !log.is_pristine() => return Err(MetadataError::forgotten(&identity_path, "is missing")),
             Some(is) if is.origin == Origin::Founder && log.is_pristine() => {
-                return Err(MetadataError::forgotten(&log_path, "holds nothing"));
+                return Err(MetadataError::forgotten(&log_path, "has no entries"));
             }
             Some(is) if !machine.belongs_to(&is.member().cluster_id) => {
-                return Err(MetadataError::forgotten(&snapshot_path, "is of another cluster"));
+                return Err(MetadataError::forgotten(&snapshot_path, "belongs to another cluster"));
             }
             _ => {}
         }
         if machine.view().snapshot_index() < log.purged_index() {
-            return Err(MetadataError::forgotten(&snapshot_path, "is missing or older than the log beside it"));
+            return Err(MetadataError::forgotten(&snapshot_path, "is missing or older than the Raft log"));
         }
-        log.purge_behind(machine.view().snapshots());
+        log.track_snapshots(machine.view().snapshots());
         Ok(Files { identity_path, identity, log, machine })
     }
 }
 
-/// What is said of a file that is there, but not the right one.
-const OLD: &str = "is not what the last run left there (it comes from a backup or another node)";
+/// Error text for a file that exists but does not match the rest of the data directory.
+const MISMATCH: &str = "does not match the data directory (it is from a backup or another node)";
 
-/// May this node start as the member that its directory names?
-fn check_identity(setup: &Setup, path: &Path, is: &Identity) -> Result<(), MetadataError> {
-    if is.node_id != setup.node_id {
-        return Err(MetadataError::OtherNode { path: setup.dir.clone(), node_id: is.node_id });
+/// Checks that this node may start as the member that its identity file names.
+fn check_identity(setup: &Setup, path: &Path, identity: &Identity) -> Result<(), MetadataError> {
+    if identity.node_id != setup.node_id {
+        return Err(MetadataError::OtherNode { path: setup.dir.clone(), node_id: identity.node_id });
     }
-    if let Some(member) = &is.claimed_by {
+    if let Some(member) = &identity.claimed_by {
         return Err(MetadataError::Claimed { path: path.to_owned(), member: member.clone() });
     }
-    // It may be newer: a run that was let in anew may have ended before that was noted elsewhere.
-    let is_last = |last: &Member| last.cluster_id == is.member().cluster_id && last.generation <= is.generation;
+    // The identity may be newer than the store's record: the node may have rejoined and crashed before updating the
+    // store.
+    let is_last =
+        |last: &Member| last.cluster_id == identity.member().cluster_id && last.generation <= identity.generation;
     if setup.member.as_ref().is_none_or(is_last) {
         return Ok(());
     }
-    Err(MetadataError::forgotten(path, OLD))
+    Err(MetadataError::forgotten(path, MISMATCH))
 }
 
 /// Starts everything on the current runtime, which must be the Raft thread's.
 async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError> {
-    let incarnation_id = random_u64().map_err(|error| MetadataError::io("draw a run id for", &setup.dir, error))?;
+    let incarnation_id =
+        random_u64().map_err(|error| MetadataError::io("generate an incarnation id for", &setup.dir, error))?;
     #[cfg(feature = "sim")]
-    walrus_common::sim::steps::node(
-        setup.node_id,
-        walrus_common::sim::steps::Step::Incarnation { run: incarnation_id },
-    );
+    walrus_common::sim::steps::node(setup.node_id, walrus_common::sim::steps::Step::Run { run: incarnation_id });
     let local = Arc::new(Local {
         node_id: setup.node_id,
         incarnation_id,
@@ -172,7 +171,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         membership: OnceLock::new(),
     });
     if let Some(identity) = &files.identity {
-        // It was made just now and is empty.
+        // Cannot fail: the cell was just created.
         let _ = local.membership.set(identity.membership());
     }
     let view = files.machine.view();
@@ -182,7 +181,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     let peers = {
         let view = Arc::clone(&view);
         let known = move |node_id| {
-            view.read(|state| Known {
+            view.read(|state| NodeRecord {
                 address: state.nodes.get(&node_id).map(|node| node.peer_address.clone()),
                 generation: state.generation(node_id).unwrap_or(0),
             })
@@ -194,7 +193,8 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     if let Some(listener) = setup.listener.take() {
         let listener = net::attach_listener(listener);
         tokio::spawn(
-            acceptor.run(listener.map_err(|error| MetadataError::io("listen for the nodes of", &setup.dir, error))?),
+            acceptor
+                .run(listener.map_err(|error| MetadataError::io("start the peer listener for", &setup.dir, error))?),
         );
     }
     let info = NodeInfo {
@@ -208,17 +208,17 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         Some(identity) => identity,
         None => find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?,
     };
-    // Set already if the directory had one.
+    // Already set if the directory had an identity.
     let _ = local.membership.set(identity.membership());
     let info = NodeInfo { generation: identity.generation, ..info };
-    // Nothing else is in a snapshot by now.
+    // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
-    let (agent, queue) = start_raft(&setup, files, identity, peers, info).await?;
-    spawn_tasks(&agent, queue, incoming, setup.join);
-    Ok(Started { agent, listener, foreign })
+    let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
+    spawn_tasks(&raft_node, queue, incoming, setup.join);
+    Ok(Started { raft_node, listener, foreign })
 }
 
-/// Joins or founds a cluster, for an empty directory.
+/// Joins or founds a cluster when the directory is empty.
 async fn find_cluster(
     setup: &Setup,
     is_alone: bool,
@@ -235,18 +235,18 @@ async fn find_cluster(
         {
             tracing::warn!(
                 node_id = setup.node_id, member = %hello.address,
-                "the data directory is empty, but a cluster knows this node: it joins again instead of founding another"
+                "the data directory is empty, but a cluster lists this node; rejoining it instead of founding a new one"
             );
             join.push(hello.address.clone());
         }
     }
     if join.is_empty() && setup.member.is_some() {
-        // Another cluster over the records of this one would lose them.
+        // Founding a new cluster would discard the records of the old one.
         return Err(MetadataError::forgotten(&files.identity_path, "is missing"));
     }
     let identity = if join.is_empty() {
         let cluster_id =
-            random_u128().map_err(|error| MetadataError::io("draw a cluster id for", &setup.dir, error))?;
+            random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &setup.dir, error))?;
         Identity::new(cluster_id, setup.node_id, 0, Origin::Founding)
     } else {
         let joined = membership::join(peers, &join, setup.node_id, info, setup.member.as_ref()).await?;
@@ -257,7 +257,7 @@ async fn find_cluster(
     Ok(identity)
 }
 
-type Queue = mpsc::Receiver<controller::Queued>;
+type Queue = mpsc::Receiver<controller::Proposal>;
 
 async fn start_raft(
     setup: &Setup,
@@ -267,7 +267,7 @@ async fn start_raft(
     info: NodeInfo,
 ) -> Result<(Arc<RaftNode>, Queue), MetadataError> {
     let raft_id = raft_id(identity.generation, setup.node_id);
-    let nodes = Nodes::new(peers.clone());
+    let nodes = RaftConnections::new(peers.clone());
     let (view, inherited) = (files.machine.view(), files.log.last_index());
     let stopped = |error: &dyn std::fmt::Display| MetadataError::Raft(error.to_string().into());
     let raft =
@@ -283,10 +283,10 @@ async fn start_raft(
         }
         identity.clone().with_origin(Origin::Founder).write(&files.identity_path)?;
     }
-    files.log.elections().pace(raft.clone());
+    files.log.election_timer().pace(raft.clone());
     let clock = Arc::clone(&setup.clock);
     let (queue, queued) = mpsc::channel(controller::QUEUED_MAX);
-    let agent = RaftNode {
+    let raft_node = RaftNode {
         raft,
         raft_id,
         node_id: setup.node_id,
@@ -299,21 +299,21 @@ async fn start_raft(
         nodes,
         lease: Lease::new(Arc::clone(&clock)),
         leased: Notify::new(),
-        followed: OnceLock::new(),
+        reconciled: OnceLock::new(),
         was_leased: AtomicBool::new(false),
         clock,
         granter: Mutex::new(Granter::default()),
         resigned: AtomicBool::new(false),
         stopping: AtomicBool::new(false),
         self_check: SelfCheck::new(Arc::clone(&setup.health)),
-        loyalty: Duration::from_millis(setup.election_ms.end),
-        rounds: ReadIndexBatcher::default(),
+        leader_stickiness: Duration::from_millis(setup.election_ms.end),
+        read_index_batcher: ReadIndexBatcher::default(),
         queue,
         batches: AtomicU64::new(0),
         catching_up: Mutex::default(),
         catch_up_wanted: Notify::new(),
     };
-    Ok((Arc::new(agent), queued))
+    Ok((Arc::new(raft_node), queued))
 }
 
 fn raft_config(election_ms: &std::ops::Range<u64>) -> openraft::Config {
@@ -322,9 +322,9 @@ fn raft_config(election_ms: &std::ops::Range<u64>) -> openraft::Config {
         heartbeat_interval: HEARTBEAT_MS,
         election_timeout_min: election_ms.start,
         election_timeout_max: election_ms.end,
-        install_snapshot_timeout: SNAPSHOT_PIECE_MS,
-        snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
-        // Both go by the size of the log: see `member::compact`.
+        install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
+        // Snapshots and purges are triggered by log size instead; see `membership::compact`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..openraft::Config::default()
@@ -332,31 +332,31 @@ fn raft_config(election_ms: &std::ops::Range<u64>) -> openraft::Config {
 }
 
 fn spawn_tasks(
-    agent: &Arc<RaftNode>,
+    raft_node: &Arc<RaftNode>,
     queue: Queue,
     incoming: mpsc::Receiver<walrus_peer::control::Incoming>,
     join: Vec<String>,
 ) {
-    tokio::spawn(controller::watch_leadership(Arc::clone(agent)));
-    tokio::spawn(read_index::run(Arc::clone(agent)));
-    tokio::spawn(controller::run_queue(Arc::clone(agent), queue));
-    tokio::spawn(controller::seal_lost(Arc::clone(agent)));
-    tokio::spawn(controller::see_off(Arc::clone(agent)));
-    tokio::spawn(Arc::clone(agent).serve(incoming));
-    tokio::spawn(Arc::clone(agent).answer_catch_up());
-    tokio::spawn(Arc::clone(agent).hold_lease());
-    tokio::spawn(self_check::watch_disk(Arc::clone(agent)));
-    tokio::spawn(membership::register(Arc::clone(agent)));
-    tokio::spawn(membership::reconcile(Arc::clone(agent)));
-    tokio::spawn(membership::watch_elections(Arc::clone(agent), 2 * agent.loyalty));
-    tokio::spawn(fast_election::stand(Arc::clone(agent)));
-    tokio::spawn(membership::compact(Arc::clone(agent)));
-    tokio::spawn(membership::introduce(Arc::clone(agent), join));
+    tokio::spawn(controller::watch_leadership(Arc::clone(raft_node)));
+    tokio::spawn(read_index::run(Arc::clone(raft_node)));
+    tokio::spawn(controller::run_queue(Arc::clone(raft_node), queue));
+    tokio::spawn(failure_detector::run(Arc::clone(raft_node)));
+    tokio::spawn(decommission::run(Arc::clone(raft_node)));
+    tokio::spawn(Arc::clone(raft_node).serve(incoming));
+    tokio::spawn(Arc::clone(raft_node).serve_catch_up());
+    tokio::spawn(Arc::clone(raft_node).hold_lease());
+    tokio::spawn(self_check::watch_disk(Arc::clone(raft_node)));
+    tokio::spawn(membership::register(Arc::clone(raft_node)));
+    tokio::spawn(membership::reconcile(Arc::clone(raft_node)));
+    tokio::spawn(membership::watch_elections(Arc::clone(raft_node), 2 * raft_node.leader_stickiness));
+    tokio::spawn(fast_election::run(Arc::clone(raft_node)));
+    tokio::spawn(membership::compact(Arc::clone(raft_node)));
+    tokio::spawn(membership::introduce(Arc::clone(raft_node), join));
 }
 
-/// The body of the Raft thread: starts, says so, and runs until it is told to stop.
+/// Runs the Raft thread: starts up, reports the result on `started`, and serves until `stop` fires.
 #[cfg(not(feature = "sim"))]
-pub(crate) fn run(setup: Setup, started: oneshot::Sender<Begun>, stop: oneshot::Receiver<()>) {
+pub(crate) fn run(setup: Setup, started: oneshot::Sender<StartResult>, stop: oneshot::Receiver<()>) {
     let opened = Files::open(&setup).and_then(|files| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         Ok((files, runtime.map_err(|error| MetadataError::io("start the runtime of", &setup.dir, error))?))
@@ -364,7 +364,7 @@ pub(crate) fn run(setup: Setup, started: oneshot::Sender<Begun>, stop: oneshot::
     let (files, runtime) = match opened {
         Ok(opened) => opened,
         Err(error) => {
-            // Whoever no longer waits does not mind.
+            // The caller may have stopped waiting.
             let _ = started.send(Err(error));
             return;
         }
@@ -375,28 +375,28 @@ pub(crate) fn run(setup: Setup, started: oneshot::Sender<Begun>, stop: oneshot::
     log.shutdown();
 }
 
-/// The same on the runtime that there is: in the simulation everything is on one thread.
+/// Like `run`, but on the current runtime, because the simulation is single-threaded.
 #[cfg(feature = "sim")]
-pub(crate) async fn run_here(setup: Setup, started: oneshot::Sender<Begun>, stop: oneshot::Receiver<()>) {
+pub(crate) async fn run_here(setup: Setup, started: oneshot::Sender<StartResult>, stop: oneshot::Receiver<()>) {
     match Files::open(&setup) {
         Ok(files) => serve(setup, files, started, stop).await,
         Err(error) => drop(started.send(Err(error))),
     }
 }
 
-async fn serve(setup: Setup, files: Files, started: oneshot::Sender<Begun>, mut stop: oneshot::Receiver<()>) {
-    let begun = tokio::select! {
-        begun = start(setup, files) => begun,
+async fn serve(setup: Setup, files: Files, started: oneshot::Sender<StartResult>, mut stop: oneshot::Receiver<()>) {
+    let result = tokio::select! {
+        result = start(setup, files) => result,
         _ = &mut stop => Err(MetadataError::Stopped),
     };
-    let raft = begun.as_ref().ok().map(|begun| begun.agent.raft.clone());
-    // Whoever no longer waits has dropped the sender of `stop` as well.
-    let _ = started.send(begun.map(|begun| (begun, tokio::runtime::Handle::current())));
+    let raft = result.as_ref().ok().map(|result| result.raft_node.raft.clone());
+    // If the caller has stopped waiting, it has also dropped the sender of `stop`.
+    let _ = started.send(result.map(|result| (result, tokio::runtime::Handle::current())));
     if let Some(raft) = raft {
-        // An error means that the node was dropped, which is a stop as well.
+        // An error means that the handle was dropped, which also requests a stop.
         let _ = stop.await;
         if let Err(error) = raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not stop in order");
+            tracing::warn!(%error, "failed to shut down Raft cleanly");
         }
     }
 }

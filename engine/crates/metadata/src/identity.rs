@@ -1,4 +1,4 @@
-//! Which cluster a data directory belongs to, and as whom: `metadata/cluster.json`.
+//! The identity file, `metadata/cluster.json`: the cluster, node id and generation of a data directory.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,35 +10,35 @@ use walrus_peer::handshake::Membership;
 
 use crate::MetadataError;
 
-/// Version of the file's format.
+/// Format version of the file.
 const VERSION: u32 = 2;
 
-/// The file in the metadata's directory.
+/// Returns the path of the identity file in the metadata directory.
 pub(crate) fn path_in(dir: &Path) -> PathBuf {
     dir.join("cluster.json")
 }
 
-/// Writes down that the member at `address` has called this node its own: see [`Identity::claimed_by`].
-pub(crate) fn give_up(path: &Path, address: &str) -> Result<(), MetadataError> {
+/// Persists that the member at `address` has claimed this node. See [`Identity::claimed_by`].
+pub(crate) fn record_claim(path: &Path, address: &str) -> Result<(), MetadataError> {
     match Identity::read(path)? {
         Some(identity) => Identity { claimed_by: Some(address.to_owned()), ..identity }.write(path),
         None => Ok(()),
     }
 }
 
-/// How a directory came to its cluster.
+/// How the directory became part of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Origin {
-    /// It is making a cluster of itself; the first entry may not be written yet.
+    /// It is founding a cluster. The first Raft entry may not be written yet.
     Founding,
-    /// It made the cluster.
+    /// It founded the cluster.
     Founder,
-    /// It was let in.
+    /// It joined an existing cluster.
     Joined,
 }
 
-/// Contents of the file.
+/// Contents of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     format_version: u32,
@@ -47,8 +47,8 @@ pub(crate) struct Identity {
     pub(crate) node_id: u64,
     pub(crate) generation: u64,
     pub(crate) origin: Origin,
-    /// A member of another cluster, at this address, has called this node its own: the directory's
-    /// cluster was founded by mistake and never serves again.
+    /// Address of a member of another cluster that has claimed this node. If set, the directory founded its cluster by
+    /// mistake and never serves again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claimed_by: Option<String>,
 }
@@ -59,17 +59,16 @@ impl Identity {
         Identity { format_version: VERSION, cluster_id, node_id, generation, origin, claimed_by: None }
     }
 
-    /// The same, with another origin.
     pub(crate) fn with_origin(self, origin: Origin) -> Self {
         Identity { origin, ..self }
     }
 
-    /// As whom the node is a member.
+    /// Returns the cluster id and generation in the form that the store persists.
     pub(crate) fn member(&self) -> Member {
         Member { cluster_id: self.cluster_id.clone(), generation: self.generation }
     }
 
-    /// The same, as other nodes hear it.
+    /// Returns the cluster id and generation in the form that the handshake uses.
     pub(crate) fn membership(&self) -> Membership {
         Membership { cluster_id: self.cluster_id(), generation: self.generation }
     }
@@ -78,7 +77,7 @@ impl Identity {
         u128::from_str_radix(&self.cluster_id, 16).unwrap_or(0)
     }
 
-    /// Reads it; `None` for an empty directory.
+    /// Reads the file. Returns `None` if it does not exist.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, MetadataError> {
         let bytes = match fs::read(path) {
             Ok(bytes) if bytes.is_empty() => return Err(MetadataError::forgotten(path, "is empty")),
@@ -93,12 +92,12 @@ impl Identity {
             return Err(MetadataError::Version { path, found, wanted: VERSION });
         }
         if identity.cluster_id() == 0 {
-            return Err(MetadataError::corrupt(path, "its cluster id is not one"));
+            return Err(MetadataError::corrupt(path, "invalid cluster id"));
         }
         Ok(Some(identity))
     }
 
-    /// Writes it durably.
+    /// Replaces the file atomically and durably.
     pub(crate) fn write(&self, path: &Path) -> Result<(), MetadataError> {
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::from);
         text.and_then(|text| atomic_file::replace_text(path, text))

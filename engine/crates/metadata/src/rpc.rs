@@ -1,6 +1,6 @@
-//! What nodes ask each other on control connections.
+//! The metadata requests and replies that nodes exchange on control connections.
 //!
-//! A body is `[u32 length of the JSON][JSON][bytes that need no encoding]`.
+//! A body is `[u32 length of the JSON][JSON][raw bytes]`. Only snapshot chunks have raw bytes.
 
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{
@@ -15,21 +15,20 @@ use crate::MetadataError;
 use crate::raft::types::{NodeId, TypeConfig};
 use crate::state::{Command, NodeInfo, Outcome};
 
-/// A request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Raft: entries or a heartbeat. `target` is the Raft id that is meant: the node may have come
-    /// back as another one.
+    /// Raft entries or a heartbeat. `target` is the recipient's Raft id, which changes if the node rejoins with an
+    /// empty directory.
     Append { target: NodeId, request: AppendEntriesRequest<TypeConfig> },
-    /// Raft: an election.
+    /// A Raft vote request.
     Vote { target: NodeId, request: VoteRequest<NodeId> },
-    /// Raft: a piece of a snapshot; its data travel behind the JSON.
+    /// A chunk of a Raft snapshot. Its data follows the JSON.
     Snapshot { target: NodeId, piece: InstallSnapshotRequest<TypeConfig> },
-    /// To the Raft leader: a change.
+    /// Asks the Raft leader to commit a command.
     Propose(Command),
-    /// To the Raft leader: up to where must I apply to have seen everything that is committed?
+    /// Asks the Raft leader for the index that the sender must apply to see every committed entry.
     ReadIndex,
-    /// To the Raft leader: a lease for a run of a node. `full`: its disk takes no records.
+    /// Asks the Raft leader for a lease. `full` is true if the sender's disk cannot accept records.
     Lease {
         node_id: u64,
         #[serde(rename = "run_id")]
@@ -37,84 +36,79 @@ pub(crate) enum Request {
         #[serde(default)]
         full: bool,
     },
-    /// From a leader that stops: stand for election.
+    /// Asks a follower to start an election, as part of a leadership transfer.
     Elect { target: NodeId },
-    /// To any node: let an empty directory in. Its generation is filled in.
+    /// Asks any member to admit a node with an empty directory. The member assigns the generation.
     Join { node_id: u64, info: NodeInfo },
 }
 
-/// A reply, to the request of the same name.
+/// The reply to the [`Request`] of the same name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Append(Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>),
     Vote(Result<VoteResponse<NodeId>, RaftError<NodeId>>),
     Snapshot(Result<InstallSnapshotResponse<NodeId>, RaftError<NodeId, InstallSnapshotError>>),
-    /// Log index of the entry, and what became of the command.
-    Propose(Result<(u64, Outcome), Refused>),
-    ReadIndex(Result<u64, Refused>),
-    /// The lease counts once this index is applied.
-    Lease(Result<u64, Refused>),
-    Join(Result<Joined, Refused>),
+    /// The log index of the entry and the outcome of the command.
+    Propose(Result<(u64, Outcome), Rejection>),
+    ReadIndex(Result<u64, Rejection>),
+    /// The lease takes effect once this index is applied.
+    Lease(Result<u64, Rejection>),
+    Join(Result<Joined, Rejection>),
     Elect,
-    /// The request makes no sense here.
+    /// The request was malformed, misaddressed or timed out.
     Bad(String),
 }
 
-/// What a node needs to become a member.
+/// The reply to a successful join.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Joined {
-    /// In hexadecimal, because JSON has no such numbers.
+    /// In hexadecimal, because JSON numbers cannot hold 128 bits.
     pub(crate) cluster_id: String,
     /// Generation under which the node was registered.
     pub(crate) generation: u64,
 }
 
-/// Why a request to the Raft leader was refused.
+/// Why a request to the Raft leader failed. Except for `Unknown`, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum Refused {
-    /// Another node leads, or none. Nothing was done.
+pub(crate) enum Rejection {
     #[error("this node is not the Raft leader")]
     NotLeader,
-    /// The node has not registered this run. Nothing was done.
-    #[error("the run is not registered")]
+    /// The requesting incarnation is not the one that is registered.
+    #[error("the incarnation is not registered")]
     NotRegistered,
-    /// Too few nodes are alive. Nothing was done.
-    #[error("{needed} live nodes are needed and there are {live}")]
+    #[error("too few live nodes ({live}, need {needed})")]
     TooFewNodes { needed: usize, live: usize },
-    /// The node id belongs to a node that is alive. Nothing was done.
     #[error("node id {0} belongs to a node that is running; choose another --node-id")]
     NodeIdInUse(u64),
-    /// The others could not reach a node where it says that it is, and it would count as one of them. Nothing was done.
+    /// The node is not reachable at its advertised address. Registering it would add a member that cannot take part.
     #[error("{}", MetadataError::OutOfReach(.0.clone()))]
     OutOfReach(String),
-    /// Nothing was done.
     #[error("a metadata command of {0} bytes is too large")]
     TooLarge(usize),
-    /// The log has no space. Nothing was done.
     #[error("the metadata log is full")]
     Full,
-    /// It may have been done, or be done yet.
-    #[error("the outcome is not known")]
+    /// The request may have been applied, or may still be.
+    #[error("the outcome is unknown")]
     Unknown,
 }
 
-impl From<Refused> for MetadataError {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::NotLeader | Refused::NotRegistered => MetadataError::NoLeader,
-            Refused::OutOfReach(address) => MetadataError::OutOfReach(address),
-            Refused::TooFewNodes { needed, live } => MetadataError::TooFewNodes { needed, live },
-            Refused::NodeIdInUse(node_id) => MetadataError::NodeIdInUse(node_id),
-            Refused::TooLarge(bytes) => MetadataError::TooLarge { bytes },
-            Refused::Full => MetadataError::Full,
-            Refused::Unknown => MetadataError::Unknown,
+impl From<Rejection> for MetadataError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::NotLeader | Rejection::NotRegistered => MetadataError::NoLeader,
+            Rejection::OutOfReach(address) => MetadataError::OutOfReach(address),
+            Rejection::TooFewNodes { needed, live } => MetadataError::TooFewNodes { needed, live },
+            Rejection::NodeIdInUse(node_id) => MetadataError::NodeIdInUse(node_id),
+            Rejection::TooLarge(bytes) => MetadataError::TooLarge { bytes },
+            Rejection::Full => MetadataError::Full,
+            Rejection::Unknown => MetadataError::Unknown,
         }
     }
 }
 
 fn encode<T: Serialize>(message: &T, tail: &[u8]) -> Vec<u8> {
     let mut body = vec![0; 4];
-    // Our own types have string keys only and cannot fail; an empty body is answered as bad.
+    // Serializing these types cannot fail. If it did, the receiver would reject the empty body.
     if serde_json::to_writer(&mut body, message).is_err() {
         body.truncate(4);
     }
@@ -125,8 +119,8 @@ fn encode<T: Serialize>(message: &T, tail: &[u8]) -> Vec<u8> {
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<(T, &[u8]), String> {
-    let (length, rest) = body.split_first_chunk::<4>().ok_or("the body is cut")?;
-    let json = rest.get(..u32::from_le_bytes(*length) as usize).ok_or("the body is cut")?;
+    let (length, rest) = body.split_first_chunk::<4>().ok_or("the body is truncated")?;
+    let json = rest.get(..u32::from_le_bytes(*length) as usize).ok_or("the body is truncated")?;
     let message = serde_json::from_slice(json).map_err(|error| error.to_string())?;
     Ok((message, &rest[json.len()..]))
 }
@@ -159,7 +153,7 @@ impl Reply {
     }
 }
 
-/// Asks a node.
+/// Sends a request to a node and waits for the reply.
 pub(crate) async fn call(node: &Control, request: Request) -> Result<Reply, CallError> {
     let body = node.call(request.encode()).await?;
     Ok(Reply::decode(&body).unwrap_or_else(Reply::Bad))

@@ -1,9 +1,9 @@
-//! Requests and replies between nodes, many at a time on one connection.
+//! Control connections, which multiplex concurrent requests and replies between two nodes.
 //!
 //! ```text
 //! frame   ┌────────┬─────┬──────────────────────┐
 //!         │ length │ id  │ body                 │   little-endian; the length counts id and body,
-//!         │ u32    │ u64 │ `length` − 8 bytes   │   the reply bears the id of its request
+//!         │ u32    │ u64 │ `length` − 8 bytes   │   the reply carries the id of its request
 //!         └────────┴─────┴──────────────────────┘
 //! ```
 
@@ -20,23 +20,23 @@ use walrus_common::platform::net::{OwnedReadHalf, TcpStream};
 use crate::handshake::{Hello, Purpose};
 use crate::{PeerError, Peers};
 
-/// Longest frame.
+/// Maximum value of a frame's length field.
 const FRAME_BYTES_MAX: usize = 64 << 20;
-/// Bytes of a frame before its body.
+/// Size of a frame's header.
 const FRAME_HEADER: usize = 12;
-/// Requests of one connection that are worked on at a time.
+/// Maximum number of concurrent requests served per connection.
 const REQUESTS_MAX: usize = 1024;
-/// A connection on which replies are owed and nothing comes for so long is given up.
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
+/// A connection is closed if replies are pending and nothing arrives for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Why there is no reply.
+/// Why a request got no reply.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// The request was never sent.
     #[error("{0}")]
     NotSent(PeerError),
-    /// It may have been carried out.
-    #[error("the connection was lost before the reply came")]
+    /// The request may have been executed.
+    #[error("the connection was lost before the reply arrived")]
     Lost,
 }
 
@@ -45,16 +45,16 @@ struct Call {
     reply: oneshot::Sender<Result<Vec<u8>, CallError>>,
 }
 
-/// The connection to one node, opened when it is needed and again after it was lost.
+/// The control connection to one node. It connects on demand and reconnects after a failure.
 #[derive(Clone)]
 pub struct Control {
     calls: mpsc::UnboundedSender<Call>,
-    /// How many connections have ended.
+    /// Number of connections that have ended.
     ended: watch::Receiver<u64>,
 }
 
 impl Control {
-    /// Runs on the current runtime for as long as somebody holds it.
+    /// Spawns the connection task on the current runtime. It runs until all clones are dropped.
     pub fn spawn(peers: Peers, node_id: u64) -> Self {
         let (calls, queue) = mpsc::unbounded_channel();
         let (ends, ended) = watch::channel(0);
@@ -62,20 +62,20 @@ impl Control {
         Control { calls, ended }
     }
 
-    /// Completes once a connection that was open, or is opened later, has ended.
+    /// Completes when the current connection, or the next one to be opened, ends.
     pub async fn lost(&self) {
         let mut ended = self.ended.clone();
         ended.mark_unchanged();
-        // An error means that nobody runs the connection any more, and none will end.
+        // An error means that the task is gone, so no connection will end.
         if ended.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// One request and its reply. Give it up by dropping the future.
+    /// Sends a request and waits for the reply. Drop the future to stop waiting.
     pub async fn call(&self, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let (reply, answer) = oneshot::channel();
-        // The task ends only with its runtime; the request then goes nowhere.
+        // Sending fails only if the runtime has shut down, and the reply channel then fails too.
         let _ = self.calls.send(Call { body, reply });
         answer.await.unwrap_or(Err(CallError::Lost))
     }
@@ -86,13 +86,13 @@ async fn run(peers: Peers, node_id: u64, mut calls: mpsc::UnboundedReceiver<Call
         match peers.connect(node_id, Purpose::Control).await {
             Ok(connected) => {
                 let is_current = || peers.generation(node_id) <= connected.generation;
-                converse(connected.stream, call, &mut calls, is_current).await;
+                run_connection(connected.stream, call, &mut calls, is_current).await;
                 ends.send_modify(|ended| *ended += 1);
             }
             Err(error) => {
                 let queued = std::iter::from_fn(|| calls.try_recv().ok());
                 for call in std::iter::once(call).chain(queued) {
-                    // Whoever no longer waits does not mind.
+                    // The caller may have stopped waiting.
                     let _ = call.reply.send(Err(CallError::NotSent(error.clone())));
                 }
             }
@@ -100,14 +100,14 @@ async fn run(peers: Peers, node_id: u64, mut calls: mpsc::UnboundedReceiver<Call
     }
 }
 
-/// One request and its reply on a connection that is used for nothing else.
-pub async fn ask_once(mut stream: TcpStream, body: &[u8]) -> io::Result<Vec<u8>> {
+/// Sends one request on a dedicated connection and returns the reply.
+pub async fn call_once(mut stream: TcpStream, body: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(&frame(0, body)).await?;
     read_frame(&mut stream).await.map(|(_, body)| body)
 }
 
-/// Sends calls and hands out replies until the connection is lost, or leads to a data directory that was replaced.
-async fn converse(
+/// Sends requests and dispatches replies until the connection fails or the peer's data directory is replaced.
+async fn run_connection(
     stream: TcpStream,
     first: Call,
     calls: &mut mpsc::UnboundedReceiver<Call>,
@@ -115,8 +115,8 @@ async fn converse(
 ) {
     let (read, mut write) = stream.into_split();
     let mut replies = read_frames(read);
-    let mut owed: HashMap<u64, oneshot::Sender<Result<Vec<u8>, CallError>>> = HashMap::new();
-    let mut heard = Instant::now();
+    let mut pending: HashMap<u64, oneshot::Sender<Result<Vec<u8>, CallError>>> = HashMap::new();
+    let mut last_received = Instant::now();
     let mut next = Some(first);
     for id in 0.. {
         let call = loop {
@@ -127,32 +127,32 @@ async fn converse(
                 call = calls.recv() => break call,
                 reply = replies.recv() => {
                     let Some((id, body)) = reply else { break None };
-                    heard = Instant::now();
-                    if let Some(waiting) = owed.remove(&id) {
+                    last_received = Instant::now();
+                    if let Some(waiting) = pending.remove(&id) {
                         let _ = waiting.send(Ok(body));
                     }
                 }
-                // What nobody waits for any more is owed all the same: Raft gives its requests up much
-                // sooner, and would wait for ever behind a connection that brings nothing.
-                () = tokio::time::sleep_until(heard + SILENCE_MAX), if !owed.is_empty() => break None,
+                // Abandoned requests count as pending too. Raft times out its requests much sooner, so a dead
+                // connection would otherwise never be detected.
+                () = tokio::time::sleep_until(last_received + IDLE_TIMEOUT), if !pending.is_empty() => break None,
             }
         };
         let Some(call) = call.filter(|_| is_current()) else { break };
-        if owed.is_empty() {
-            heard = Instant::now();
+        if pending.is_empty() {
+            last_received = Instant::now();
         }
-        let sent = tokio::time::timeout(SILENCE_MAX, write.write_all(&frame(id, &call.body))).await;
-        owed.insert(id, call.reply);
+        let sent = tokio::time::timeout(IDLE_TIMEOUT, write.write_all(&frame(id, &call.body))).await;
+        pending.insert(id, call.reply);
         if !matches!(sent, Ok(Ok(()))) {
             break;
         }
     }
-    for (_, waiting) in owed {
+    for (_, waiting) in pending {
         let _ = waiting.send(Err(CallError::Lost));
     }
 }
 
-/// Frames as they come, from a task of their own, because reading one must not be broken off.
+/// Reads frames in a separate task, because `read_frame` is not cancel safe.
 fn read_frames(read: OwnedReadHalf) -> mpsc::Receiver<(u64, Vec<u8>)> {
     let (sender, frames) = mpsc::channel(REQUESTS_MAX);
     tokio::spawn(async move {
@@ -191,17 +191,15 @@ async fn read_frame(read: &mut (impl AsyncRead + Unpin)) -> io::Result<(u64, Vec
     Ok((id, body))
 }
 
-/// A request that another node sent.
+/// A request from another node.
 pub struct Incoming {
-    /// Who sent it.
+    /// The sender's hello.
     pub from: Arc<Hello>,
-    /// The request.
     pub body: Vec<u8>,
-    /// Where the reply goes.
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
-/// Serves a connection that was accepted: hands its requests over and sends the replies.
+/// Serves an accepted connection: forwards its requests to `requests` and writes the replies.
 pub(crate) async fn serve(stream: TcpStream, from: Hello, requests: mpsc::Sender<Incoming>) {
     let (read, mut write) = stream.into_split();
     let mut frames = read_frames(read);
@@ -223,7 +221,7 @@ pub(crate) async fn serve(stream: TcpStream, from: Hello, requests: mpsc::Sender
         let replies = replies.clone();
         tokio::spawn(async move {
             if let Ok(body) = answer.await {
-                // A connection that is gone takes no reply.
+                // The connection may have closed.
                 let _ = replies.send(frame(id, &body)).await;
             }
             drop(slot);
@@ -237,22 +235,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_that_brings_nothing_is_given_up_although_its_callers_gave_up_sooner() {
+    async fn an_unresponsive_connection_is_closed_even_if_its_requests_were_abandoned() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
         let (_silent, _) = listener.accept().await.expect("accepts");
         let (calls, mut queue) = mpsc::unbounded_channel();
-        let given_up = || Call { body: vec![1], reply: oneshot::channel().0 };
+        let abandoned = || Call { body: vec![1], reply: oneshot::channel().0 };
         let callers = async {
             loop {
-                let _ = calls.send(given_up());
-                tokio::time::sleep(SILENCE_MAX / 30).await;
+                let _ = calls.send(abandoned());
+                tokio::time::sleep(IDLE_TIMEOUT / 30).await;
             }
         };
         tokio::select! {
-            () = converse(stream, given_up(), &mut queue, || true) => {}
+            () = run_connection(stream, abandoned(), &mut queue, || true) => {}
             () = callers => {}
-            () = tokio::time::sleep(2 * SILENCE_MAX) => panic!("it was kept"),
+            () = tokio::time::sleep(2 * IDLE_TIMEOUT) => panic!("the idle connection was not closed"),
         }
     }
 }

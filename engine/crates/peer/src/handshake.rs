@@ -1,17 +1,17 @@
-//! How a connection between nodes begins.
+//! The handshake that begins every connection between nodes.
 //!
 //! ```text
 //! hello   ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┬─────┬────────┬─────────┐
 //!         │ WALRPEER │ version │ purpose │ cluster id │ generation │ from │ run │ to  │ length │ address │
 //!         │          │ u32     │ u32     │ u128       │ u64        │ u64  │ u64 │ u64 │ u32    │ of from │
 //!         └──────────┴─────────┴─────────┴────────────┴────────────┴──────┴─────┴─────┴────────┴─────────┘
-//! answer  ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┐
+//! reply   ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┐
 //!         │ WALRPEER │ version │ verdict │ cluster id │ generation │ node │ run │
 //!         └──────────┴─────────┴─────────┴────────────┴────────────┴──────┴─────┘
 //! ```
-//! Little-endian. `cluster id` 0: none yet. The generation is that of the sender's data directory: after a disk was lost, the
-//! node's id belongs to a newer one. `to` 0: whoever listens there. The address is where the sender itself listens, which may
-//! be news: addresses may change at a restart.
+//! Integers are little-endian. `run` is the sender's incarnation id. A `cluster id` of 0 means that the sender has no
+//! cluster yet, and a `to` of 0 addresses any node. `generation` identifies the sender's data directory and increases
+//! when a lost disk is replaced. `address` is where the sender listens, which may change at a restart.
 
 use std::io;
 use std::time::Duration;
@@ -20,35 +20,36 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_common::platform::net::TcpStream;
 
 const MAGIC: &[u8; 8] = b"WALRPEER";
-/// Of what nodes say to each other, and of what the commands of the metadata mean: all have to apply them alike.
+/// Version of the peer protocol. It also covers the meaning of metadata commands, which all nodes must apply
+/// identically.
 const VERSION: u32 = 9;
 const HELLO_BYTES: usize = 68;
-const ANSWER_BYTES: usize = 56;
+const REPLY_BYTES: usize = 56;
 const ADDRESS_BYTES_MAX: usize = 300;
-/// Longest wait for the other side's hello or answer.
+/// Timeout for receiving the hello or its reply.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Requests and replies of Raft, leases and proposals.
+    /// Raft messages, leases and proposals.
     Control = 1,
     /// Records.
     Data = 2,
-    /// A node that has no cluster id yet asks to be let in.
+    /// A join request from a node that has no cluster id yet.
     Join = 3,
 }
 
-/// As whom a data directory belongs to a cluster.
+/// The cluster and generation of a data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// 0: to none yet.
+    /// 0 if the node has not joined a cluster yet.
     pub cluster_id: u128,
-    /// How often its node id came with an empty directory before.
+    /// Number of times the node id has rejoined with an empty directory.
     pub generation: u64,
 }
 
-/// The first message of the side that connects.
+/// The first message, sent by the connecting node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     pub purpose: Purpose,
@@ -59,14 +60,14 @@ pub struct Hello {
     pub address: String,
 }
 
-/// What the listening side makes of a hello.
+/// The listening node's decision about a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The connection is open.
+    /// The connection is accepted.
     Welcome = 0,
     /// The cluster ids differ.
     OtherCluster = 1,
-    /// Another node was meant.
+    /// The hello is addressed to another node id.
     OtherNode = 2,
     /// The caller's node id belongs to a newer data directory.
     Replaced = 3,
@@ -74,7 +75,7 @@ pub(crate) enum Verdict {
 
 /// The reply to a hello.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct HelloReply {
     pub(crate) verdict: Verdict,
     pub membership: Membership,
     pub node_id: u64,
@@ -94,13 +95,13 @@ fn begin(purpose_or_verdict: u32, membership: Membership) -> Vec<u8> {
     bytes
 }
 
-/// Checks magic and version; returns the number after them, and who speaks.
+/// Checks the magic and version. Returns the purpose or verdict, and the sender's membership.
 fn parse_begin(bytes: &[u8]) -> io::Result<(u32, Membership)> {
     if bytes[..8] != *MAGIC {
-        return Err(invalid("it does not speak the protocol between nodes"));
+        return Err(invalid("not the Walrus peer protocol"));
     }
     if u32_at(bytes, 8) != VERSION {
-        return Err(invalid("it speaks another version of the protocol between nodes"));
+        return Err(invalid("unsupported peer protocol version; all nodes must use the same one"));
     }
     let mut cluster_id = [0; 16];
     cluster_id.copy_from_slice(&bytes[16..32]);
@@ -141,13 +142,13 @@ impl Hello {
         }
         let mut address = vec![0; length];
         stream.read_exact(&mut address).await?;
-        let address = String::from_utf8(address).map_err(|_| invalid("address is not text"))?;
+        let address = String::from_utf8(address).map_err(|_| invalid("address is not UTF-8"))?;
         let (from, incarnation_id, to) = (u64_at(&bytes, 40), u64_at(&bytes, 48), u64_at(&bytes, 56));
         Ok(Hello { purpose, membership, from, incarnation_id, to, address })
     }
 }
 
-impl Answer {
+impl HelloReply {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = begin(self.verdict as u32, self.membership);
         bytes.extend_from_slice(&self.node_id.to_le_bytes());
@@ -156,35 +157,35 @@ impl Answer {
     }
 
     async fn read(stream: &mut TcpStream) -> io::Result<Self> {
-        let mut bytes = [0; ANSWER_BYTES];
+        let mut bytes = [0; REPLY_BYTES];
         stream.read_exact(&mut bytes).await?;
         let (verdict, membership) = parse_begin(&bytes)?;
         let verdict = [Verdict::Welcome, Verdict::OtherCluster, Verdict::OtherNode, Verdict::Replaced]
             .into_iter()
             .find(|known| *known as u32 == verdict)
             .ok_or_else(|| invalid("unknown verdict"))?;
-        Ok(Answer { verdict, membership, node_id: u64_at(&bytes, 40), incarnation_id: u64_at(&bytes, 48) })
+        Ok(HelloReply { verdict, membership, node_id: u64_at(&bytes, 40), incarnation_id: u64_at(&bytes, 48) })
     }
 }
 
-fn late<T>(_: T) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "it says nothing")
+fn timed_out<T>(_: T) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "handshake timed out")
 }
 
-/// Says hello on a new connection and waits for the answer.
-pub(crate) async fn greet(stream: &mut TcpStream, hello: &Hello) -> io::Result<Answer> {
+/// Sends the hello on a new connection and waits for the reply.
+pub(crate) async fn greet(stream: &mut TcpStream, hello: &Hello) -> io::Result<HelloReply> {
     stream.set_nodelay(true)?;
     stream.write_all(&hello.encode()).await?;
-    tokio::time::timeout(HELLO_TIMEOUT, Answer::read(stream)).await.map_err(late)?
+    tokio::time::timeout(HELLO_TIMEOUT, HelloReply::read(stream)).await.map_err(timed_out)?
 }
 
-/// Waits for the hello on a connection that was accepted.
+/// Waits for the hello on an accepted connection.
 pub(crate) async fn receive(stream: &mut TcpStream) -> io::Result<Hello> {
     stream.set_nodelay(true)?;
-    tokio::time::timeout(HELLO_TIMEOUT, Hello::read(stream)).await.map_err(late)?
+    tokio::time::timeout(HELLO_TIMEOUT, Hello::read(stream)).await.map_err(timed_out)?
 }
 
-/// Answers a hello.
-pub(crate) async fn answer(stream: &mut TcpStream, answer: &Answer) -> io::Result<()> {
+/// Sends the reply to a hello.
+pub(crate) async fn answer(stream: &mut TcpStream, answer: &HelloReply) -> io::Result<()> {
     stream.write_all(&answer.encode()).await
 }

@@ -1,8 +1,8 @@
-//! The transport between nodes: one listener a node, connections that begin with a hello.
+//! The transport between nodes. Each node has one listener, and every connection begins with a [`handshake`].
 //!
-//! A connection has one purpose: `control` (requests and replies of Raft, leases and proposals,
-//! served by the metadata layer) or `data` (records, served by the log layer). The hello names the
-//! cluster, the node and its run; another cluster is refused before anything else is read.
+//! A connection has one purpose. Control connections carry Raft messages, leases and proposals for the metadata layer.
+//! Data connections carry records for the log layer. The handshake identifies the cluster, node and incarnation, so a
+//! connection from another cluster is rejected before anything else is read.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,61 +20,46 @@ use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 
 use self::control::Incoming;
-use self::handshake::{Answer, Hello, Membership, Purpose, Verdict};
+use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 
-/// Longest wait for a connection to be opened.
+/// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// What the log of a node says whose place was taken.
-pub const REPLACED: &str = "another data directory has taken the place of this one in the cluster; \
+/// The message that a node logs when its node id has been taken over by another data directory.
+pub const REPLACED: &str = "another data directory has replaced this one in the cluster; \
     empty this directory and start again with --join, or choose another --node-id";
-/// Connections from other nodes at a time; a cluster needs a few for each of its nodes.
+/// Maximum number of incoming connections handled at once. A cluster needs a few per node.
 const CONNECTIONS_MAX: usize = 1024;
-/// Data connections that nobody has taken yet.
+/// Capacity of the queues of accepted data connections and of incoming control requests.
 const DATA_BACKLOG: usize = 64;
 
 /// Why another node could not be reached.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// Metadata know no such node.
+    /// No address is known for this node id.
     #[error("there is no node {0}")]
     UnknownNode(u64),
-    /// The connection failed or was cut.
+    /// The connection failed or was closed during the handshake.
     #[error("node {node_id} at {address} cannot be reached: {reason}")]
-    Unreachable {
-        /// Which node.
-        node_id: u64,
-        /// Where it was expected.
-        address: String,
-        /// What the system said.
-        reason: String,
-    },
-    /// The other side does not belong to this cluster, or is not the node that was meant.
-    #[error("node {node_id} at {address} refused: {reason}")]
-    Refused {
-        /// Which node was meant.
-        node_id: u64,
-        /// Where it was expected.
-        address: String,
-        /// What it said.
-        reason: &'static str,
-    },
+    Unreachable { node_id: u64, address: String, reason: String },
+    /// The handshake showed a wrong cluster, a wrong node or a replaced data directory.
+    #[error("handshake with node {node_id} at {address} failed: {reason}")]
+    Rejected { node_id: u64, address: String, reason: &'static str },
 }
 
-/// A connection for records, after both hellos. Whoever holds it owns what is said on it.
+/// A data connection whose handshake is complete. The owner defines the protocol spoken on it.
 #[derive(Debug)]
 pub struct DataConnection {
     /// The node at the other end.
     pub node_id: u64,
-    /// The run of that node.
+    /// The incarnation of that node.
     pub incarnation_id: u64,
-    /// The generation of its data directory.
+    /// The generation of that node's data directory.
     pub generation: u64,
-    /// The bytes after the hellos.
     pub stream: TcpStream,
 }
 
-/// A data connection on its way from the runtime that accepted it to the one that uses it.
+/// A data connection in transit from the runtime that accepted it to the runtime that will use it.
 struct Accepted {
     node_id: u64,
     incarnation_id: u64,
@@ -82,32 +67,32 @@ struct Accepted {
     stream: DetachedStream,
 }
 
-/// Data connections that other nodes have opened.
+/// Yields the data connections that other nodes open.
 pub struct PeerListener {
     accepted: mpsc::Receiver<Accepted>,
 }
 
 impl PeerListener {
-    /// The next connection, on the caller's runtime; `None` once the node stops.
+    /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
     pub async fn accept(&mut self) -> Option<DataConnection> {
         loop {
             let Accepted { node_id, incarnation_id, generation, stream } = self.accepted.recv().await?;
             match net::attach(stream) {
                 Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, stream }),
-                Err(error) => tracing::warn!(node_id, %error, "a connection could not be taken over"),
+                Err(error) => tracing::warn!(node_id, %error, "failed to register a peer connection with the runtime"),
             }
         }
     }
 }
 
-/// Who this node is to others.
+/// The identity that this node presents in handshakes.
 #[derive(Debug)]
 pub struct Local {
     pub node_id: u64,
     pub incarnation_id: u64,
-    /// Where it listens.
+    /// The address advertised to other nodes.
     pub address: String,
-    /// Not known before the node has initialised or joined a cluster.
+    /// Unset until the node has founded or joined a cluster.
     pub membership: OnceLock<Membership>,
 }
 
@@ -117,44 +102,45 @@ impl Local {
     }
 }
 
-/// What the metadata say of a node id.
+/// What the metadata records about a node id.
 #[derive(Debug, Default)]
-pub struct Known {
-    /// Where it listens, if it is a member.
+pub struct NodeRecord {
+    /// The peer address, if the node is a member.
     pub address: Option<String>,
-    /// The newest generation in which it was ever registered.
+    /// The latest generation under which the node id was ever registered.
     pub generation: u64,
 }
 
-type Look = dyn Fn(u64) -> Known + Send + Sync;
+type NodeLookup = dyn Fn(u64) -> NodeRecord + Send + Sync;
 
 /// Opens connections to other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
     local: Arc<Local>,
-    known: Arc<Look>,
-    /// Addresses that nodes gave of themselves in this run, which may be newer than those in the metadata.
-    told: Arc<Mutex<HashMap<u64, String>>>,
-    /// This node's id belongs to another data directory, as somebody said.
+    lookup: Arc<NodeLookup>,
+    /// Addresses learned from handshakes, which may be newer than those in the metadata.
+    learned: Arc<Mutex<HashMap<u64, String>>>,
+    /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
+    /// repeatedly.
     replaced: Arc<AtomicBool>,
 }
 
 impl Peers {
-    pub fn new(local: Arc<Local>, known: Arc<Look>) -> Self {
-        Peers { local, known, told: Arc::default(), replaced: Arc::default() }
+    pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>) -> Self {
+        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default() }
     }
 
-    /// The generation of the data directory to which a node id belongs now. Whoever speaks for an older one was replaced.
+    /// Returns the current generation of a node id. A peer that presents an older one has been replaced.
     pub fn generation(&self, node_id: u64) -> u64 {
-        (self.known)(node_id).generation
+        (self.lookup)(node_id).generation
     }
 
-    /// Opens a connection for records to a node, on the caller's runtime. Does not retry.
+    /// Opens a data connection to a node on the caller's runtime. Does not retry.
     pub async fn connect_data(&self, node_id: u64) -> Result<DataConnection, PeerError> {
         self.connect(node_id, Purpose::Data).await
     }
 
-    /// Opens a connection to a node wherever it may be.
+    /// Connects to a node, trying each of its known addresses.
     pub(crate) async fn connect(&self, node_id: u64, purpose: Purpose) -> Result<DataConnection, PeerError> {
         let mut last = PeerError::UnknownNode(node_id);
         for address in self.addresses(node_id) {
@@ -169,8 +155,8 @@ impl Peers {
         Err(last)
     }
 
-    /// Does nothing listen at any address of the node, as its system says? Then its process is gone.
-    /// Silence is no such answer.
+    /// Returns true if every known address of the node refuses connections, which means that its process is gone. A
+    /// timeout does not count.
     pub async fn is_gone(&self, node_id: u64) -> bool {
         let addresses = self.addresses(node_id);
         for address in &addresses {
@@ -182,60 +168,60 @@ impl Peers {
         !addresses.is_empty()
     }
 
-    /// Where a node may be, the newest first.
+    /// Returns the known addresses of a node, newest first.
     fn addresses(&self, node_id: u64) -> Vec<String> {
-        let told = lock(&self.told).get(&node_id).cloned();
-        let known = (self.known)(node_id).address.filter(|address| told.as_ref() != Some(address));
-        told.into_iter().chain(known).collect()
+        let learned = lock(&self.learned).get(&node_id).cloned();
+        let known = (self.lookup)(node_id).address.filter(|address| learned.as_ref() != Some(address));
+        learned.into_iter().chain(known).collect()
     }
 
-    /// Opens a connection to an address. `node_id` 0: whoever is there.
+    /// Connects to an address and performs the handshake. A `node_id` of 0 accepts any node.
     pub async fn connect_to(
         &self,
         address: &str,
         node_id: u64,
         purpose: Purpose,
-    ) -> Result<(TcpStream, Answer), PeerError> {
+    ) -> Result<(TcpStream, HelloReply), PeerError> {
         let (stream, answer) = self.greet(address, node_id, purpose).await?;
-        let refused = |reason| PeerError::Refused { node_id, address: address.to_owned(), reason };
+        let rejected = |reason| PeerError::Rejected { node_id, address: address.to_owned(), reason };
         match answer.verdict {
             Verdict::Welcome if answer.membership.generation < self.generation(answer.node_id) => {
-                Err(refused("its data directory was replaced by another one"))
+                Err(rejected("its data directory was replaced by another one"))
             }
             Verdict::Welcome => Ok((stream, answer)),
-            Verdict::OtherCluster => Err(refused("it belongs to another cluster")),
-            Verdict::OtherNode => Err(refused("another node listens there")),
+            Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
+            Verdict::OtherNode => Err(rejected("another node listens there")),
             Verdict::Replaced => {
                 if !self.replaced.swap(true, Ordering::Relaxed) {
                     tracing::error!("{REPLACED}");
                 }
-                Err(refused("another data directory has taken the place of this one"))
+                Err(rejected("another data directory has replaced this one"))
             }
         }
     }
 
-    /// Does this run of a node listen there, and wait to be let into a cluster?
+    /// Returns true if this incarnation listens at `address` and has not joined a cluster yet.
     pub async fn is_waiting_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> bool {
         self.found_at(address, node_id, incarnation_id).await.is_some_and(|membership| membership.cluster_id == 0)
     }
 
-    /// Does this run of a node listen there? Then others reach it.
+    /// Returns true if this incarnation is reachable at `address`.
     pub async fn is_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> bool {
         self.found_at(address, node_id, incarnation_id).await.is_some()
     }
 
     async fn found_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> Option<Membership> {
-        // Not called by its id, by which it would take itself for a member already.
+        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
         let (_, answer) = self.greet(address, 0, Purpose::Control).await.ok()?;
         ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
     }
 
-    /// Connects, and hears who is there.
-    async fn greet(&self, address: &str, node_id: u64, purpose: Purpose) -> Result<(TcpStream, Answer), PeerError> {
+    /// Connects and exchanges the handshake, without checking the verdict.
+    async fn greet(&self, address: &str, node_id: u64, purpose: Purpose) -> Result<(TcpStream, HelloReply), PeerError> {
         let unreachable = |reason: String| PeerError::Unreachable { node_id, address: address.to_owned(), reason };
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, net::connect(address)).await;
         let mut stream = connected
-            .map_err(|_| unreachable("it does not answer".into()))?
+            .map_err(|_| unreachable("connection timed out".into()))?
             .map_err(|error| unreachable(error.to_string()))?;
         let hello = Hello {
             purpose,
@@ -249,25 +235,25 @@ impl Peers {
         Ok((stream, answer))
     }
 
-    /// A node said where it listens.
+    /// Records the address that a node has advertised.
     pub fn learn(&self, node_id: u64, address: &str) {
         if !address.is_empty() {
-            lock(&self.told).insert(node_id, address.to_owned());
+            lock(&self.learned).insert(node_id, address.to_owned());
         }
     }
 }
 
-/// Where accepted connections go.
+/// Accepts connections from other nodes and dispatches them by purpose.
 pub struct Acceptor {
     peers: Peers,
     requests: mpsc::Sender<Incoming>,
     data: mpsc::Sender<Accepted>,
-    /// The last hello of another cluster that took this node for its own.
+    /// The latest hello in which another cluster addressed this node as one of its members.
     foreign: watch::Sender<Option<Hello>>,
 }
 
 impl Acceptor {
-    /// An acceptor, and the other ends of its channels.
+    /// Creates an acceptor, with receivers for control requests, data connections and hellos from other clusters.
     pub fn new(peers: Peers) -> (Self, mpsc::Receiver<Incoming>, PeerListener, watch::Receiver<Option<Hello>>) {
         let (requests, incoming) = mpsc::channel(DATA_BACKLOG);
         let (data, accepted) = mpsc::channel(DATA_BACKLOG);
@@ -275,7 +261,7 @@ impl Acceptor {
         (Acceptor { peers, requests, data, foreign }, incoming, PeerListener { accepted }, foreign_hellos)
     }
 
-    /// Accepts for as long as the runtime lives.
+    /// Accepts connections until the runtime shuts down.
     pub async fn run(self, listener: TcpListener) {
         let (this, slots) = (Arc::new(self), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         loop {
@@ -284,27 +270,27 @@ impl Acceptor {
                 Ok((stream, _)) => {
                     let this = Arc::clone(&this);
                     tokio::spawn(async move {
-                        if let Err(error) = this.welcome(stream).await {
-                            tracing::debug!(%error, "a connection from another node ended before it began");
+                        if let Err(error) = this.handle_connection(stream).await {
+                            tracing::debug!(%error, "failed to complete the handshake with a peer");
                         }
                         drop(slot);
                     });
                 }
                 Err(error) => {
-                    // Too many open files, most likely: others may be closed meanwhile.
-                    tracing::warn!(%error, "a connection from another node could not be accepted");
+                    // Most likely the process is out of file descriptors. Wait for some to be closed.
+                    tracing::warn!(%error, "failed to accept a peer connection");
                     tokio::time::sleep(CONNECT_TIMEOUT).await;
                 }
             }
         }
     }
 
-    async fn welcome(&self, mut stream: TcpStream) -> std::io::Result<()> {
+    async fn handle_connection(&self, mut stream: TcpStream) -> std::io::Result<()> {
         let hello = handshake::receive(&mut stream).await?;
         let local = &self.peers.local;
         let membership = local.membership();
         let verdict = match verdict(&hello, local.node_id, membership.cluster_id) {
-            // One that asks to be let in has no generation yet.
+            // A joining node has no generation yet.
             Verdict::Welcome
                 if hello.purpose != Purpose::Join
                     && hello.membership.generation < self.peers.generation(hello.from) =>
@@ -313,7 +299,7 @@ impl Acceptor {
             }
             verdict => verdict,
         };
-        let answer = Answer { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
+        let answer = HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
         handshake::answer(&mut stream, &answer).await?;
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
             self.foreign.send_replace(Some(hello.clone()));
@@ -330,7 +316,7 @@ impl Acceptor {
                 let (node_id, incarnation_id, generation) =
                     (hello.from, hello.incarnation_id, hello.membership.generation);
                 let accepted = Accepted { node_id, incarnation_id, generation, stream: net::detach(stream)? };
-                // Without a taker the connection is closed.
+                // If the listener is gone, dropping the connection closes it.
                 let _ = self.data.send(accepted).await;
             }
         }
@@ -359,18 +345,19 @@ mod tests {
         of_generations(node_id, address, of_others, 0, 0)
     }
 
-    /// One whose data directory is of the generation `own`, and that knows of `newest` ones.
+    /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
     fn of_generations(node_id: u64, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
         let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
         let local = Local { node_id, incarnation_id: 1, address: address.into(), membership };
         let of_others = of_others.to_owned();
-        let known = move |node_id| Known { address: (node_id == 1).then(|| of_others.clone()), generation: newest };
+        let known =
+            move |node_id| NodeRecord { address: (node_id == 1).then(|| of_others.clone()), generation: newest };
         Peers::new(Arc::new(local), Arc::new(known))
     }
 
-    /// A machine that was given up, and its node replaced, comes back with what it had.
+    /// A machine that was declared dead and replaced comes back with its old data.
     #[tokio::test]
-    async fn a_replaced_data_directory_neither_hears_nor_is_heard() {
+    async fn a_replaced_data_directory_is_rejected_in_both_directions() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (acceptor, ..) = Acceptor::new(of_generations(1, &address, "", 1, 1));
@@ -378,8 +365,8 @@ mod tests {
         tokio::spawn(acceptor.run(listener));
         let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
         let old = of_generations(2, "127.0.0.1:1", &address, 0, 0);
-        assert!(reason(old.connect_data(1).await).contains("has taken the place of this one"));
-        assert_eq!(here.addresses(2), Vec::<String>::new(), "nobody will look for node 2 there");
+        assert!(reason(old.connect_data(1).await).contains("has replaced this one"));
+        assert_eq!(here.addresses(2), Vec::<String>::new(), "the replaced node's address is not recorded");
         let ahead = of_generations(2, "", &address, 2, 2);
         assert!(reason(ahead.connect_data(1).await).contains("was replaced"));
         let same = of_generations(2, "127.0.0.1:2", &address, 1, 1);
@@ -387,29 +374,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_gone_once_its_port_refuses_and_its_connection_is_lost_by_then() {
+    async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (acceptor, mut requests, ..) = Acceptor::new(peers(1, &address, ""));
         let node = tokio::spawn(acceptor.run(listener));
-        let asker = peers(2, "", &address);
-        let control = Control::spawn(asker.clone(), 1);
+        let client = peers(2, "", &address);
+        let control = Control::spawn(client.clone(), 1);
         let calling = control.clone();
         let call = tokio::spawn(async move { calling.call(Vec::new()).await });
         let asked = requests.recv().await.unwrap();
-        assert!(!asker.is_gone(1).await, "it listens");
-        assert!(!asker.is_gone(3).await, "nobody knows where it is");
+        assert!(!client.is_gone(1).await, "it listens");
+        assert!(!client.is_gone(3).await, "its address is unknown");
         let lost = control.lost();
         tokio::pin!(lost);
         assert!(is_pending(&mut lost).await, "the connection is open");
         node.abort();
         assert!(node.await.unwrap_err().is_cancelled());
-        // What serves the connection ends with the ones who take its requests.
+        // The task that serves the connection ends when the request receiver is dropped.
         drop((asked, requests));
         call.abort();
         let _ = control.call(Vec::new()).await;
         lost.await;
-        assert!(asker.is_gone(1).await);
+        assert!(client.is_gone(1).await);
     }
 
     /// Polls once.

@@ -1,4 +1,4 @@
-//! Connections to other nodes that wait for their next request.
+//! A pool of idle data connections to other nodes.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,21 +8,21 @@ use walrus_common::platform::lock::lock;
 
 use crate::DataConnection;
 
-/// Idle connections by node; a connection carries one request at a time.
+/// Idle connections by node. A connection carries one request at a time.
 pub struct IdleConnections {
-    /// How many are kept for each node.
+    /// Maximum number of idle connections per node.
     kept_max: usize,
     by_node: Mutex<HashMap<u64, Vec<DataConnection>>>,
 }
 
 impl IdleConnections {
-    /// None yet; up to `kept_max` are kept for each node.
+    /// Creates an empty pool that keeps up to `kept_max` connections per node.
     pub fn new(kept_max: usize) -> Self {
         IdleConnections { kept_max, by_node: Mutex::default() }
     }
 
-    /// A connection to a node, if there is one that is still open. One that has received bytes which nobody asked for
-    /// is dropped: its next reply could not be told from them.
+    /// Takes an open connection to a node, if there is one. Connections with unsolicited bytes are dropped, because
+    /// those would be mistaken for the next reply.
     pub fn take(&self, node_id: u64) -> Option<DataConnection> {
         loop {
             let connection = lock(&self.by_node).get_mut(&node_id)?.pop()?;
@@ -32,7 +32,7 @@ impl IdleConnections {
         }
     }
 
-    /// Keeps a connection whose last reply was read whole.
+    /// Returns a connection to the pool. Its last reply must have been read completely.
     pub fn keep(&self, connection: DataConnection) {
         let mut by_node = lock(&self.by_node);
         let kept = by_node.entry(connection.node_id).or_default();

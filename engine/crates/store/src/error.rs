@@ -1,4 +1,4 @@
-//! What can go wrong in the store.
+//! The store's error type.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,61 +6,50 @@ use std::sync::Arc;
 
 use walrus_common::types::SegmentUid;
 
-/// Errors of the store. `Clone`, because one failed write answers many waiters.
+/// An error from the store. It is `Clone` because one failed write is reported to many waiters.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The device has no space left. Nothing of the refused records is stored for good.
+    /// The device is out of space or quota. The rejected records are not stored.
     #[error("the disk is full")]
     DiskFull,
-    /// The process, or the machine, has no file descriptor left. Nothing of the refused records is stored
-    /// for good.
+    /// The process or the system is out of file descriptors. The rejected records are not stored.
     #[error("no file descriptor is left; raise the limit (ulimit -n)")]
     TooManyFiles,
-    /// The write-buffer pool is used up; try again after [`Store::pool_available`].
+    /// The write buffer pool is exhausted. Retry after [`crate::Store::pool_available`].
     #[error("the write buffers are full")]
     PoolEmpty,
     /// One append is larger than the write buffers allow.
-    #[error("an append of {bytes} bytes is above the limit of {limit}; split it or raise the write buffers")]
+    #[error("an append of {bytes} bytes exceeds the limit of {limit}; split it or increase the write buffer size")]
     TooLarge {
-        /// Bytes of the append.
         bytes: usize,
-        /// What the buffers allow.
+        /// Maximum size of an append, in bytes.
         limit: usize,
     },
-    /// The segment takes no more records (full or being sealed).
+    /// The segment is full, fenced or being sealed.
     #[error("the segment is closed for appends")]
     Closed,
-    /// An earlier write or flush failed; the segment must be sealed.
+    /// An earlier write or fsync failed. The segment must be sealed.
     #[error("segment {uid} failed: {reason}")]
     Poisoned {
-        /// Which segment.
         uid: SegmentUid,
         /// The first failure.
         reason: Arc<str>,
     },
-    /// The segment was sealed before these records: they are not stored.
-    #[error("segment {uid} ended before these records; they are not stored")]
-    Cut {
-        /// Which segment.
-        uid: SegmentUid,
-    },
-    /// Too few copies answered in time; the records may be stored, or not.
-    #[error("segment {uid}: too few copies have confirmed the records in time")]
-    Undecided {
-        /// Which segment.
-        uid: SegmentUid,
-    },
-    /// Stored bytes are not what was written.
-    #[error("segment {uid}: records {first_index}..{end_index} are damaged: {reason}")]
+    /// The segment was sealed before these records, so they are definitely not stored.
+    #[error("segment {uid} was sealed before these records; they are not stored")]
+    Cut { uid: SegmentUid },
+    /// Too few replicas responded in time. The records may or may not be stored.
+    #[error("segment {uid}: timed out waiting for enough replicas to store the records")]
+    Undecided { uid: SegmentUid },
+    /// The stored bytes differ from what was written.
+    #[error("segment {uid}: records {first_index}..{end_index} are corrupt: {reason}")]
     Corrupt {
-        /// Which segment.
         uid: SegmentUid,
-        /// First record of the damaged range.
+        /// Index of the first corrupt record.
         first_index: u64,
-        /// First record after it.
+        /// Index after the last corrupt record.
         end_index: u64,
-        /// What was found.
         reason: Arc<str>,
     },
     /// The directory is used by another process.
@@ -71,29 +60,29 @@ pub enum StoreError {
         /// Process id found in the lock file, 0 if unknown.
         pid: u32,
     },
-    /// The directory has lost the file that says which one it is.
+    /// The directory has data, but its `store.json` is missing or empty.
     #[error(
-        "{path} {found}, and nothing else says whose records these are. Put it back; or move the data directory away: \
-         a member of a cluster that is started with --join then gets its records from the others"
+        "{path} {found}, so the data directory cannot be identified. Restore the file. In a cluster, you can instead \
+         move the data directory away and start with --join to copy the records from the other nodes"
     )]
     IdentityLost {
-        /// The file.
+        /// Path of `store.json`.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The problem, as a phrase such as "is empty".
         found: &'static str,
     },
-    /// A file, or the directory of segments, is missing, older than the rest, or from another node.
+    /// A file or the segment directory is missing, older than the rest, or from another node.
     #[error(
-        "{path} and store.json beside it are not of the same run: one of them was lost, or comes from a backup or \
-         another node, and what was acknowledged or promised may be missing. Put the right one back; or, in a cluster, move the data directory away \
-         and start with --join: the others copy the records back. A node that is alone goes on with what is there \
-         once `mark` is taken out of store.json; records may be lost then"
+        "{path} does not match store.json: one of them is missing, restored from a backup, or from another node. \
+         Acknowledged records may be lost. Restore the matching file. In a cluster, you can instead move the data \
+         directory away and start with --join to copy the records from the other nodes. On a single node, remove \
+         `mark` from store.json to accept the possible loss and continue"
     )]
-    NotOfLastRun {
-        /// What was found in its place, or missed.
+    StampMismatch {
+        /// The file or directory that does not match.
         path: PathBuf,
     },
-    /// The directory was written by another version of the format.
+    /// The directory has an unsupported format version.
     #[error(
         "{path} has store format {found}, this program reads format {wanted}; use the matching version or another --data-dir"
     )]
@@ -105,33 +94,31 @@ pub enum StoreError {
         /// Format version that this program reads.
         wanted: u32,
     },
-    /// Any other I/O failure, with what was attempted.
+    /// Any other I/O error.
     #[error("{what}: {error}")]
     Io {
-        /// What was attempted, with the path.
+        /// The operation that failed, including the path if there is one.
         what: Arc<str>,
-        /// What the system said.
         error: Arc<io::Error>,
     },
 }
 
 impl StoreError {
-    /// Does a segment that answers so take no more records? (The others say only what became of
-    /// some records.)
+    /// Returns true if the segment accepts no more records. The other errors only report the outcome of one append.
     pub fn ends_segment(&self) -> bool {
         !matches!(self, StoreError::Cut { .. } | StoreError::Undecided { .. })
     }
 
-    pub(crate) fn not_of_last_run(path: &Path) -> Self {
-        StoreError::NotOfLastRun { path: path.to_owned() }
+    pub(crate) fn stamp_mismatch(path: &Path) -> Self {
+        StoreError::StampMismatch { path: path.to_owned() }
     }
 
-    /// Is there too little of something that may be there again later?
+    /// Returns true if a resource is exhausted that may become available again.
     pub fn is_shortage(&self) -> bool {
         matches!(self, StoreError::DiskFull | StoreError::TooManyFiles)
     }
 
-    /// What a write has found used up, if that is why it failed.
+    /// Returns the shortage that `error` stands for, if any.
     pub(crate) fn shortage(error: &io::Error) -> Option<Self> {
         match error.raw_os_error()? {
             libc::ENOSPC | libc::EDQUOT => Some(StoreError::DiskFull),

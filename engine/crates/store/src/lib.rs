@@ -1,21 +1,22 @@
-//! The segment store: files of batches, group commit, recovery.
+//! The segment store of one node: segment files, group commit, fencing and crash recovery.
 //!
 //! ```text
-//! Segment::try_append          Segment::wait_watermark        Segment::read
-//!        │ copy, under a short lock         ▲ wakes once a batch      │ CRC checked
+//! Segment::try_append          Segment::wait_local_end        Segment::read
+//!        │ copy, under a short lock         ▲ one wakeup per batch    │ checksum verified
 //!        ▼                                  │                         ▼
-//!     batch ─▶ appender::Queue ─▶ uring / blocking / journal ─▶ segment file
-//!                                                  background: writeback, flush, footer
+//!     batch ─▶ group_commit::Queue ─▶ uring / blocking / journal ─▶ segment file
+//!                                                  background: writeback, fsync, footer
 //! ```
 //!
-//! What always holds here (`conformance.rs` checks it on every backend):
-//! 1. A record below the watermark was written to the kernel (page-cache tier) or flushed to the
-//!    device (synced tier) before the watermark passed it. Process memory never counts.
-//! 2. Indices are dense and rise in the order of the appends; the watermark only rises.
-//! 3. `read` returns records below the watermark only, byte for byte as they were appended.
-//! 4. After the first failed write or flush a segment acknowledges nothing more.
-//! 5. Recovery keeps every acknowledged record (of the tier's promise), cuts only what never was
-//!    acknowledged, and reports damage instead of skipping it.
+//! Invariants, which the `tests` module checks on every backend:
+//! 1. The local end passes a record only after it is in the kernel (page-cache durability) or fsynced (synced
+//!    durability). A record in process memory never counts as stored.
+//! 2. Record indices have no gaps and follow the order of the appends. The local end only increases.
+//! 3. `read` returns only records below the local end, byte for byte as they were appended.
+//! 4. After a failed write or fsync, a segment acknowledges no more records.
+//! 5. Recovery keeps every acknowledged record that its durability guarantees, truncates only unacknowledged ones,
+//!    and reports corruption instead of skipping it.
+#![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
 pub mod disk;
@@ -57,21 +58,21 @@ use self::write::buffer_pool::Pool;
 /// Settings of a [`Store`].
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
-    /// Directory that holds everything; made if it is missing.
+    /// The data directory. It is created if it does not exist.
     pub data_dir: PathBuf,
     /// Use the blocking backend even where io_uring works.
     pub disable_io_uring: bool,
-    /// Memory for batches that are not written yet, for the whole node. Default 64 MiB.
+    /// Node-wide memory for batches that are not yet written, in bytes. Defaults to 64 MiB.
     pub pool_bytes: usize,
-    /// How often data of the page-cache tier is flushed in the background. Default 5,000 ms.
+    /// Interval of the background fsync of page-cache data, in milliseconds. Defaults to 5,000.
     pub flush_interval_ms: u64,
-    /// Leave every write to the store's threads, as if the kernel were holding writers back.
+    /// Leaves every write to the store's threads, as if the kernel were throttling writers.
     #[cfg(test)]
     pub(crate) hand_over_always: bool,
 }
 
 impl StoreConfig {
-    /// The defaults, in `data_dir`.
+    /// Returns the default settings for `data_dir`.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         StoreConfig {
             data_dir: data_dir.into(),
@@ -84,88 +85,85 @@ impl StoreConfig {
     }
 }
 
-/// What a segment is, fixed at its opening.
+/// The properties of a segment that are fixed when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentSpec {
-    /// Its identity.
     pub uid: SegmentUid,
-    /// Fences writers; stamped into each batch.
+    /// The writer's epoch. It is stored in each batch and used for fencing.
     pub epoch: u64,
-    /// Tier of its acknowledgements.
+    /// When a record counts as stored on a replica.
     pub durability: Durability,
-    /// It is full once it holds this many records.
+    /// Number of records at which the segment is full.
     pub segment_entries: u64,
-    /// It is full once it holds this many bytes of batches.
+    /// File size in bytes at which the segment is full.
     pub segment_bytes: u64,
 }
 
-/// How much of an append may be taken when the segment's entry limit is in its midst.
+/// What to do with an append that crosses the segment's record limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SplitPolicy {
-    /// All records in one batch, or none; may exceed the limit (the segment is full afterwards).
+    /// Append all records atomically, even if that exceeds the limit. The segment is then full.
     AllOrNone,
-    /// As many records as the segment has room for.
+    /// Append only the records that fit.
     UpToLimit,
 }
 
-/// Outcome of an append that was accepted (not yet durable: wait for the watermark).
+/// The result of an accepted append. The records are not stored until the local end passes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
     /// Index of the first record within the segment.
     pub first_index: u64,
-    /// How many records were taken, from the front.
+    /// Number of records accepted, counted from the start of the append.
     pub count: u64,
-    /// The limit is reached; the segment takes nothing more and wants to be rolled over.
+    /// The segment has reached a limit and is closed. The caller should roll over to the next one.
     pub full: bool,
 }
 
-/// Hears what happens to a segment that other nodes hold copies of. Called by whichever thread
-/// writes, without the segment's lock: it must not block.
+/// Receives the events of a replicated segment. The methods run on the writing thread, without the segment's lock, and
+/// must not block.
 pub trait Observer: Send + Sync + std::fmt::Debug {
-    /// A batch is closed and about to be written. Called for one batch of a segment at a time, in
-    /// their order.
+    /// Called when a batch is about to be written. Calls for one segment are sequential and in batch order.
     fn submitted(&self, segment: &Segment, batch: &Arc<Batch>);
-    /// The watermark has moved, or the segment has failed.
+    /// Called when the local end advances or the segment fails.
     fn progressed(&self, segment: &Segment);
 }
 
-/// A run of consecutive records, as they lie on disk, CRC-checked.
+/// Consecutive records in their on-disk encoding, with the checksum verified.
 #[derive(Debug, Clone)]
 pub struct ReadBatch {
-    /// How they are written.
+    /// The encoding of `records`.
     pub form: RecordFormat,
-    /// Index within the segment of the first record in `records`. Record batches are read whole, so that the first one
-    /// may begin before what was asked for.
+    /// Index of the first record within the segment. Kafka record batches are never split, so this may be lower than
+    /// the requested index.
     pub base_index: u64,
     /// Number of records.
     pub count: u64,
-    /// When they were written, in milliseconds since 1970.
+    /// When the batch was written, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The records.
     pub records: Bytes,
 }
 
-/// What recovery found in a segment that was open when the process ended.
+/// What recovery found in a segment that was open when the process stopped.
 #[derive(Debug, Clone)]
 pub struct Recovered {
-    /// Records that are there: the segment's length.
+    /// Number of records in the segment.
     pub count: u64,
-    /// Epoch stamped in the last batch, 0 if there is none.
+    /// Epoch of the last batch, or 0 if there is none.
     pub epoch: u64,
-    /// Acknowledged records may be missing beyond `count` (page-cache tier, the machine restarted).
+    /// Acknowledged records past `count` may have been lost, to a power failure or a corrupt file header.
     pub possible_loss: bool,
-    /// Damaged index ranges below the flushed mark; reads there answer `Corrupt`.
-    pub damaged: Vec<std::ops::Range<u64>>,
+    /// Index ranges that are corrupt. Reading them fails with [`StoreError::Corrupt`].
+    pub corrupt_ranges: Vec<std::ops::Range<u64>>,
 }
 
-/// The store of one node. Cheap to clone; it stops when the last clone is dropped or after
-/// [`Store::shutdown`]. Handles of segments may outlive it, but write nothing more.
+/// The store of one node. Cheap to clone. It stops on [`Store::shutdown`] or when the last clone is dropped. Segment
+/// handles may outlive it but can no longer write.
 #[derive(Clone, Debug)]
 pub struct Store {
     running: Arc<Running>,
 }
 
-/// What the store's threads and segments share.
+/// The state that the store's threads and segments share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     disk: Arc<dyn Disk>,
@@ -174,33 +172,31 @@ pub(crate) struct Shared {
     pool: Arc<Pool>,
     queue: write::group_commit::Queue,
     #[cfg(feature = "sim")]
-    under_way: backend::sim::UnderWay,
+    in_flight_writes: backend::sim::InFlightWrites,
     slow_writes: write::group_commit::SlowWrites,
     journal: write::journal::Journal,
     readers: segment::read::Readers,
     background: Background,
-    settling: replica::clean_marker::Settling,
+    clean_markers: replica::clean_marker::CleanMarkers,
     health: Arc<Health>,
     flush_interval_ms: u64,
-    /// A flush has failed, so this run cannot end cleanly.
-    flush_failed: AtomicBool,
-    /// Files that lack something on the device since then, perhaps.
-    unsound: Mutex<HashSet<SegmentUid>>,
-    /// The machine restarted since the last run, and that run did not end cleanly.
+    /// An fsync has failed, so the shutdown must not be recorded as clean.
+    fsync_failed: AtomicBool,
+    /// Segment files whose write or fsync failed in this incarnation, and which may be incomplete on the device.
+    suspect_files: Mutex<HashSet<SegmentUid>>,
+    /// The page cache was lost since the last incarnation, which did not shut down cleanly.
     machine_crashed: bool,
-    /// What a file holds at the start is on the device: the machine has restarted, or the journal's replay
-    /// has flushed these.
     flushed: FlushedAtStart,
 }
 
 impl Shared {
-    /// May the page cache show more of the segment's file than is on the device? So it is after a failed flush.
+    /// Returns true if the page cache may hold data of this file that is not on the device, as after a failed fsync.
     fn is_suspect(&self, uid: SegmentUid) -> bool {
-        lock(&self.unsound).contains(&uid) || self.fences.get(uid).is_some_and(|entry| entry.damaged)
+        lock(&self.suspect_files).contains(&uid) || self.fences.get(uid).is_some_and(|entry| entry.suspect)
     }
 
-    /// Is there space in the pool? If not, what fills it is written: it may belong to nobody who waits.
-    /// (What becomes pending after this look is written too, see `Inner::hand_over`.)
+    /// Returns `Some` if the pool has space. Otherwise wakes a writer, because the pool may be full of batches that no
+    /// caller waits for. `Inner::hand_over` does the same for batches that become pending later.
     fn space(&self) -> Option<()> {
         if self.pool.has_space() {
             return Some(());
@@ -210,7 +206,7 @@ impl Shared {
     }
 }
 
-/// The threads; stopped and joined once.
+/// Owns the store's threads and stops them exactly once.
 #[derive(Debug)]
 struct Running {
     shared: Arc<Shared>,
@@ -226,15 +222,15 @@ impl Store {
         Self::open_on(config, Arc::new(RealDisk))
     }
 
-    /// As [`Store::open`], on another disk than the real one.
+    /// Like [`Store::open`], with a custom [`Disk`].
     pub fn open_on(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Store, StoreError> {
         let store = Self::begin(config, disk)?;
         store.begun(None);
         Ok(store)
     }
 
-    /// As [`Store::open_on`], for a directory that holds more than the store knows of: that has to bear
-    /// [`Store::mark`] too, and then [`Store::begun`] is to be called.
+    /// Like [`Store::open_on`], for a directory that also holds other files. The caller must write [`Store::stamp`] to
+    /// those files and then call [`Store::begun`].
     pub fn begin(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Store, StoreError> {
         let health = Arc::new(Health::default());
         let Start { identity, files, fences, flushed } = Start::new(&config, &disk, &health)?;
@@ -247,16 +243,16 @@ impl Store {
             pool: Arc::new(Pool::new(config.pool_bytes)),
             queue,
             #[cfg(feature = "sim")]
-            under_way: backend::sim::UnderWay::default(),
+            in_flight_writes: backend::sim::InFlightWrites::default(),
             slow_writes: write::group_commit::SlowWrites::new(),
             journal: write::journal::Journal::new(config.data_dir.join("journal"), identity.journal_id()),
             readers: segment::read::Readers::default(),
             background,
-            settling: replica::clean_marker::Settling::default(),
+            clean_markers: replica::clean_marker::CleanMarkers::default(),
             health,
             flush_interval_ms: config.flush_interval_ms,
-            flush_failed: AtomicBool::new(false),
-            unsound: Mutex::default(),
+            fsync_failed: AtomicBool::new(false),
+            suspect_files: Mutex::default(),
             machine_crashed: identity.machine_crashed(),
             flushed,
         });
@@ -271,66 +267,65 @@ impl Store {
         Ok(Store { running: Arc::new(Running { shared, config, backend, identity, threads }) })
     }
 
-    /// Every file of the directory bears the mark of this run. `member`: as whom the node is one of a cluster.
+    /// Completes startup once every file has the new directory stamp. Also records the node's cluster membership.
     pub fn begun(&self, member: Option<Member>) {
         let Running { shared, config, identity, .. } = &*self.running;
         let marked = write::journal::mark(&config.data_dir.join("journal"), identity.journal_id(), &*shared.disk);
-        identity.all_marked(marked.unwrap_or(false), member);
+        identity.finish_stamping(marked.unwrap_or(false), member);
     }
 
-    /// What all files of the directory bear.
-    pub fn mark(&self) -> DirectoryStamp {
-        self.running.identity.mark()
+    /// Returns the directory stamp that all files in the data directory must have.
+    pub fn stamp(&self) -> DirectoryStamp {
+        self.running.identity.stamp()
     }
 
-    /// As whom the directory was last a member of a cluster.
+    /// Returns the cluster membership that was last recorded in the directory.
     pub fn member(&self) -> Option<Member> {
         self.running.identity.member()
     }
 
-    /// Random id made once with the data directory.
+    /// Returns the random id that was chosen when the data directory was created.
     pub fn disk_id(&self) -> u128 {
         self.running.identity.disk_id()
     }
 
-    /// The backend in use: `io_uring` or `blocking`.
+    /// Returns the name of the I/O backend: `io_uring` or `blocking`.
     pub fn backend(&self) -> &'static str {
         self.running.backend
     }
 
-    /// Opens a new, empty segment for appends. Touches no file before the first append or
-    /// [`Segment::make_file_ahead`].
+    /// Creates an empty segment for appends. Its file is created by the first write or by [`Segment::make_file_ahead`].
     pub fn create(&self, spec: SegmentSpec) -> Segment {
         Segment::new(&self.running.shared, spec, 0, self.fresh_state(spec), None)
     }
 
-    /// As [`Store::create`], for a segment that other nodes hold copies of too: its records are
-    /// committed by [`Segment::commit`], not by being stored here.
+    /// Like [`Store::create`], for a replicated segment. Its records are committed by [`Segment::commit`] instead of by
+    /// the local write.
     pub fn create_observed(&self, spec: SegmentSpec, observer: Arc<dyn Observer>) -> Segment {
         Segment::new(&self.running.shared, spec, 0, self.fresh_state(spec), Some(observer))
     }
 
-    /// A recovery may have been faster than the opening: what was promised to it binds the new handle.
+    /// Returns the state of a new segment. It inherits any fence epoch, because a recovery may have fenced it already.
     fn fresh_state(&self, spec: SegmentSpec) -> State {
         let entry = self.running.shared.fences.get(spec.uid);
-        let promised = entry.map_or(0, |entry| entry.promised);
-        let settled = entry.is_some_and(|entry| entry.settled.is_some());
-        State { loaded: true, promised, settled, ..State::default() }
+        let fence_epoch = entry.map_or(0, |entry| entry.fence_epoch);
+        let clean = entry.is_some_and(|entry| entry.clean_length.is_some());
+        State { loaded: true, fence_epoch, clean, ..State::default() }
     }
 
-    /// Recovers a segment that an earlier run left open: cuts the torn tail, flushes what is
-    /// there, and returns a handle that reads (appends answer `Closed`).
+    /// Recovers a segment that an earlier incarnation left open: truncates a torn tail and fsyncs the rest. The
+    /// returned handle is read-only, and appends fail with [`StoreError::Closed`].
     pub fn recover(&self, spec: SegmentSpec) -> Result<(Segment, Recovered), StoreError> {
         recovery::recover(&self.running.shared, spec)
     }
 
-    /// A handle to a segment that metadata shows sealed at `count`. Cheap: opens no file.
+    /// Returns a handle to a segment that the metadata shows as sealed at `count`. Does no I/O.
     pub fn sealed(&self, spec: SegmentSpec, count: u64) -> Segment {
         let segment = Segment::new(
             &self.running.shared,
             spec,
             count,
-            // Nobody ends its file through this handle.
+            // This handle never writes a footer.
             State { sealed_count: Some(count), finishing: true, unfinished: true, ..State::default() },
             None,
         );
@@ -338,24 +333,24 @@ impl Store {
         segment
     }
 
-    /// Segments that have a file, in order of uid. For removing leftovers of deleted topics.
+    /// Returns the segments that have a file, sorted by uid. Used to find leftovers of deleted partitions.
     pub fn list(&self) -> Result<Vec<SegmentUid>, StoreError> {
         self.running.shared.files.list().map_err(|error| StoreError::io("listing the segment files", error))
     }
 
-    /// Removes a segment's file. Unknown ones are fine. Readers that are at it may fail.
+    /// Deletes a segment's file if it exists. Concurrent reads may fail.
     pub fn remove(&self, uid: SegmentUid) -> Result<(), StoreError> {
         self.running.shared.files.remove(uid).map_err(|error| StoreError::io(format!("removing segment {uid}"), error))
     }
 
-    /// Gives up what the device cannot read of a segment's file, so that the rest can be opened: there is damage then, and
-    /// the copy is in doubt. Reads all of it. Blocking I/O.
+    /// Zeroes the unreadable pages of a segment's file so that the rest can be opened. If there are any, their records
+    /// become corrupt and the replica becomes suspect. Blocks while it reads the entire file.
     pub fn salvage(&self, uid: SegmentUid) -> Result<(), StoreError> {
         recovery::salvage::salvage(&self.running.shared, uid)
     }
 
-    /// Gives the file of a segment another name beside its own, which is returned: it stays there when the segment is removed,
-    /// for people to look at.
+    /// Hard-links a segment's file under a second name and returns that path. The link survives the segment's deletion,
+    /// so that an operator can inspect the file.
     pub fn keep_aside(&self, uid: SegmentUid) -> Result<PathBuf, StoreError> {
         let kept = self.running.shared.files.keep_aside(uid);
         kept.map_err(|error| StoreError::io(format!("linking the file of segment {uid}"), error))
@@ -367,48 +362,50 @@ impl Store {
         shared.pool.waiters().until(|| shared.space()).await;
     }
 
-    /// Bytes in the file of a segment; 0 if there is none.
+    /// Returns the size of a segment's file in bytes, or 0 if it has none.
     pub fn file_bytes(&self, uid: SegmentUid) -> u64 {
         std::fs::metadata(self.running.shared.files.path(uid)).map_or(0, |file| file.len())
     }
 
-    /// Free bytes on the file system of the segments; 0 if that cannot be told.
+    /// Returns the free bytes on the segments' file system, or 0 if unknown.
     pub fn free_bytes(&self) -> u64 {
         disk::segment_files::free_bytes(self.running.shared.files.dir())
     }
 
-    /// Whether the disk answers and takes records.
+    /// Returns the tracker that reports whether the disk is stalled or rejects writes.
     pub fn health(&self) -> &Arc<Health> {
         &self.running.shared.health
     }
 
-    /// If the disk takes no records, and it is time to look again, tries whether it does by now. True: it
-    /// does from now on. Blocking I/O.
+    /// Runs a trial write if writes are blocked and the backoff has expired. Returns true if that unblocked them.
+    /// Blocks on I/O.
     pub fn try_again(&self) -> bool {
         let shared = &self.running.shared;
-        let refused = |error| StoreError::shortage(&error).unwrap_or_else(|| StoreError::io("trying to write", error));
+        let refused = |error| {
+            StoreError::shortage(&error)
+                .unwrap_or_else(|| StoreError::io("testing whether the disk accepts writes", error))
+        };
         shared.health.is_trial_due()
-            && shared.health.note_trial(disk::health::try_out(&shared.files, &*shared.disk).map_err(refused))
+            && shared.health.record_trial(disk::health::run_trial(&shared.files, &*shared.disk).map_err(refused))
     }
 
-    /// Writes what is buffered, flushes everything, stops the threads. The next start knows that
-    /// nothing was lost.
+    /// Writes all pending batches, fsyncs everything, stops the threads and records a clean shutdown.
     pub fn shutdown(&self) {
         self.running.stop(true);
     }
 }
 
 impl Running {
-    /// `in_order`: not merely dropped, as by a start that fails.
-    fn stop(&self, in_order: bool) {
+    /// Stops the threads. `graceful` is false if the store is merely dropped, for example after a failed startup.
+    fn stop(&self, graceful: bool) {
         let Some(threads) = lock(&self.threads).take() else { return };
         let flushed = threads.stop(&self.shared);
-        // What a run before this one has written may be in nobody's care here.
-        let all_flushed = || in_order && recovery::flush_all(&self.shared.files, &*self.shared.disk).is_ok();
+        // The threads fsynced only this incarnation's writes. Those of a crashed predecessor may still be dirty.
+        let all_flushed = || graceful && recovery::fsync_all(&self.shared.files, &*self.shared.disk).is_ok();
         if flushed && (!self.identity.inherits_unflushed() || all_flushed()) {
-            self.identity.end_run();
+            self.identity.record_clean_shutdown();
         }
-        // Handles of segments may live on.
+        // Close the descriptors explicitly, because segment handles may keep the shared state alive.
         self.shared.files.close();
     }
 }

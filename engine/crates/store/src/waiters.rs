@@ -1,4 +1,4 @@
-//! Tasks and threads that wait for a condition which others make true.
+//! A condition variable that both async tasks and threads can wait on.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
@@ -14,8 +14,7 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// Ready once `check` says so. Registers before it checks the second time, so that a change
-    /// between the two is never missed.
+    /// Returns `Ready` once `check` returns a value. Checks again after registering the waker, so no wakeup is lost.
     pub fn poll_until<T>(&self, cx: &mut Context<'_>, check: impl Fn() -> Option<T>) -> Poll<T> {
         if let Some(value) = check() {
             return Poll::Ready(value);
@@ -29,7 +28,8 @@ impl Waiters {
         check().map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Waits in a task. Who gives up is forgotten: readers come and go, and a topic may be quiet for months.
+    /// Waits until `check` returns a value. Cancelling the future unregisters its waker, which would otherwise leak on
+    /// a partition that stays idle for months.
     pub async fn until<T>(&self, check: impl Fn() -> Option<T>) -> T {
         let mut wait = Wait { waiters: self, waker: None };
         poll_fn(|cx| {
@@ -40,12 +40,12 @@ impl Waiters {
         .await
     }
 
-    /// Waits in a thread.
+    /// Blocks the thread until `check` returns a value.
     pub fn until_blocking<T>(&self, check: impl Fn() -> Option<T>) -> T {
         block_on(|cx| self.poll_until(cx, &check))
     }
 
-    /// Wakes everyone; call it after the condition changed.
+    /// Wakes all waiters. Call this after changing the condition.
     pub fn wake_all(&self) {
         let wakers = std::mem::take(&mut *lock(&self.wakers));
         for waker in wakers {
@@ -54,7 +54,7 @@ impl Waiters {
     }
 }
 
-/// A task that waits, and may give up.
+/// Unregisters a task's waker when the wait is cancelled.
 struct Wait<'w> {
     waiters: &'w Waiters,
     waker: Option<Waker>,
@@ -67,7 +67,7 @@ impl Drop for Wait<'_> {
         if let Some(at) = wakers.iter().position(|known| known.will_wake(&waker)) {
             wakers.swap_remove(at);
             drop(wakers);
-            // The task may wait for something else here as well: then it has to ask again.
+            // Another future of the same task may share this waker, and must register it again.
             waker.wake();
         }
     }
@@ -85,7 +85,7 @@ thread_local! {
     static THREAD_WAKER: Waker = Waker::from(Arc::new(Unpark(std::thread::current())));
 }
 
-/// Polls on this thread, parked in between.
+/// Calls `poll` until it is ready, and parks the thread between calls.
 pub fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
     THREAD_WAKER.with(|waker| {
         let mut cx = Context::from_waker(waker);
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_gives_up_is_forgotten() {
+    fn a_cancelled_wait_releases_its_waker() {
         let (task, waiters) = (Arc::new(Unpark(std::thread::current())), Waiters::default());
         {
             let waker = Waker::from(Arc::clone(&task));

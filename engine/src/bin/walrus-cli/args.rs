@@ -1,4 +1,4 @@
-//! The arguments, and the help that is made from them.
+//! Command-line arguments. The doc comments on the clap types are the `--help` text.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,22 +15,22 @@ Examples:
   journalctl -f | walrus-cli put logs -
   walrus-cli fetch logs --follow --json
 
-Exit codes: 0 success, 1 failure, 2 wrong usage, 3 `get` found no record.";
+Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` found no record.";
 
-/// Talks to a Walrus broker. Without a command it opens a shell.
+/// Command-line client for Walrus. Without a command, it opens an interactive shell.
 #[derive(Debug, Parser)]
 #[command(name = "walrus-cli", version, after_help = AFTER_HELP, max_term_width = 100)]
 pub(crate) struct Args {
-    /// Any node of the cluster, or several separated by commas: the first one that is ready is used.
+    /// Address of any node, or a comma-separated list. The first node that is ready is used.
     #[arg(long, global = true, env = "WALRUS_ADDR", default_value = "127.0.0.1:9091", value_name = "HOST:PORT")]
     addr: String,
-    /// Longest wait for a reply, in milliseconds.
+    /// Request timeout in milliseconds.
     #[arg(long, global = true, default_value_t = 30_000, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
     timeout_ms: u64,
-    /// Print JSON, one value a line: an object, or the whole list of topics or groups.
+    /// Print JSON, one value per line.
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Print records byte for byte, with nothing between them.
+    /// Print records verbatim, without separators.
     #[arg(long, global = true, conflicts_with = "json")]
     pub(crate) raw: bool,
     /// Do not ask for confirmation before `delete`, `delete-group` or `leave`.
@@ -43,7 +43,7 @@ pub(crate) struct Args {
     pub(crate) command: Option<Command>,
 }
 
-/// The commands for which [`Command::confirmation`] has a question. A typo is never corrected to one of them.
+/// The commands that [`Command::confirmation`] asks about. They are never suggested as the correction of a typo.
 const DESTRUCTIVE: [&str; 3] = ["delete", "delete-group", "leave"];
 
 impl Args {
@@ -71,7 +71,7 @@ impl Args {
 /// When to use colours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ColorChoice {
-    /// On a terminal, unless `NO_COLOR` is set.
+    /// Only on a terminal, and only if `NO_COLOR` is not set.
     Auto,
     /// Always.
     Always,
@@ -79,7 +79,7 @@ pub(crate) enum ColorChoice {
     Never,
 }
 
-/// A line of the shell, which has the same commands.
+/// One line of the interactive shell, which accepts the same commands.
 #[derive(Debug, Parser)]
 #[command(name = "", no_binary_name = true, disable_help_subcommand = true, disable_version_flag = true)]
 pub(crate) struct ShellLine {
@@ -87,38 +87,39 @@ pub(crate) struct ShellLine {
     pub(crate) command: Command,
 }
 
-/// What to do. Each is a verb of the protocol.
+/// A subcommand. Each corresponds to a verb of the text protocol.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create a topic; the same again is fine
+    /// Create a topic; succeeds if it already exists with the same settings
     #[command(visible_alias = "create")]
     Register {
-        /// Name of the topic: A-Z a-z 0-9 . _ -
+        /// Topic name, using the characters A-Z a-z 0-9 . _ -
         topic: String,
-        /// partitions, rotate (always, balance), replicas, tier (page-cache, synced), acks (quorum, all), `segment_entries`, `segment_bytes`, `retention_bytes`, `retention_ms`
+        /// Topic settings: partitions, rotate (always, balance), replicas, durability (page-cache, synced), acks
+        /// (quorum, all), `segment_entries`, `segment_bytes`, `retention_bytes`, `retention_ms`
         #[arg(value_name = "KEY=VALUE")]
         settings: Vec<String>,
     },
-    /// Append one record, or one a line from stdin (`-`)
+    /// Append one record, or one record per line of stdin (`-`)
     #[command(disable_help_flag = true)]
     Put {
         /// Name of the topic
         topic: String,
-        /// The record; several words are joined by spaces; `-` reads stdin, one record a line
+        /// The record. Several words are joined with spaces; `-` reads one record per line from stdin
         #[arg(required_unless_present = "file", allow_negative_numbers = true)]
         payload: Vec<String>,
-        /// Store a file, byte for byte, as one record
+        /// Append the contents of a file as one record
         #[arg(long, value_name = "PATH", conflicts_with = "payload")]
         file: Option<PathBuf>,
-        /// Print help; there is no `-h`, which a record may begin with
+        /// Print help (`-h` is not accepted, because a record may start with it)
         #[arg(long, action = ArgAction::Help)]
         help: Option<bool>,
     },
-    /// Read the next record and move the cursor
+    /// Read the next record and advance the group's cursor
     Get {
         /// Name of the topic
         topic: String,
-        /// Whose cursor; without it, the shared one
+        /// Consumer group; defaults to the topic's shared cursor
         group: Option<String>,
     },
     /// Show a topic's segments, leaders and settings
@@ -128,68 +129,68 @@ pub(crate) enum Command {
     },
     /// Show the node's metrics
     Metrics,
-    /// Append records as one batch, or lines from stdin (`-`) in large batches
+    /// Append records as one atomic batch, or the lines of stdin (`-`) in large batches
     #[command(disable_help_flag = true)]
     Append {
         /// Name of the topic
         topic: String,
-        /// The records; `-` reads stdin, one record a line
+        /// The records; `-` reads one record per line from stdin
         #[arg(required = true, allow_negative_numbers = true)]
         records: Vec<String>,
-        /// Print help; there is no `-h`, which a record may begin with
+        /// Print help (`-h` is not accepted, because a record may start with it)
         #[arg(long, action = ArgAction::Help)]
         help: Option<bool>,
     },
-    /// Read by offset; moves no cursor
+    /// Read records by offset, without moving a cursor
     Fetch {
         /// Name of the topic
         topic: String,
-        /// First offset, `first` (the oldest record that is kept), or `last` (behind the newest)
+        /// Where to start: an offset, `first` (the oldest retained record) or `last` (after the newest record)
         #[arg(default_value = "first")]
         offset: String,
-        /// Records to read at most; without it, all up to the tail
+        /// Maximum number of records; by default, reads to the current end
         max_records: Option<u64>,
-        /// Go on at the tail: print records as they come, until Ctrl-C
+        /// Keep printing new records as they arrive, until Ctrl-C
         #[arg(long, short)]
         follow: bool,
     },
-    /// Move a group; one of Kafka's consumers must be stopped
+    /// Set a consumer group's offset; stop the consumers of a Kafka group first
     Seek {
         /// Name of the topic
         topic: String,
-        /// Which group
+        /// Consumer group
         group: String,
-        /// An offset, `first`, `last` (behind the last record), or `time=` with milliseconds since 1970
+        /// An offset, `first`, `last` (after the newest record) or `time=MS` (milliseconds since the Unix epoch)
         to: String,
     },
-    /// List the groups that read a topic, with their offsets and lags
+    /// List a topic's consumer groups with their offsets and lag
     Groups {
         /// Name of the topic
         topic: String,
     },
-    /// Forget a group; if it reads again, it begins anew
+    /// Delete a consumer group and its offset
     DeleteGroup {
         /// Name of the topic
         topic: String,
-        /// Which group
+        /// Consumer group
         group: String,
     },
     /// List the topics
     Topics,
-    /// Remove a topic and its data
+    /// Delete a topic and its records
     Delete {
         /// Name of the topic
         topic: String,
     },
-    /// Let a node go for good, once others hold its copies
+    /// Decommission a node: move its replicas to other nodes, then remove it
     Leave {
-        /// Its node id
+        /// Id of the node
         node_id: u64,
-        /// Its disk is lost: wait no longer for what it alone may hold
+        /// The node's disk is lost: do not wait for records that only it holds
         #[arg(long)]
         lost: bool,
     },
-    /// Check that the broker answers, and how fast
+    /// Check that the broker responds, and show the round-trip time
     Ping,
 }
 

@@ -1,4 +1,4 @@
-//! `put -` and `append -`: one record a line from stdin, pipelined.
+//! Implements `put -` and `append -`, which pipeline one record per line of stdin.
 
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
@@ -9,62 +9,50 @@ use walrus_engine::config::CLIENT_FRAME_BYTES_MAX;
 
 use crate::output::{per_second, thousands};
 
-/// One read of stdin takes this much at most; all its records are sent before the next.
+/// Maximum size of one read from stdin. Its records are acknowledged before the next read.
 const READ_BYTES: usize = 1 << 20;
 
-/// Records that one `APPEND` holds at most.
+/// Maximum number of records in one `APPEND`.
 const BATCH_RECORDS: u64 = 4_096;
 
-/// Bytes that one `APPEND` holds at most, unless one record alone has more.
+/// Maximum size of one `APPEND`, unless a single record is larger.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// Which verb stores the lines.
+/// The request type that stores the lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
-    /// One request a record.
+    /// One request per record.
     Put,
-    /// One request for many records.
+    /// One request per batch of records.
     Append,
 }
 
-/// Why not all lines were stored.
+/// Why some lines were not stored. In each variant, `stored` is the number of acknowledged lines.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BulkError {
     /// The connection failed.
-    #[error("{source} (up to line {stored} everything was stored)")]
-    Client {
-        /// Lines that were acknowledged.
-        stored: u64,
-        /// What happened.
-        source: ClientError,
-    },
-    /// The broker refused a line.
-    #[error("line {line}: {code}: {text} ({stored} lines are known to be stored; nothing after this read was sent)")]
-    Refused {
-        /// Number of the (first) line, from 1.
+    #[error("{source} (the first {stored} lines were stored)")]
+    Client { stored: u64, source: ClientError },
+    /// The broker rejected a request.
+    #[error("line {line}: {code}: {text} ({stored} lines are known to be stored; the remaining input was not sent)")]
+    Rejected {
+        /// First line of the rejected request, starting at 1.
         line: u64,
-        /// The broker's code.
         code: ErrorCode,
-        /// The broker's text.
         text: String,
-        /// Lines that were acknowledged, before and after it.
+        /// Includes lines after the rejected one, which were already in flight.
         stored: u64,
     },
-    /// stdin failed.
-    #[error("reading stdin: {source} (up to line {stored} everything was stored)")]
-    Stdin {
-        /// Lines that were acknowledged.
-        stored: u64,
-        /// What the system said.
-        source: io::Error,
-    },
+    /// Reading stdin failed.
+    #[error("failed to read stdin: {source} (the first {stored} lines were stored)")]
+    Stdin { stored: u64, source: io::Error },
 }
 
 impl BulkError {
     pub(crate) fn code(&self) -> Option<ErrorCode> {
         match self {
             BulkError::Client { source, .. } => source.code(),
-            BulkError::Refused { code, .. } => Some(*code),
+            BulkError::Rejected { code, .. } => Some(*code),
             BulkError::Stdin { .. } => None,
         }
     }
@@ -72,69 +60,71 @@ impl BulkError {
 
 /// Sends each line of `input` as a record and returns how many were stored.
 ///
-/// Everything that a read brought is sent and acknowledged before the next read: a slow pipe has
-/// its lines stored as they come, and a fast one still fills the pipeline.
+/// All lines of one read are acknowledged before the next read. Lines from a slow pipe are thus stored as they arrive,
+/// while a fast pipe still fills the pipeline.
 pub(crate) fn send_lines(config: &ClientConfig, verb: Verb, topic: &str, input: impl Read) -> Result<u64, BulkError> {
-    let mut sending = Sending::start(config, verb, topic)?;
+    let mut upload = Upload::start(config, verb, topic)?;
     let mut input = BufReader::with_capacity(READ_BYTES, input);
-    let mut cut_line = Vec::new();
+    let mut partial_line = Vec::new();
     loop {
         let chunk = match input.fill_buf() {
             Ok(chunk) => chunk,
             Err(source) => {
-                sending.progress.clear();
-                return Err(BulkError::Stdin { stored: sending.stored, source });
+                upload.progress.clear();
+                return Err(BulkError::Stdin { stored: upload.stored, source });
             }
         };
         if chunk.is_empty() {
             break;
         }
         let chunk_bytes = chunk.len();
-        sending.connect_again()?;
+        upload.reconnect_if_closed()?;
         let mut lines = chunk.split_inclusive(|&byte| byte == b'\n');
-        if !cut_line.is_empty() {
-            cut_line.extend_from_slice(lines.next().unwrap_or_default());
-            if let [line @ .., b'\n'] = cut_line.as_slice() {
-                sending.push(line)?;
-                cut_line.clear();
+        if !partial_line.is_empty() {
+            partial_line.extend_from_slice(lines.next().unwrap_or_default());
+            if let [line @ .., b'\n'] = partial_line.as_slice() {
+                upload.push(line)?;
+                partial_line.clear();
             }
         }
         for line in lines {
             match line {
-                [line @ .., b'\n'] => sending.push(line)?,
-                cut => cut_line.extend_from_slice(cut),
+                [line @ .., b'\n'] => upload.push(line)?,
+                cut => partial_line.extend_from_slice(cut),
             }
         }
         input.consume(chunk_bytes);
-        sending.settle()?;
-        if cut_line.len() > CLIENT_FRAME_BYTES_MAX {
-            // No broker takes so much, which it says now, and not at the line's end.
+        upload.drain()?;
+        if partial_line.len() > CLIENT_FRAME_BYTES_MAX {
+            // No broker accepts a record this large. Send it now to get the error, instead of buffering to the end of
+            // the line.
             break;
         }
     }
-    if !cut_line.is_empty() {
-        sending.connect_again()?;
-        sending.push(&cut_line)?;
+    if !partial_line.is_empty() {
+        upload.reconnect_if_closed()?;
+        upload.push(&partial_line)?;
     }
-    sending.settle()?;
-    sending.progress.clear();
-    Ok(sending.stored)
+    upload.drain()?;
+    upload.progress.clear();
+    Ok(upload.stored)
 }
 
-/// Will a broker be there later that was there before? Its name had an address then, and may lack one while its container is down.
-fn may_come(error: &ClientError) -> bool {
+/// Returns true if reconnecting may succeed later. That includes resolution errors, because a container's name may not
+/// resolve while it restarts.
+fn is_transient(error: &ClientError) -> bool {
     matches!(error, ClientError::Resolve { .. }) || error.retry() == Retry::Safe
 }
 
-/// Lines on their way.
-struct Sending<'a> {
+/// The state of a bulk upload.
+struct Upload<'a> {
     config: &'a ClientConfig,
     pipeline: Pipeline,
     verb: Verb,
     topic: &'a str,
-    /// The batch that is being collected (`Append` only): bytes of its lines, and their ends.
+    /// The batch being collected (`Append` only).
     batch: RecordBatch,
-    /// Lines of each request that is not answered yet, in order (`Append` only).
+    /// Number of lines in each request in flight, oldest first (`Append` only).
     request_lines: std::collections::VecDeque<u64>,
     answered: u64,
     stored: u64,
@@ -142,10 +132,10 @@ struct Sending<'a> {
     progress: Progress,
 }
 
-impl<'a> Sending<'a> {
+impl<'a> Upload<'a> {
     fn start(config: &'a ClientConfig, verb: Verb, topic: &'a str) -> Result<Self, BulkError> {
         let pipeline = Pipeline::connect(config, PipelineConfig::default());
-        Ok(Sending {
+        Ok(Upload {
             config,
             pipeline: pipeline.map_err(|source| BulkError::Client { stored: 0, source })?,
             verb,
@@ -159,15 +149,15 @@ impl<'a> Sending<'a> {
         })
     }
 
-    /// The broker may have closed the connection between two reads, which can be hours apart. Everything was answered by
-    /// then, so that no line is stored twice.
-    fn connect_again(&mut self) -> Result<(), BulkError> {
+    /// Reconnects if the broker closed the connection between two reads, which can be hours apart. No request is in
+    /// flight at that point, so no line is stored twice.
+    fn reconnect_if_closed(&mut self) -> Result<(), BulkError> {
         if self.pipeline.is_closed() {
             let deadline = Instant::now() + self.config.request_timeout;
             let connected = loop {
                 match Pipeline::connect(self.config, PipelineConfig::default()) {
-                    // It may be starting. Nothing is on its way that could be stored twice.
-                    Err(error) if may_come(&error) && Instant::now() < deadline => {
+                    // The broker may be restarting.
+                    Err(error) if is_transient(&error) && Instant::now() < deadline => {
                         std::thread::sleep(Duration::from_millis(100));
                     }
                     connected => break connected,
@@ -200,13 +190,13 @@ impl<'a> Sending<'a> {
         self.check(pushed)
     }
 
-    /// Sends what was collected and waits until all of it is answered.
-    fn settle(&mut self) -> Result<(), BulkError> {
+    /// Sends the buffered records and waits for all replies.
+    fn drain(&mut self) -> Result<(), BulkError> {
         self.push_batch()?;
         let flushed = self.pipeline.flush();
         self.check(flushed)?;
         while self.pipeline.in_flight() > 0 {
-            let Sending { pipeline, request_lines, answered, stored, rejection, .. } = self;
+            let Upload { pipeline, request_lines, answered, stored, rejection, .. } = self;
             let mut lines_of = |requests: u64| match request_lines.len() {
                 0 => requests,
                 _ => request_lines.drain(..requests as usize).sum(),
@@ -229,27 +219,27 @@ impl<'a> Sending<'a> {
             }
             self.progress.show(self.stored);
         }
-        self.refused().map_or(Ok(()), |refused| {
+        self.take_rejection().map_or(Ok(()), |error| {
             self.progress.clear();
-            Err(refused)
+            Err(error)
         })
     }
 
     fn check<T>(&mut self, result: Result<T, ClientError>) -> Result<T, BulkError> {
         result.map_err(|source| {
             self.progress.clear();
-            // A connection that ends after a refusal mostly ends because of it.
-            self.refused().unwrap_or(BulkError::Client { stored: self.stored, source })
+            // If the connection closed after a rejection, the rejection is the likely cause.
+            self.take_rejection().unwrap_or(BulkError::Client { stored: self.stored, source })
         })
     }
 
-    fn refused(&mut self) -> Option<BulkError> {
+    fn take_rejection(&mut self) -> Option<BulkError> {
         let (line, code, text) = self.rejection.take()?;
-        Some(BulkError::Refused { line, code, text, stored: self.stored })
+        Some(BulkError::Rejected { line, code, text, stored: self.stored })
     }
 }
 
-/// A line on stderr that counts, once the work takes longer than a second and somebody looks.
+/// A progress line on stderr, shown on a terminal once the upload has run for a second.
 struct Progress {
     started: Instant,
     shown: Option<Instant>,
@@ -258,7 +248,7 @@ struct Progress {
 
 impl Progress {
     fn new() -> Self {
-        // Progress would overwrite what is being typed.
+        // Progress would overwrite input that is being typed.
         let enabled = io::stderr().is_terminal() && !io::stdin().is_terminal();
         Progress { started: Instant::now(), shown: None, enabled }
     }
@@ -271,7 +261,7 @@ impl Progress {
         }
         self.shown = Some(now);
         let rate = per_second(stored, now - self.started);
-        // A progress line that cannot be written is no reason to stop.
+        // A failure to show progress must not stop the upload.
         let _ = write!(io::stderr(), "\r\x1b[K{} records, {}/s", thousands(stored), thousands(rate));
         let _ = io::stderr().flush();
     }

@@ -1,4 +1,4 @@
-//! Runs one command against the broker.
+//! Executes a CLI command against the broker.
 
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
@@ -14,48 +14,40 @@ use crate::args::Command;
 use crate::bulk::{self, BulkError, Verb};
 use crate::output::{Output, escape, paint, per_second, thousands};
 
-/// Longest wait for a topic's leader where only it knows the answer; see [`Failure::NoLeader`].
+/// How long to wait for a partition leader when only it knows the answer. See [`Failure::NoLeader`].
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The broker refused, or was not reached.
+    /// The broker rejected the request or was unreachable.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// Records from stdin.
+    /// An upload from stdin failed.
     #[error(transparent)]
     Bulk(#[from] BulkError),
-    /// The arguments make no sense.
+    /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,
-    /// `get` found nothing.
+    /// `get` found no record.
     #[error("no record")]
     NoRecord,
     /// A file could not be read.
     #[error("{path}: {error}")]
-    File {
-        /// Which.
-        path: String,
-        /// What the system said.
-        error: io::Error,
-    },
-    /// `last`, and nobody knows where that is.
-    #[error("no leader of `{topic}` has answered for 5 s, so its end is not known; try again, or give an offset")]
-    NoLeader {
-        /// The topic.
-        topic: String,
-    },
+    File { path: String, error: io::Error },
+    /// The offset `last` could not be resolved, because the partition has no leader.
+    #[error("the end of `{topic}` is unknown, because no leader responded within 5 s; try again, or give an offset")]
+    NoLeader { topic: String },
     /// Output could not be written.
-    #[error("cannot write: {0}")]
+    #[error("failed to write the output: {0}")]
     Output(#[from] io::Error),
-    /// A script's command failed, and its error was printed already.
+    /// A command in a script failed. Its error has already been printed.
     #[error("line {line} failed; the lines after it were not run")]
     Script {
-        /// Number of the line, from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
 }
@@ -80,24 +72,24 @@ impl Failure {
     }
 }
 
-/// A broker to talk to, and where to print. Connects at the first command.
+/// The broker connection and output settings. Connects on the first command.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) config: ClientConfig,
     pub(crate) output: Output,
-    /// Ctrl-C was pressed during a command of the shell.
+    /// Set when Ctrl-C is pressed during a shell command.
     pub(crate) interrupted: Arc<AtomicBool>,
     /// Whether destructive commands need confirmation. Scripts, whose stdin is not a terminal, are never asked.
-    pub(crate) asks_first: bool,
+    pub(crate) needs_confirmation: bool,
     client: Option<Client>,
 }
 
 impl Session {
     pub(crate) fn new(config: ClientConfig, output: Output) -> Self {
-        Session { config, output, interrupted: Arc::default(), asks_first: false, client: None }
+        Session { config, output, interrupted: Arc::default(), needs_confirmation: false, client: None }
     }
 
-    /// The connection, made if there is none.
+    /// Returns the client, connecting first if necessary.
     pub(crate) fn client(&mut self) -> Result<&mut Client, ClientError> {
         let client = match self.client.take() {
             Some(client) => client,
@@ -108,7 +100,7 @@ impl Session {
 
     /// Runs one command.
     pub(crate) fn run(&mut self, command: &Command) -> Result<(), Failure> {
-        if let Some(question) = command.confirmation().filter(|_| self.asks_first) {
+        if let Some(question) = command.confirmation().filter(|_| self.needs_confirmation) {
             self.confirm(&question)?;
         }
         match command {
@@ -116,7 +108,7 @@ impl Session {
             Command::Put { topic, file: Some(path), .. } => {
                 let file_error = |error| Failure::File { path: path.display().to_string(), error };
                 if std::fs::metadata(path).map_err(file_error)?.len() > u64::from(u32::MAX) {
-                    return Err(Failure::Usage(format!("{}: a record has less than 4 GiB", path.display())));
+                    return Err(Failure::Usage(format!("{}: a record must be smaller than 4 GiB", path.display())));
                 }
                 let payload = std::fs::read(path).map_err(file_error)?;
                 self.put(topic, &payload)
@@ -138,7 +130,7 @@ impl Session {
             Command::Seek { topic, group, to } => self.seek(topic, group, to),
             Command::Groups { topic } => {
                 let json = self.client()?.groups(topic)?.to_owned();
-                self.list(&json, "no group has read from it yet")
+                self.list(&json, "no consumer group has read this topic yet")
             }
             Command::DeleteGroup { topic, group } => {
                 self.client()?.delete_group(topic, group)?;
@@ -146,7 +138,7 @@ impl Session {
             }
             Command::Topics => {
                 let json = self.client()?.topics()?.to_owned();
-                self.list(&json, "no topics yet; `register <topic>` makes one")
+                self.list(&json, "no topics yet; `register <topic>` creates one")
             }
             Command::Delete { topic } => {
                 self.client()?.delete(topic)?;
@@ -155,7 +147,7 @@ impl Session {
             Command::Leave { node_id, lost } => {
                 let client = self.client()?;
                 if *lost {
-                    client.give_up(*node_id)?;
+                    client.leave_lost(*node_id)?;
                 } else {
                     client.leave(*node_id)?;
                 }
@@ -217,11 +209,11 @@ impl Session {
         let started = Instant::now();
         self.client()?.ping()?;
         let micros = started.elapsed().as_micros() as u64;
-        let talk = format!("{} answered in {}.{:03} ms", self.config.addr, micros / 1_000, micros % 1_000);
-        Ok(self.output.done(json!({ "addr": self.config.addr, "round_trip_us": micros }), &talk)?)
+        let message = format!("{} answered in {}.{:03} ms", self.config.addr, micros / 1_000, micros % 1_000);
+        Ok(self.output.done(json!({ "addr": self.config.addr, "round_trip_us": micros }), &message)?)
     }
 
-    /// Prints a list that the broker sent as a table; for people, `none` says that it is empty.
+    /// Prints a JSON list from the broker as a table, or the message `none` if the list is empty.
     fn list(&mut self, json: &str, none: &str) -> Result<(), Failure> {
         if self.output.is_json() {
             return Ok(self.output.document(json)?);
@@ -242,12 +234,12 @@ impl Session {
         let elapsed = started.elapsed();
         let (seconds, rate) = (elapsed.as_secs_f64(), per_second(stored, elapsed));
         let plural = if stored == 1 { "" } else { "s" };
-        let talk = format!("{} record{plural} in {seconds:.1} s ({}/s)", thousands(stored), thousands(rate));
+        let message = format!("{} record{plural} in {seconds:.1} s ({}/s)", thousands(stored), thousands(rate));
         let fields = json!({ "topic": topic, "count": stored, "seconds": seconds });
-        Ok(self.output.done(fields, &talk)?)
+        Ok(self.output.done(fields, &message)?)
     }
 
-    /// Prints records up to the tail as it is now, and with `follow` whatever comes after.
+    /// Prints records up to the current high watermark. With `follow`, keeps printing new ones.
     fn fetch(&mut self, topic: &str, offset: &str, max_records: Option<u64>, follow: bool) -> Result<(), Failure> {
         self.interrupted.store(false, Ordering::Relaxed);
         let (offset, end) = self.resolve_offset(topic, offset)?;
@@ -259,7 +251,7 @@ impl Session {
         let mut out = BufWriter::with_capacity(256 << 10, io::stdout().lock());
         while left > 0 && !self.interrupted.load(Ordering::Relaxed) {
             let batch = match reader.next_batch() {
-                // Nothing has moved, and the reader goes on where it was.
+                // The reader's position is unchanged, so retrying skips nothing.
                 Err(error) if follow && error.code().is_some_and(|code| code.retry() == Retry::Safe) => {
                     self.output.note(&format!("{error}; trying again"));
                     std::thread::sleep(wait);
@@ -282,11 +274,11 @@ impl Session {
             if !batch.records.is_empty() {
                 expected = batch.next_offset;
             }
-            // On a busy topic the tail moves on while it is read.
+            // Stop at the original end, or a busy partition would be read forever.
             if !follow && end.is_some_and(|end| expected >= end) {
                 break;
             }
-            // At the tail people want to see each record at once.
+            // When following, show each record immediately.
             if follow {
                 out.flush()?;
                 if batch.records.is_empty() && is_stdout_closed() {
@@ -297,21 +289,23 @@ impl Session {
         Ok(out.flush()?)
     }
 
-    /// Where to begin, and where the topic ends, if its leader says so.
+    /// Returns the start offset, and the partition's high watermark if its leader reported one.
     fn resolve_offset(&mut self, topic: &str, offset: &str) -> Result<(u64, Option<u64>), Failure> {
         let (state, offset) = match parse_offset(offset).ok_or_else(|| bad_offset(offset))? {
-            // If this fails, so will the reader, and its error says more.
+            // Ignore a failure here. The reader will fail too, with a better message.
             SeekTo::Offset(offset) => (self.state(topic).unwrap_or_default(), Ok(offset)),
             SeekTo::First => {
                 let state = self.state(topic).or_else(|error| self.stale_row(topic).ok_or(error))?;
                 (state, Err("first_offset"))
             }
             SeekTo::Last => (self.state_from_leader(topic)?, Err("next_offset")),
-            SeekTo::Time(_) => return Err(Failure::Usage("records are fetched by offset; `seek` knows times".into())),
+            SeekTo::Time(_) => {
+                return Err(Failure::Usage("`fetch` needs an offset; to start at a time, use `seek`".into()));
+            }
         };
-        self.note_partition(topic, &state);
+        self.report_partition(topic, &state);
         let offset = offset.or_else(|field| {
-            let missing = || Failure::Usage(format!("the broker's STATE has no {field}; give a number"));
+            let missing = || Failure::Usage(format!("the broker's STATE has no {field}; give a numeric offset"));
             state[field].as_u64().ok_or_else(missing)
         })?;
         Ok((offset, state["next_offset"].as_u64().filter(|_| state["from_leader"] != false)))
@@ -329,15 +323,16 @@ impl Session {
         Some(json!({ "first_offset": row["first_offset"] }))
     }
 
-    /// Says which partition is read, if the topic has others.
-    fn note_partition(&self, topic: &str, state: &Value) {
+    /// Tells the user that only partition 0 is read, if the topic has several.
+    fn report_partition(&self, topic: &str, state: &Value) {
         if let Some(partitions) = state["partition_leaders"].as_array() {
             let last = partitions.len() - 1;
-            self.output.note(&format!("this is partition {topic}/0; {topic}/1 to {topic}/{last} are read one by one"));
+            self.output.note(&format!("reading partition {topic}/0; fetch {topic}/1 to {topic}/{last} separately"));
         }
     }
 
-    /// The same, with its end: while nobody leads, a node may know no more than where the open segment begins.
+    /// Returns the `STATE` reported by the leader. Other nodes may know only where the open segment begins, not where
+    /// it ends.
     fn state_from_leader(&mut self, topic: &str) -> Result<Value, Failure> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
@@ -353,7 +348,8 @@ impl Session {
     }
 }
 
-/// Has whoever read our output gone? A pipe says so without a write, and on a quiet topic there is none.
+/// Returns true if the reader of stdout has closed the pipe. Polling detects this on an idle topic, where no write
+/// would fail.
 fn is_stdout_closed() -> bool {
     let mut stdout = libc::pollfd { fd: libc::STDOUT_FILENO, events: 0, revents: 0 };
     // SAFETY: one valid `pollfd`, which outlives the call.
@@ -372,10 +368,12 @@ fn parse_offset(text: &str) -> Option<SeekTo> {
 }
 
 fn bad_offset(text: &str) -> Failure {
-    Failure::Usage(format!("`{text}` is neither an offset nor `first`, `last` or `time=` with milliseconds since 1970"))
+    Failure::Usage(format!(
+        "invalid offset `{text}`; use a number, `first`, `last` or `time=MS` (since the Unix epoch)"
+    ))
 }
 
-/// One line an object, with the columns that the broker sent.
+/// Prints one row per object, with a column for every key that the broker sent.
 fn table(objects: &[Value], color: bool) -> io::Result<()> {
     let mut columns: Vec<&String> = Vec::new();
     for column in objects.iter().filter_map(Value::as_object).flat_map(|object| object.keys()) {
@@ -383,7 +381,7 @@ fn table(objects: &[Value], color: bool) -> io::Result<()> {
             columns.push(column);
         }
     }
-    // The name is what people look for.
+    // Put the identifying columns first.
     columns.sort_by_key(|column| match column.as_str() {
         "topic" | "group" => 0,
         "partition" => 1,
@@ -410,7 +408,7 @@ fn table(objects: &[Value], color: bool) -> io::Result<()> {
 fn cell(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => "-".into(),
-        // The name of a group may hold control characters.
+        // Group names may contain control characters.
         Some(Value::String(text)) => escape(text.as_bytes()),
         Some(other) => other.to_string(),
     }

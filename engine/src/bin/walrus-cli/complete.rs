@@ -1,4 +1,4 @@
-//! Completion in the shell: verbs, names of topics, and the keys of `REGISTER`.
+//! Tab completion and highlighting in the shell: verbs, topic names and `REGISTER` settings.
 
 use std::time::{Duration, Instant};
 
@@ -10,42 +10,42 @@ use walrus_client::{Client, ClientConfig};
 
 use crate::shell::BUILTINS;
 
-/// Settings of `REGISTER`, as they are typed.
+/// The settings of `REGISTER`, with their help texts.
 pub(crate) const SETTINGS: [(&str, &str); 11] = [
-    ("partitions=", "logs that the topic consists of"),
-    ("rotate=always", "another node leads each segment"),
-    ("rotate=balance", "leaders stay, unless they lead too much"),
-    ("replicas=", "copies of each segment"),
-    ("tier=page-cache", "acknowledge once the kernel has it"),
-    ("tier=synced", "acknowledge once it is flushed to the device"),
-    ("acks=all", "acknowledge once every copy has it, not only most"),
-    ("segment_entries=", "records a segment holds"),
-    ("segment_bytes=", "bytes a segment holds"),
-    ("retention_bytes=", "drop the oldest segments above this size"),
-    ("retention_ms=", "drop segments older than this"),
+    ("partitions=", "number of partitions"),
+    ("rotate=always", "change the leader with every segment"),
+    ("rotate=balance", "change the leader only to balance load"),
+    ("replicas=", "replication factor"),
+    ("durability=page-cache", "acknowledge once written to the page cache"),
+    ("durability=synced", "acknowledge after fsync"),
+    ("acks=all", "wait for all replicas, not just a majority"),
+    ("segment_entries=", "records per segment"),
+    ("segment_bytes=", "bytes per segment"),
+    ("retention_bytes=", "delete the oldest segments above this size"),
+    ("retention_ms=", "delete segments older than this"),
 ];
 
-/// Topics are asked for again after this long.
-const TOPICS_FRESH: Duration = Duration::from_secs(2);
+/// How long the list of topics is cached.
+const TOPICS_CACHE_TTL: Duration = Duration::from_secs(2);
 
-/// Completing must never make the user wait for a slow broker.
+/// Kept short, so that a slow broker does not block typing.
 const TOPICS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Completes the word before the cursor.
 pub(crate) struct ShellCompleter {
     config: ClientConfig,
     topics: Vec<String>,
-    asked_at: Option<Instant>,
+    fetched_at: Option<Instant>,
 }
 
 impl ShellCompleter {
     pub(crate) fn new(config: &ClientConfig) -> Self {
         let config =
             ClientConfig { connect_timeout: TOPICS_TIMEOUT, request_timeout: TOPICS_TIMEOUT, ..config.clone() };
-        ShellCompleter { config, topics: Vec::new(), asked_at: None }
+        ShellCompleter { config, topics: Vec::new(), fetched_at: None }
     }
 
-    /// Candidates for the word at `position` (0 is the verb), with their explanations.
+    /// Returns the candidates for the word at `position` (0 is the verb), with their help texts.
     fn candidates(&mut self, verb: &str, position: usize) -> Vec<(String, String)> {
         let pairs = |pairs: &[(&str, &str)]| {
             pairs.iter().map(|(value, help)| ((*value).to_owned(), (*help).to_owned())).collect()
@@ -60,16 +60,16 @@ impl ShellCompleter {
             (1, Some(Verb::Metrics | Verb::Topics | Verb::Leave | Verb::Ping)) => Vec::new(),
             (1, Some(_)) => self.topics().iter().map(|topic| (topic.clone(), String::new())).collect(),
             (_, Some(Verb::Register)) => pairs(&SETTINGS),
-            (3, Some(Verb::Seek)) => pairs(&[("first", "the oldest record"), ("last", "behind the last record")]),
-            (_, Some(Verb::Fetch)) => pairs(&[("--follow", "print records as they come")]),
+            (3, Some(Verb::Seek)) => pairs(&[("first", "the oldest record"), ("last", "after the newest record")]),
+            (_, Some(Verb::Fetch)) => pairs(&[("--follow", "print records as they arrive")]),
             _ => Vec::new(),
         }
     }
 
-    /// Names of the topics; those known last when the broker does not answer at once.
+    /// Returns the topic names, falling back to the cached list if the broker does not respond in time.
     fn topics(&mut self) -> &[String] {
-        if self.asked_at.is_none_or(|at| at.elapsed() > TOPICS_FRESH) {
-            self.asked_at = Some(Instant::now());
+        if self.fetched_at.is_none_or(|at| at.elapsed() > TOPICS_CACHE_TTL) {
+            self.fetched_at = Some(Instant::now());
             let names =
                 Client::with_config(self.config.clone()).and_then(|mut client| client.topics().map(topic_names));
             self.topics = names.unwrap_or_else(|_| std::mem::take(&mut self.topics));
@@ -78,7 +78,7 @@ impl ShellCompleter {
     }
 }
 
-/// Finds the names in the reply to `TOPICS`.
+/// Extracts the topic names from a `TOPICS` reply.
 fn topic_names(json: &str) -> Vec<String> {
     let name = |value: &Value| value.get("topic").or(value.get("name")).unwrap_or(value).as_str().map(String::from);
     match serde_json::from_str(json) {
@@ -115,7 +115,7 @@ fn starts_with_ignoring_case(value: &str, prefix: &str) -> bool {
     value.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }
 
-/// Verbs are bold, and red while they are none.
+/// Shows the verb in bold, and in red if it is not a prefix of any known verb.
 pub(crate) struct VerbHighlighter;
 
 impl Highlighter for VerbHighlighter {
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     fn values(line: &str) -> Vec<String> {
-        // A port that nobody listens on: topics then are those known before.
+        // Nothing listens on this port, so the completer uses its cached topics.
         let mut completer = ShellCompleter::new(&ClientConfig::new("127.0.0.1:1"));
         completer.topics = vec!["logs".into(), "metrics".into()];
         let result = completer.complete(line, line.len());
@@ -149,10 +149,10 @@ mod tests {
         assert_eq!(values("pu"), ["PUT"]);
         assert_eq!(values("GET lo"), ["logs"]);
         assert_eq!(values("get "), ["logs", "metrics"]);
-        assert_eq!(values("REGISTER new ti"), ["tier=page-cache", "tier=synced"]);
+        assert_eq!(values("REGISTER new du"), ["durability=page-cache", "durability=synced"]);
         assert_eq!(values("SEEK logs g f"), ["first"]);
         assert!(values("PING ").is_empty());
-        assert!(values("PUT logs l").is_empty(), "payloads are the user's own");
+        assert!(values("PUT logs l").is_empty(), "payloads are not completed");
         assert!(values("help st").contains(&"STATE".to_owned()));
     }
 

@@ -1,6 +1,6 @@
-//! `walrus-cli`: the command line client, and a shell when no subcommand is given.
+//! `walrus-cli`, the command-line client. Without a subcommand it opens an interactive shell.
 //!
-//! Data goes to stdout and everything else to stderr, so that pipes carry records only.
+//! Data goes to stdout and messages go to stderr, so that pipes carry only records.
 
 mod args;
 mod bulk;
@@ -21,8 +21,8 @@ fn main() -> ExitCode {
     let args = Args::from_command_line();
     let output = Output::new(args.json, args.raw, args.color);
     let mut session = Session::new(args.client_config(), output);
-    session.asks_first = !args.yes && std::io::stdin().is_terminal();
-    // A record that `get` has taken would be lost, and a script would end in its midst.
+    session.needs_confirmation = !args.yes && std::io::stdin().is_terminal();
+    // A broken pipe is an error for `get`, which has already consumed its record, and for a script, which ends early.
     let may_be_cut_off = !matches!(args.command, None | Some(Command::Get { .. }));
     let result = match args.command {
         Some(command) => session.run(&command),
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // Whoever read our output has seen enough (`walrus-cli fetch logs | head`).
+        // The reader closed the pipe on purpose, as in `walrus-cli fetch logs | head`.
         Err(Failure::Output(error)) if may_be_cut_off && error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }

@@ -1,4 +1,4 @@
-//! What the user sees: records and JSON on stdout, talk on stderr.
+//! Output formatting: records and JSON go to stdout, messages to stderr.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
@@ -13,17 +13,17 @@ use crate::commands::Failure;
 /// How records are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Style {
-    /// One a line, byte for byte.
+    /// One record per line, verbatim.
     Lines,
-    /// One a line; what could upset a terminal is escaped.
+    /// One record per line, with control characters escaped.
     Escaped,
-    /// Byte for byte, nothing between.
+    /// Verbatim, without separators.
     Raw,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Prints.
+/// Prints records and messages in the chosen style.
 #[derive(Debug)]
 pub(crate) struct Output {
     style: Style,
@@ -56,8 +56,8 @@ impl Output {
         self.color_stdout
     }
 
-    /// The same command once more as JSON, or not (`--json` on a line of the shell).
-    pub(crate) fn done(&self, fields: Value, talk: &str) -> io::Result<()> {
+    /// Reports success: `fields` on stdout in JSON mode, otherwise `OK` and `message` on stderr.
+    pub(crate) fn done(&self, fields: Value, message: &str) -> io::Result<()> {
         if self.is_json() {
             let mut object = json!({ "ok": true });
             if let (Some(object), Value::Object(fields)) = (object.as_object_mut(), fields) {
@@ -66,31 +66,31 @@ impl Output {
             return writeln!(io::stdout(), "{object}");
         }
         let ok = paint(self.color_stderr, "32", "OK");
-        let space = if talk.is_empty() { "" } else { " " };
-        // It is done, whether anybody hears of it or not.
-        let _ = writeln!(io::stderr(), "{ok}{space}{talk}");
+        let space = if message.is_empty() { "" } else { " " };
+        // The command has succeeded even if stderr is closed.
+        let _ = writeln!(io::stderr(), "{ok}{space}{message}");
         Ok(())
     }
 
-    /// Something that is neither data nor an error, for whoever listens.
+    /// Prints an informational message to stderr.
     pub(crate) fn note(&self, text: &str) {
         let text =
             if self.is_json() { json!({ "note": text }).to_string() } else { paint(self.color_stderr, "2", text) };
         let _ = writeln!(io::stderr(), "{text}");
     }
 
-    /// An error, as one line.
+    /// Prints an error to stderr as one line.
     pub(crate) fn failure(&self, failure: &Failure) {
         if matches!(failure, Failure::NoRecord) && !self.is_json() {
             return self.note(&failure.to_string());
         }
-        // Nobody is left to tell when stderr is closed.
+        // If stderr is closed, there is nowhere to report the error.
         let _ = if self.is_json() {
             let code = failure.code().map(ErrorCode::name);
             writeln!(io::stderr(), "{}", json!({ "ok": false, "code": code, "error": failure.to_string() }))
         } else {
             let hint = match failure.code() {
-                Some(ErrorCode::UnknownTopic) => "; `topics` lists those there are, `register <topic>` creates one",
+                Some(ErrorCode::UnknownTopic) => "; `topics` lists the topics, `register <topic>` creates one",
                 _ => "",
             };
             let label = paint(self.color_stderr, "31;1", "error:");
@@ -98,7 +98,7 @@ impl Output {
         };
     }
 
-    /// One record. `offset` is known for `fetch` only.
+    /// Prints one record. Only `fetch` knows its `offset`.
     pub(crate) fn record(&self, out: &mut impl Write, offset: Option<u64>, record: &[u8]) -> io::Result<()> {
         match self.style {
             Style::Raw => out.write_all(record),
@@ -120,7 +120,7 @@ impl Output {
         }
     }
 
-    /// JSON from the broker: as it came for programs, indented for people.
+    /// Prints JSON from the broker: indented on a terminal, otherwise verbatim.
     pub(crate) fn document(&self, text: &str) -> io::Result<()> {
         match serde_json::from_str::<Value>(text) {
             Ok(value) if self.style == Style::Escaped => writeln!(io::stdout(), "{value:#}"),
@@ -134,8 +134,7 @@ pub(crate) fn paint(on: bool, color: &str, text: &str) -> String {
     if on { format!("\x1b[{color}m{text}\x1b[0m") } else { text.into() }
 }
 
-/// Printable text stays; control characters and what is not UTF-8 become `\x1b`-like escapes, so
-/// that a record cannot take over the terminal.
+/// Escapes control characters and invalid UTF-8, so that a record cannot send commands to the terminal.
 pub(crate) fn escape(record: &[u8]) -> String {
     let mut text = String::with_capacity(record.len());
     for chunk in record.utf8_chunks() {
@@ -154,7 +153,7 @@ pub(crate) fn escape(record: &[u8]) -> String {
     text
 }
 
-/// Standard base64 with padding.
+/// Encodes standard base64 with padding.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
@@ -169,13 +168,13 @@ fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// Whole units a second.
+/// Returns the rate per second, rounded down.
 pub(crate) fn per_second(count: u64, elapsed: Duration) -> u64 {
     let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1);
     count.saturating_mul(1_000_000) / elapsed_us
 }
 
-/// `1234567` → `1,234,567`.
+/// Formats a number with thousands separators: `1234567` → `1,234,567`.
 pub(crate) fn thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

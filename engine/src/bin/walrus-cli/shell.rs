@@ -1,4 +1,4 @@
-//! The shell: a prompt with history and completion on a terminal, a script reader otherwise.
+//! The shell. On a terminal it is a prompt with history and completion; otherwise it runs stdin as a script.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -22,28 +22,28 @@ use crate::complete::{SETTINGS, ShellCompleter, VerbHighlighter};
 use crate::output::{escape, paint};
 use crate::words;
 
-/// Commands of the shell itself.
-pub(crate) const BUILTINS: [(&str, &str); 2] = [("help", "explain the verbs, or one of them"), ("exit", "leave")];
+/// The shell's own commands, with their help texts.
+pub(crate) const BUILTINS: [(&str, &str); 2] = [("help", "list the verbs, or explain one"), ("exit", "quit the shell")];
 
-/// Lines that the history keeps.
+/// Maximum number of lines in the history.
 const HISTORY_LINES: usize = 10_000;
 
-/// What a line asks for.
+/// A parsed line of input.
 enum Line {
     Nothing,
     Exit,
     Help(String),
     Run(Command),
-    /// The text was printed by the parser's rules, and is no failure (`GET --help`).
+    /// Help text produced by the argument parser, as for `GET --help`.
     Shown(String),
 }
 
-/// Runs the shell until it is left.
+/// Runs the shell until the user exits or the input ends.
 pub(crate) fn run(session: &mut Session) -> Result<(), Failure> {
     if io::stdin().is_terminal() && io::stdout().is_terminal() { interactive(session) } else { script(session) }
 }
 
-/// Each line of stdin is a command; the first that fails ends it.
+/// Runs each line of stdin as a command, stopping at the first failure.
 fn script(session: &mut Session) -> Result<(), Failure> {
     // Locks stdin for one line at a time, because a command may read its confirmation from it.
     for (index, line) in std::iter::from_fn(|| io::stdin().lines().next()).enumerate() {
@@ -51,9 +51,9 @@ fn script(session: &mut Session) -> Result<(), Failure> {
         match run_line(session, &line.map_err(unreadable)?) {
             Ok(true) => {}
             Ok(false) => break,
-            // Nothing to read is an answer, not an error.
+            // An empty `GET` does not fail the script.
             Err(Failure::NoRecord) => session.output.failure(&Failure::NoRecord),
-            // Whoever reads the output has seen enough, perhaps.
+            // The output pipe may be closed, so stop without printing more.
             Err(Failure::Output(error)) => return Err(Failure::Output(error)),
             Err(failure) => {
                 session.output.failure(&failure);
@@ -65,7 +65,7 @@ fn script(session: &mut Session) -> Result<(), Failure> {
 }
 
 fn interactive(session: &mut Session) -> Result<(), Failure> {
-    // The first Ctrl-C ends a command that follows a topic, a second one the shell.
+    // The first Ctrl-C stops the running command, such as `FETCH --follow`. A second one exits the shell.
     let shutdown = signal_hook::flag::register_conditional_shutdown(
         signal_hook::consts::SIGINT,
         130,
@@ -92,9 +92,9 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
     }
 }
 
-/// Says where we are and whether the broker is there.
+/// Prints the broker's address and whether it is reachable.
 fn greet(session: &mut Session) {
-    let hint = "`help` explains the verbs, Tab completes, Ctrl-D leaves.";
+    let hint = "`help` explains the verbs, Tab completes, Ctrl-D exits.";
     match session.client().and_then(walrus_client::Client::ping) {
         Ok(()) => session.output.note(&format!("Connected to {}. {hint}", session.config.addr)),
         Err(error) => {
@@ -104,7 +104,7 @@ fn greet(session: &mut Session) {
     }
 }
 
-/// Runs one line; `false` ends the shell.
+/// Runs one line. Returns false if the shell should exit.
 fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
     match parse(line)? {
         Line::Nothing => {}
@@ -113,7 +113,7 @@ fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
         Line::Shown(text) => write!(io::stdout(), "{text}")?,
         Line::Run(command) => {
             run_command(session, &command)?;
-            // Whoever writes a script means what it says.
+            // Only interactive users get the hint about quoting.
             if io::stdin().is_terminal() {
                 show_if_changed(session, line, &command);
             }
@@ -122,7 +122,7 @@ fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Quotes and backslashes mean what they do in a POSIX shell, which surprises whoever types JSON or paths.
+/// Shows the stored record if quoting changed it. POSIX quoting rules can surprise users who type JSON or paths.
 fn show_if_changed(session: &Session, line: &str, command: &Command) {
     let stored = match command {
         Command::Put { payload, file: None, .. } => vec![payload.join(" ")],
@@ -131,11 +131,13 @@ fn show_if_changed(session: &Session, line: &str, command: &Command) {
     };
     if let Some(changed) = stored.iter().find(|record| !line.contains(record.as_str())) {
         let shown = escape(changed.as_bytes());
-        session.output.note(&format!("stored as {shown}; single quotes keep quotes, spaces and backslashes"));
+        session
+            .output
+            .note(&format!("stored as {shown}; use single quotes to preserve quotes, spaces and backslashes"));
     }
 }
 
-/// In the shell, `-` is a record like any other: stdin is the keyboard.
+/// Runs a command, treating `-` as a literal record, because stdin carries the shell's own input.
 fn run_command(session: &mut Session, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Put { topic, payload, file: None, .. } => session.put(topic, payload.join(" ").as_bytes()),
@@ -162,7 +164,7 @@ fn parse(line: &str) -> Result<Line, Failure> {
         "put" | "append" if words.len() > 2 && !words[1].starts_with('-') => {
             words.insert(2, "--".into());
         }
-        // As the protocol has it.
+        // Accept the protocol's spelling, `LEAVE 3 lost`.
         "leave" if words.len() == 3 && words[2] == "lost" => words[2].insert_str(0, "--"),
         "create" => {}
         verb if Verb::from_name(&verb.to_ascii_uppercase()).is_none() => {
@@ -177,7 +179,7 @@ fn parse(line: &str) -> Result<Line, Failure> {
     }
 }
 
-/// The parser's message without its decoration, then the usage as the protocol writes it.
+/// Condenses a clap error to one line, followed by the verb's usage.
 fn one_line(error: &clap::Error, verb: &str) -> String {
     let text = error.to_string();
     let usage = Verb::from_name(&verb.to_ascii_uppercase()).map_or("", Verb::usage);
@@ -188,7 +190,7 @@ fn one_line(error: &clap::Error, verb: &str) -> String {
     format!("{}; usage: {usage}", first.trim_start_matches("error: "))
 }
 
-/// The table of verbs, or one of them.
+/// Returns the help for all verbs, or for the one named by `topic`.
 fn help(topic: &str, color: bool) -> Result<String, Failure> {
     let mut text = String::new();
     let mut row = |name: &str, usage: &str, help: &str| {
@@ -219,7 +221,7 @@ fn help(topic: &str, color: bool) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// What is typed here differs from the protocol where that is not made for typing.
+/// Returns a verb's usage in the shell, which differs from the protocol's for `APPEND` and `FETCH`.
 fn usage(verb: Verb) -> &'static str {
     match verb {
         Verb::Append => "APPEND <topic> <record> …",
@@ -253,25 +255,25 @@ fn editor(session: &Session) -> Reedline {
     match history() {
         Ok(history) => editor.with_history(Box::new(history)),
         Err(reason) => {
-            session.output.note(&format!("the history is not kept: {reason}"));
+            session.output.note(&format!("failed to open the history: {reason}"));
             editor
         }
     }
 }
 
-/// `$XDG_STATE_HOME/walrus/cli-history`, by default under `~/.local/state`.
+/// Opens the history file, `$XDG_STATE_HOME/walrus/cli-history`, by default under `~/.local/state`.
 fn history() -> Result<FileBackedHistory, String> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let home = || std::env::home_dir().map(|home| home.join(".local/state"));
     let dir = state.or_else(home).ok_or("there is no home directory")?.join("walrus");
     let failed = |error| format!("{}: {error}", dir.display());
     std::fs::create_dir_all(&dir).map_err(failed)?;
-    // Records that were typed are nobody else's business.
+    // The history may contain sensitive records.
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).map_err(failed)?;
     FileBackedHistory::with_file(HISTORY_LINES, dir.join("cli-history")).map_err(|error| error.to_string())
 }
 
-/// `walrus 127.0.0.1:9091> `
+/// The prompt, such as `walrus 127.0.0.1:9091> `.
 struct ShellPrompt {
     addr: String,
 }

@@ -1,11 +1,13 @@
-//! Splits a line of the shell into words, with the quotes of a POSIX shell.
+//! Splits a shell line into words, following POSIX quoting rules.
 
 /// A quote that was never closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OpenQuote(pub(crate) char);
 
-/// `a 'b c' "d \" e" f\ g` → `a`, `b c`, `d " e`, `f g`. Inside `'…'` nothing is special; inside
-/// `"…"` a backslash escapes only `"` and `\`. There are no variables and no wildcards.
+/// Splits a line: `a 'b c' "d \" e" f\ g` → `a`, `b c`, `d " e`, `f g`.
+///
+/// Inside `'…'` nothing is special. Inside `"…"` a backslash escapes only `"` and `\`. Variables and wildcards are not
+/// expanded.
 pub(crate) fn split(line: &str) -> Result<Vec<String>, OpenQuote> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

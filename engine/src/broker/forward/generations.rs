@@ -1,11 +1,11 @@
-//! Forwarded writes that the sender has abandoned but that may still arrive.
+//! Fences forwarded writes that the sender has abandoned but that may still arrive.
 //!
-//! *Invariant:* an abandoned write is not stored behind a newer one of the same sender. The newer one may have taken
-//! another connection, and overtaken it.
+//! **Invariant:** an abandoned write is never stored after a newer write from the same sender, even if the newer one
+//! overtook it on another connection.
 //!
-//! Each write carries the number of writes to that node that its sender had abandoned before: its *generation*. A node
-//! that has seen a newer generation stores nothing of an older one. If the sender still waits for a write that is
-//! rejected for this reason, it sends the write again.
+//! Each write carries a *generation*, which the sender increments whenever it abandons a write to that node. Once the
+//! receiver has seen a generation, it rejects all older ones. If the sender is still waiting for a write that is
+//! rejected for this reason, it retries the write.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
@@ -19,11 +19,11 @@ pub struct Generations {
     by_node: Mutex<HashMap<u64, u64>>,
 }
 
-/// A write that is about to be sent. Dropped before it is answered, it is given up.
+/// A write in flight. Dropping it before [`PendingWrite::answered`] abandons the write.
 pub struct PendingWrite<'a> {
     generations: &'a Generations,
     node_id: u64,
-    /// What the write bears.
+    /// The generation to send with the write.
     pub generation: u64,
     answered: bool,
 }
@@ -37,7 +37,7 @@ impl Generations {
 }
 
 impl PendingWrite<'_> {
-    /// The reply is here, so nothing of the write is on its way.
+    /// Marks the write as complete: its response has arrived, so it is no longer in flight.
     pub fn answered(mut self) {
         self.answered = true;
     }
@@ -48,34 +48,34 @@ impl Drop for PendingWrite<'_> {
         if !self.answered {
             let mut by_node = lock(&self.generations.by_node);
             let current = by_node.entry(self.node_id).or_default();
-            // Another one of the same generation may have ended it already.
+            // Another abandoned write may have ended this generation already.
             *current = (*current).max(self.generation + 1);
         }
     }
 }
 
-/// The receiver's side: what each run of each node has given up.
+/// The receiver's side: the newest generation seen from each incarnation of each node.
 #[derive(Default)]
 pub struct Senders {
-    by_run: Mutex<HashMap<(u64, u64), Arc<Sender>>>,
+    by_incarnation: Mutex<HashMap<(u64, u64), Arc<Sender>>>,
 }
 
-/// One run of another node.
+/// One incarnation of another node.
 #[derive(Default)]
 pub struct Sender {
     newest: RwLock<u64>,
 }
 
 impl Senders {
-    /// The sender's entry; all its connections share it.
+    /// Returns the entry that all connections of this incarnation share.
     pub fn get(&self, node_id: u64, incarnation_id: u64) -> Arc<Sender> {
-        Arc::clone(lock(&self.by_run).entry((node_id, incarnation_id)).or_default())
+        Arc::clone(lock(&self.by_incarnation).entry((node_id, incarnation_id)).or_default())
     }
 }
 
 impl Sender {
-    /// Lets a write of this generation store something, as long as the guard lives: nothing newer of
-    /// the sender is stored meanwhile. `None`: the write may have been given up.
+    /// Admits a write of this generation. No newer generation is admitted while the guard is held. Returns `None` if a
+    /// newer generation has been seen, so that the write may have been abandoned.
     pub fn enter(&self, generation: u64) -> Option<RwLockReadGuard<'_, u64>> {
         loop {
             let newest = lock::read(&self.newest);
@@ -94,11 +94,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_is_dropped_without_an_answer_ends_its_generation_for_its_node() {
+    fn an_abandoned_write_ends_the_generation_for_its_node() {
         let generations = Generations::default();
         generations.begin(1).answered();
-        assert_eq!(generations.begin(1).generation, 0, "it was answered");
-        // The look above was given up.
+        assert_eq!(generations.begin(1).generation, 0, "the first write got its response");
+        // The write in the assertion above was abandoned.
         let (one, other) = (generations.begin(1), generations.begin(1));
         assert_eq!((one.generation, other.generation), (1, 1));
         drop(one);
@@ -106,17 +106,17 @@ mod tests {
         assert_eq!(after.generation, 2);
         drop(other);
         assert_eq!(generations.begin(1).generation, 2, "both were of the same generation");
-        assert_eq!(generations.begin(2).generation, 0, "other nodes do not mind");
+        assert_eq!(generations.begin(2).generation, 0, "other nodes are unaffected");
         after.answered();
     }
 
     #[test]
-    fn a_sender_is_let_in_with_nothing_older_than_its_newest_generation() {
+    fn writes_of_an_older_generation_are_rejected() {
         let senders = Senders::default();
         assert!(senders.get(1, 7).enter(0).is_some());
         assert!(senders.get(1, 7).enter(2).is_some());
-        assert!(senders.get(1, 7).enter(1).is_none(), "an older one may lie behind what is newer");
+        assert!(senders.get(1, 7).enter(1).is_none(), "an older generation must not follow a newer one");
         assert!(senders.get(1, 7).enter(2).is_some());
-        assert!(senders.get(1, 8).enter(0).is_some(), "a new run counts anew");
+        assert!(senders.get(1, 8).enter(0).is_some(), "a new incarnation starts from 0");
     }
 }

@@ -1,19 +1,19 @@
-//! What a node sends to the leader of a topic on behalf of its clients, and the replies. Between nodes of one version
-//! only.
+//! The wire format of forwarded requests and their responses. Both nodes must run the same version.
 //!
 //! ```text
 //! request    │ u32 length of the rest │ u8 kind │ u64 metadata index │ ...
-//! Write      │ u64 generation │ groups: │ u16 name bytes │ name │ u64 topic id │ u64 segment │ u64 epoch │
+//! WRITE      │ u64 generation │ groups: │ u16 name bytes │ name │ u64 partition id │ u64 segment │ u64 epoch │
 //!            │ u8 all or none │ u32 records bytes │ records │
-//! Ask        │ u32 most bytes of records in the reply │ JSON: an `BrokerRequest` │
+//! REQUEST    │ u32 maximum bytes of records in the response │ JSON: a `BrokerRequest` │
 //!
-//! reply      │ u32 length of the rest │ u8 kind │ ...
-//! Write      groups: │ u64 first offset │ u32 stored │ u8 rest │ (a refusal) │
-//! Ask        │ u8 which answer │ its content │
-//! Stopping   nothing more
-//! refusal    │ u32 JSON bytes │ JSON: [kind, text] │
+//! response   │ u32 length of the rest │ u8 kind │ ...
+//! WRITE      groups: │ u64 first offset │ u32 stored │ u8 remainder │ (error) │
+//! REQUEST    │ u8 response type │ its content │
+//! STOPPING   no body
+//! error      │ u32 JSON bytes │ JSON: [kind, text] │
 //! ```
-//! The metadata index is the one that the sender acts on: a receiver that is behind it catches up first.
+//! The metadata index is the sender's applied Raft index. A receiver that is behind catches up before it handles the
+//! request.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -29,88 +29,62 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::reader::Read;
 use crate::log::replication::messages::{put_at, take_at};
 
-/// Kind of a request that appends records.
+/// The frame kind of a request that appends records.
 pub const WRITE: u8 = 1;
-/// Kind of any other request.
-pub const ASK: u8 = 2;
-/// Kind of a reply that ends the connection: the node stops, and has not looked at what it did not answer.
+/// The frame kind of a [`BrokerRequest`].
+pub const REQUEST: u8 = 2;
+/// The frame kind of the last response of a stopping node. Requests that have no response yet were not processed.
 pub const STOPPING: u8 = 3;
-/// Longest frame that is accepted.
+/// Maximum frame size.
 const FRAME_BYTES_MAX: usize = 256 << 20;
 
-/// A request that concerns one topic and does not append to it.
+/// A request other than an append. In every variant, `topic` is the name of a topic or of one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerRequest<'a> {
-    /// The next record of a group; its cursor moves past it.
-    Next {
-        /// Name of the topic.
-        topic: &'a str,
-        /// Name of the group.
-        group: &'a str,
-    },
+    /// Returns a group's next record and advances its cursor.
+    Next { topic: &'a str, group: &'a str },
     /// Sets a group's cursor.
-    Seek {
-        /// Name of the topic.
-        topic: &'a str,
-        /// Name of the group.
-        group: &'a str,
-        /// Its new position.
-        to: SeekTo,
-    },
+    Seek { topic: &'a str, group: &'a str, to: SeekTo },
     /// Deletes a group.
-    DeleteGroup {
-        /// Name of the topic.
-        topic: &'a str,
-        /// Name of the group.
-        group: &'a str,
-    },
-    /// Records from an offset on.
+    DeleteGroup { topic: &'a str, group: &'a str },
+    /// Returns records starting at an offset.
     Fetch {
-        /// Name of the topic.
         topic: &'a str,
-        /// Offset of the first one.
         offset: Offset,
-        /// At most so many.
         max_records: u64,
-        /// About so many bytes; a single record may be larger.
+        /// A soft limit: a single record may exceed it.
         max_bytes: usize,
-        /// How long to wait for the first one; `None`: not at all, and a stop of the node is not waited for either.
+        /// How long to wait for the first record. With `None` the request does not wait, and shutdown does not
+        /// interrupt it.
         wait_ms: Option<u64>,
-        /// How they are to be written.
+        /// The format in which the records are returned.
         form: RecordFormat,
     },
-    /// The topic's settings, segments and cursors, as JSON.
-    State {
-        /// Name of the topic.
-        topic: &'a str,
-    },
-    /// The topic's groups, as JSON.
-    Groups {
-        /// Name of the topic.
-        topic: &'a str,
-    },
-    /// How far groups of Kafka's consumers have read, as JSON.
+    /// Returns the partition's settings, segments and cursors as JSON.
+    State { topic: &'a str },
+    /// Returns the groups that read the topic as JSON.
+    Groups { topic: &'a str },
+    /// Returns the committed offsets of Kafka consumer groups as JSON.
     Positions {
-        /// Name of the internal partition that they belong to.
+        /// The partition of `__consumer_offsets` that stores the groups.
         topic: &'a str,
-        /// Only this one.
+        /// Restricts the result to one group.
         group: Option<&'a str>,
     },
-    /// Sets the position of a group of Kafka's consumers that has no members.
+    /// Commits an offset for a Kafka consumer group that has no members.
     SetPosition {
-        /// Name of the internal partition that it belongs to.
+        /// The partition of `__consumer_offsets` that stores the group.
         topic: &'a str,
-        /// Its name.
         group: &'a str,
-        /// Id of the partition that is read.
+        /// The partition that the offset refers to.
         partition_id: u64,
-        /// Offset of the next record.
+        /// The offset of the next record to read.
         offset: Offset,
     },
 }
 
 impl<'a> BrokerRequest<'a> {
-    /// Which topic, or partition.
+    /// Returns the name of the topic or partition that the request addresses.
     pub fn topic(&self) -> &'a str {
         match self {
             BrokerRequest::Next { topic, .. }
@@ -124,8 +98,8 @@ impl<'a> BrokerRequest<'a> {
         }
     }
 
-    /// The same of another one.
-    pub fn of<'b>(self, topic: &'b str) -> BrokerRequest<'b>
+    /// Returns the same request for another topic or partition.
+    pub fn with_topic<'b>(self, topic: &'b str) -> BrokerRequest<'b>
     where
         'a: 'b,
     {
@@ -146,44 +120,42 @@ impl<'a> BrokerRequest<'a> {
     }
 }
 
-/// What became of one topic's records.
+/// The outcome of one group of a forwarded write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
-    /// Offset of the first of them.
+pub struct WriteOutcome {
+    /// Offset of the first stored record.
     pub first_offset: Offset,
-    /// How many were stored, from the front.
+    /// Number of leading records that were stored.
     pub stored: u32,
-    /// What became of the others.
+    /// The outcome of the remaining records.
     pub rest: Remainder,
 }
 
-/// See [`Written`].
+/// The outcome of the records of a group that were not stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remainder {
-    /// There are none.
+    /// All records were stored.
     Nothing,
-    /// Not stored, because the node does not lead the topic.
+    /// The node does not lead the partition. The sender may retry at the leader.
     NotLeader,
-    /// Refused.
-    Refused(BrokerError),
+    /// The records failed with this error.
+    Rejected(BrokerError),
 }
 
-/// The records of one topic in a write.
-pub struct Group<'a> {
-    /// Name of the topic.
-    pub topic: &'a str,
-    /// The segment, in its epoch, in which they are stored or not at all.
+/// The records for one partition in a forwarded write.
+pub struct ForwardedGroup<'a> {
+    pub partition: &'a str,
+    /// The target segment and epoch. The records are stored there or not at all.
     pub at: SegmentAt,
-    /// All or none?
+    /// Whether the records may be split at a segment boundary.
     pub take: SplitPolicy,
-    /// The records.
     pub records: Vec<&'a [u8]>,
 }
 
-/// Adds the records of one topic to a write. They are stored in the segment `at`, or not at all.
-pub fn put_group(out: &mut Vec<u8>, topic: &str, at: SegmentAt, take: SplitPolicy, records: &[&[u8]]) {
-    out.put_u16_le(topic.len() as u16);
-    out.put_slice(topic.as_bytes());
+/// Encodes one [`ForwardedGroup`].
+pub fn put_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, take: SplitPolicy, records: &[&[u8]]) {
+    out.put_u16_le(partition.len() as u16);
+    out.put_slice(partition.as_bytes());
     put_at(out, at);
     out.put_u8(u8::from(take == SplitPolicy::AllOrNone));
     let bytes: usize = records.iter().map(|record| PREFIX_BYTES + record.len()).sum();
@@ -191,14 +163,14 @@ pub fn put_group(out: &mut Vec<u8>, topic: &str, at: SegmentAt, take: SplitPolic
     records.iter().for_each(|record| put_record(out, record));
 }
 
-/// Takes the next group from the front of a write. `None`: the write is malformed.
-pub fn take_group<'a>(body: &mut &'a [u8]) -> Option<Group<'a>> {
-    let topic = take_counted(body, |body| body.try_get_u16_le().ok().map(usize::from))?;
+/// Decodes the next group of a write. Returns `None` if it is malformed.
+pub fn take_group<'a>(body: &mut &'a [u8]) -> Option<ForwardedGroup<'a>> {
+    let partition = take_counted(body, |body| body.try_get_u16_le().ok().map(usize::from))?;
     let at = take_at(body)?;
     let take = if body.try_get_u8().ok()? == 1 { SplitPolicy::AllOrNone } else { SplitPolicy::UpToLimit };
     let records = take_counted(body, |body| body.try_get_u32_le().ok().map(|bytes| bytes as usize))?;
     let records = Records::parse(records).ok()?.iter().collect();
-    Some(Group { topic: std::str::from_utf8(topic).ok()?, at, take, records })
+    Some(ForwardedGroup { partition: std::str::from_utf8(partition).ok()?, at, take, records })
 }
 
 fn take_counted<'a>(body: &mut &'a [u8], count: impl FnOnce(&mut &'a [u8]) -> Option<usize>) -> Option<&'a [u8]> {
@@ -210,24 +182,24 @@ fn take_counted<'a>(body: &mut &'a [u8], count: impl FnOnce(&mut &'a [u8]) -> Op
 
 const REST_NONE: u8 = 0;
 const REST_NOT_LEADER: u8 = 1;
-const REST_REFUSED: u8 = 2;
+const REST_REJECTED: u8 = 2;
 
-/// Adds the outcome of one group to the reply to a write.
-pub fn put_written(out: &mut Vec<u8>, written: &Written) {
+/// Encodes the outcome of one group.
+pub fn put_written(out: &mut Vec<u8>, written: &WriteOutcome) {
     out.put_u64_le(written.first_offset.0);
     out.put_u32_le(written.stored);
     match &written.rest {
         Remainder::Nothing => out.put_u8(REST_NONE),
         Remainder::NotLeader => out.put_u8(REST_NOT_LEADER),
-        Remainder::Refused(rejection) => {
-            out.put_u8(REST_REFUSED);
+        Remainder::Rejected(rejection) => {
+            out.put_u8(REST_REJECTED);
             put_error(out, rejection);
         }
     }
 }
 
-/// Reads the reply to a write. `None`: it is malformed.
-pub fn take_written(mut body: Bytes) -> Option<Vec<Written>> {
+/// Decodes the response to a write. Returns `None` if it is malformed.
+pub fn take_written(mut body: Bytes) -> Option<Vec<WriteOutcome>> {
     let mut all = Vec::new();
     while !body.is_empty() {
         let first_offset = Offset(body.try_get_u64_le().ok()?);
@@ -235,9 +207,9 @@ pub fn take_written(mut body: Bytes) -> Option<Vec<Written>> {
         let rest = match body.try_get_u8().ok()? {
             REST_NONE => Remainder::Nothing,
             REST_NOT_LEADER => Remainder::NotLeader,
-            _ => Remainder::Refused(take_refusal(&mut body)?),
+            _ => Remainder::Rejected(take_error(&mut body)?),
         };
-        all.push(Written { first_offset, stored, rest });
+        all.push(WriteOutcome { first_offset, stored, rest });
     }
     Some(all)
 }
@@ -249,11 +221,11 @@ const JSON: u8 = 3;
 const RECORDS: u8 = 4;
 const NOT_LEADER: u8 = 5;
 const TOO_LARGE: u8 = 6;
-const REFUSED: u8 = 7;
+const REJECTED: u8 = 7;
 
-/// Writes the reply to an [`BrokerRequest`].
-pub fn put_answer(out: &mut Vec<u8>, answer: &Result<BrokerResponse, BrokerError>) {
-    match answer {
+/// Encodes the response to a [`BrokerRequest`].
+pub fn put_response(out: &mut Vec<u8>, response: &Result<BrokerResponse, BrokerError>) {
+    match response {
         Ok(BrokerResponse::Done) => out.put_u8(DONE),
         Ok(BrokerResponse::Record { partition, offset, payload }) => {
             out.put_u8(RECORD);
@@ -278,15 +250,15 @@ pub fn put_answer(out: &mut Vec<u8>, answer: &Result<BrokerResponse, BrokerError
             out.put_u64_le(*bytes as u64);
         }
         Err(rejection) => {
-            out.put_u8(REFUSED);
+            out.put_u8(REJECTED);
             put_error(out, rejection);
         }
     }
 }
 
-/// Reads the reply to an [`BrokerRequest`]. `None`: it is malformed. Records stay where they are.
-pub fn take_answer(mut body: Bytes) -> Option<Result<BrokerResponse, BrokerError>> {
-    let answer = match body.try_get_u8().ok()? {
+/// Decodes the response to a [`BrokerRequest`] without copying its records. Returns `None` if it is malformed.
+pub fn take_response(mut body: Bytes) -> Option<Result<BrokerResponse, BrokerError>> {
+    let response = match body.try_get_u8().ok()? {
         DONE => BrokerResponse::Done,
         RECORD => {
             let (partition, offset) = (body.try_get_u32_le().ok()?, Offset(body.try_get_u64_le().ok()?));
@@ -301,27 +273,27 @@ pub fn take_answer(mut body: Bytes) -> Option<Result<BrokerResponse, BrokerError
         }
         NOT_LEADER => BrokerResponse::NotLeader,
         TOO_LARGE => BrokerResponse::TooLarge { bytes: body.try_get_u64_le().ok()? as usize },
-        REFUSED => return take_refusal(&mut body).map(Err),
+        REJECTED => return take_error(&mut body).map(Err),
         _ => return None,
     };
-    Some(Ok(answer))
+    Some(Ok(response))
 }
 
 fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
-    // A kind and a text always have a form in JSON.
+    // Serializing an error kind and a string cannot fail.
     let json = serde_json::to_vec(&(rejection.kind, &*rejection.text)).unwrap_or_default();
     put_prefix(out, json.len());
     out.put_slice(&json);
 }
 
-fn take_refusal(body: &mut Bytes) -> Option<BrokerError> {
+fn take_error(body: &mut Bytes) -> Option<BrokerError> {
     let bytes = body.try_get_u32_le().ok()? as usize;
     let json = (bytes <= body.len()).then(|| body.split_to(bytes))?;
     let (kind, text): (ErrorKind, String) = serde_json::from_slice(&json).ok()?;
     Some(BrokerError::new(kind, text))
 }
 
-/// Reads the next frame: its kind and its body. `None` at the end of the stream.
+/// Reads the next frame and returns its kind and body, or `None` at the end of the stream.
 pub async fn read_frame(stream: &mut TcpStream, input: &mut BytesMut) -> std::io::Result<Option<(u8, Bytes)>> {
     loop {
         if let Some(prefix) = input.first_chunk::<PREFIX_BYTES>() {
@@ -349,12 +321,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcomes_of_writes_survive_the_wire() {
+    fn write_outcomes_round_trip() {
         let full = BrokerError::new(ErrorKind::DiskFull, "full");
         let all = vec![
-            Written { first_offset: Offset(7), stored: 3, rest: Remainder::Nothing },
-            Written { first_offset: Offset(0), stored: 0, rest: Remainder::NotLeader },
-            Written { first_offset: Offset(9), stored: 1, rest: Remainder::Refused(full) },
+            WriteOutcome { first_offset: Offset(7), stored: 3, rest: Remainder::Nothing },
+            WriteOutcome { first_offset: Offset(0), stored: 0, rest: Remainder::NotLeader },
+            WriteOutcome { first_offset: Offset(9), stored: 1, rest: Remainder::Rejected(full) },
         ];
         let mut bytes = Vec::new();
         all.iter().for_each(|written| put_written(&mut bytes, written));
@@ -362,9 +334,9 @@ mod tests {
     }
 
     #[test]
-    fn answers_survive_the_wire() {
+    fn responses_round_trip() {
         let read = Read { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a")] };
-        let answers = [
+        let responses = [
             Ok(BrokerResponse::Done),
             Ok(BrokerResponse::Record { partition: 3, offset: Offset(7), payload: Bytes::from_static(b"record") }),
             Ok(BrokerResponse::NoRecord),
@@ -374,18 +346,18 @@ mod tests {
             Ok(BrokerResponse::TooLarge { bytes: 1 << 40 }),
             Err(BrokerError::out_of_range(Offset(3), Offset(9))),
         ];
-        for answer in answers {
+        for response in responses {
             let mut bytes = Vec::new();
-            put_answer(&mut bytes, &answer);
-            let read = take_answer(bytes.into()).expect("it was written just now");
-            assert_eq!(format!("{read:?}"), format!("{answer:?}"));
+            put_response(&mut bytes, &response);
+            let read = take_response(bytes.into()).expect("decodes");
+            assert_eq!(format!("{read:?}"), format!("{response:?}"));
         }
     }
 
     #[test]
-    fn a_request_survives_the_wire() {
-        let ask = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Offset(7) };
-        let json = serde_json::to_string(&ask).expect("has a form");
-        assert_eq!(serde_json::from_str::<BrokerRequest<'_>>(&json).expect("is read"), ask);
+    fn a_request_round_trips() {
+        let request = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Offset(7) };
+        let json = serde_json::to_string(&request).expect("serializes");
+        assert_eq!(serde_json::from_str::<BrokerRequest<'_>>(&json).expect("deserializes"), request);
     }
 }

@@ -1,13 +1,13 @@
-//! Passes requests on to the node that leads the topic.
+//! Forwards client requests to the partition's leader.
 //!
-//! A node that receives a forwarded request carries it out itself or not at all: if it does not lead the topic, it
-//! answers `NotLeader`, and only the node that the client is connected to sends the request again, elsewhere. So
-//! nothing is stored twice, and records of one connection keep their order: that node sends nothing newer for a topic
-//! before everything older is settled.
+//! A request is forwarded at most one hop. A receiver that is not the leader responds with `NotLeader`, and only the
+//! node that the client is connected to retries. Therefore no record is stored twice. A connection's records also stay
+//! in order, because that node sends no newer write for a partition until all older ones have completed or been
+//! abandoned.
 //!
-//! "Settled" includes abandoned, and an abandoned write may still arrive at any time. It names the segment, with its
-//! epoch, that its sender acts on, and is stored there or nowhere: once anything newer lies in a later segment, it
-//! comes too late. Within one segment its *generation* says so, see [`crate::broker::forward::generations`].
+//! An abandoned write may still arrive at any time, and must not be stored after a newer one. Each write names its
+//! target segment and epoch and is stored there or not at all, so it cannot follow a write in a later segment. Within
+//! one segment, [`generations`] provide the same guarantee.
 
 pub mod generations;
 pub mod messages;
@@ -24,31 +24,32 @@ use walrus_peer::pool::IdleConnections;
 use walrus_peer::{DataConnection, Peers};
 
 use self::generations::Generations;
-use self::messages::{ASK, BrokerRequest, Remainder, STOPPING, WRITE, Written, read_frame, take_answer, take_written};
+use self::messages::{
+    BrokerRequest, REQUEST, Remainder, STOPPING, WRITE, WriteOutcome, read_frame, take_response, take_written,
+};
 use super::BrokerResponse;
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
 use crate::log::replication::messages::Purpose;
 
-/// Idle connections kept for each node.
+/// Maximum number of idle connections per node.
 const IDLE_MAX: usize = 64;
-/// Longest wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for a reply, beyond what the request itself asks for.
+/// Timeout for a response, in addition to any wait that the request itself specifies.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a leader that was replaced may take to answer.
+/// How long to keep waiting for a response from a leader that has been replaced.
 const DEPOSED_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Why there is no answer.
+/// The reason why a forwarded request has no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardError {
-    /// The request did not leave this node, or nobody has looked at it.
+    /// The receiver has not processed the request, so it is safe to retry.
     NotSent,
-    /// It may have been carried out.
+    /// The request may have taken effect.
     Unknown,
 }
 
-/// Connections to the nodes that lead topics, and the generations of the writes to them.
+/// The forwarding client: a pool of connections to other nodes, and the write generation for each node.
 pub struct Forwards {
     peers: Peers,
     metadata: Metadata,
@@ -57,15 +58,14 @@ pub struct Forwards {
 }
 
 impl Forwards {
-    /// No connection yet.
     pub fn new(peers: Peers, metadata: Metadata) -> Self {
         Forwards { peers, metadata, idle: IdleConnections::new(IDLE_MAX), generations: Generations::default() }
     }
 
-    /// Has a node store groups of records ([`crate::broker::forward::messages::put_group`]); returns one outcome for each.
-    pub async fn write(&self, node_id: u64, groups: &[u8]) -> Result<Vec<Written>, ForwardError> {
+    /// Sends groups of records, encoded by [`messages::put_group`], to a node. Returns one outcome per group.
+    pub async fn write(&self, node_id: u64, groups: &[u8]) -> Result<Vec<WriteOutcome>, ForwardError> {
         let mut connection = self.connect(node_id).await?;
-        // Abandoned if this ends in any other way than with a reply, also if the caller stops waiting.
+        // The write counts as abandoned unless a response arrives, including when this future is dropped.
         let pending = self.generations.begin(node_id);
         let request = self.request(WRITE, &[&pending.generation.to_le_bytes(), groups]);
         let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT).await?;
@@ -75,27 +75,28 @@ impl Forwards {
         Ok(written)
     }
 
-    /// Has a node carry out a request that may take `wait`. The reply holds at most `reply_bytes_max` of records.
-    pub async fn ask(
+    /// Sends a request that may block for `wait` on the receiver. The response has at most `reply_bytes_max` bytes of
+    /// records.
+    pub async fn send_request(
         &self,
         node_id: u64,
-        ask: &BrokerRequest<'_>,
+        broker_request: &BrokerRequest<'_>,
         reply_bytes_max: usize,
         wait: Duration,
     ) -> Result<Result<BrokerResponse, BrokerError>, ForwardError> {
-        // Names and numbers always have a form in JSON.
-        let encoded = serde_json::to_vec(ask).unwrap_or_default();
+        // Serializing strings and numbers cannot fail.
+        let encoded = serde_json::to_vec(broker_request).unwrap_or_default();
         let mut connection = self.connect(node_id).await?;
         let reply_bytes_max = u32::try_from(reply_bytes_max).unwrap_or(u32::MAX).to_le_bytes();
-        let request = self.request(ASK, &[&reply_bytes_max, &encoded]);
+        let request = self.request(REQUEST, &[&reply_bytes_max, &encoded]);
         let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT + wait).await?;
-        let answer = take_answer(body).ok_or(ForwardError::Unknown)?;
-        self.keep(connection, !matches!(answer, Ok(BrokerResponse::NotLeader)));
-        Ok(answer)
+        let response = take_response(body).ok_or(ForwardError::Unknown)?;
+        self.keep(connection, !matches!(response, Ok(BrokerResponse::NotLeader)));
+        Ok(response)
     }
 
-    /// Keeps a connection for the next request. One to a node that does not lead may end at a process whose place was taken,
-    /// and which will never lead again: the next request finds out who is there.
+    /// Returns a connection to the pool, unless the node responded with `NotLeader`. That connection may lead to a
+    /// process that has been replaced and will never lead again, so the next request reconnects.
     fn keep(&self, connection: DataConnection, leads: bool) {
         if leads {
             self.idle.keep(connection);
@@ -107,7 +108,8 @@ impl Forwards {
         let mut request = Vec::with_capacity(PREFIX_BYTES + body_bytes);
         put_prefix(&mut request, body_bytes);
         request.put_u8(kind);
-        // Not the index that all topics have reached: some are further.
+        // Send the index that Raft has applied. The index that all partitions have reached may be lower than the one
+        // that this request is based on.
         request.put_u64_le(*self.metadata.applied().borrow());
         parts.iter().for_each(|part| request.put_slice(part));
         request
@@ -117,13 +119,13 @@ impl Forwards {
         if let Some(connection) = self.idle.take(node_id) {
             return Ok(connection);
         }
-        self.connect_anew(node_id).await.map_err(|error| {
-            tracing::debug!(node = node_id, %error, "a request cannot be passed on");
+        self.open_connection(node_id).await.map_err(|error| {
+            tracing::debug!(node = node_id, %error, "failed to connect to forward a request");
             ForwardError::NotSent
         })
     }
 
-    async fn connect_anew(&self, node_id: u64) -> io::Result<DataConnection> {
+    async fn open_connection(&self, node_id: u64) -> io::Result<DataConnection> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.peers.connect_data(node_id));
         let mut connection = connecting.await?.map_err(io::Error::other)?;
         connection.stream.set_nodelay(true)?;
@@ -134,7 +136,7 @@ impl Forwards {
     /// Sends a request and reads the reply. Gives up early if this node is isolated, so that its client can move on.
     async fn exchange(&self, stream: &mut TcpStream, request: &[u8], timeout: Duration) -> Result<Bytes, ForwardError> {
         let answered = async {
-            // Of a request that is not there whole, nothing is carried out.
+            // The receiver never processes an incomplete request.
             stream.write_all(request).await.map_err(|_| ForwardError::NotSent)?;
             match read_frame(stream, &mut BytesMut::new()).await {
                 Ok(Some((STOPPING, _))) => Err(ForwardError::NotSent),
@@ -151,9 +153,9 @@ impl Forwards {
     }
 }
 
-/// Completes once a node has lost a topic for so long that its answer would have come.
-pub async fn deposed(topic: &Partition, node_id: u64) {
+/// Completes `DEPOSED_TIMEOUT` after `node_id` has been replaced as the partition's leader.
+pub async fn deposed(partition: &Partition, node_id: u64) {
     let led_elsewhere = |route: Route| !matches!(route, Route::Wait) && route != Route::Node(node_id);
-    topic.wait_for(|chain| led_elsewhere(chain.route()).then_some(())).await;
+    partition.wait_for(|chain| led_elsewhere(chain.route()).then_some(())).await;
     tokio::time::sleep(DEPOSED_TIMEOUT).await;
 }

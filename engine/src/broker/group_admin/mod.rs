@@ -1,4 +1,4 @@
-//! Groups of Kafka's consumers in `GROUPS` and `SEEK`. Their coordinators are asked, on whichever nodes they are.
+//! Makes `GROUPS`, `SEEK` and the lag metrics work for Kafka consumer groups, whose coordinators may be on any node.
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use walrus_common::types::{Offset, SeekTo, split_partition};
 use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
-use super::{Broker, BrokerResponse, Origin, RequestContext, TRY_AGAIN};
+use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::cursors::CursorError;
 use crate::groups::kafka::{Committed, GroupError, Positions};
@@ -18,11 +18,11 @@ use crate::log::partition::Partition;
 use crate::log::partition::reader::Limits;
 use crate::log::read::Search;
 
-/// Groups that a node names in its metrics, at most: these are asked for all the time.
+/// Maximum number of group rows in a node's metrics, which are polled frequently.
 const SHOWN_MAX: usize = 1000;
 
 impl Broker {
-    /// Who reads a topic, and how far behind each one is: a row for each group, or for each group and partition.
+    /// Handles `GROUPS`: returns the offset and lag of each group that reads the topic, with one row per partition.
     pub(super) async fn groups_of(
         self: &Arc<Self>,
         name: &str,
@@ -56,19 +56,20 @@ impl Broker {
         if !consumers.iter().any(|positions| position(positions).is_some()) {
             return Ok(Vec::new());
         }
-        let (first, tail) = bounds_in(&self.state_of(name).await?)?;
+        let (first, high_watermark) = bounds_in(&self.state_of(name).await?)?;
         let row = |positions: &Positions| {
             let offset = position(positions)?;
-            let (lag, members) = (self.lag(&partition, offset, (first, tail)), positions.members);
+            let (lag, members) = (self.lag(&partition, offset, (first, high_watermark)), positions.members);
             Some(json!({ "group": positions.group, "offset": offset, "lag": lag, "members": members }))
         };
         Ok(consumers.iter().filter_map(row).collect())
     }
 
-    /// Records between a position and the end of a partition, of which these are the bounds.
-    fn lag(&self, partition: &Partition, position: Offset, (first, tail): (Offset, Offset)) -> u64 {
-        let lag =
-            |state: &State| Some(state.partition_by_id(partition.id)?.1.records_between(position.max(first), tail));
+    /// Returns the number of records between `position` and the high watermark.
+    fn lag(&self, partition: &Partition, position: Offset, (first, high_watermark): (Offset, Offset)) -> u64 {
+        let lag = |state: &State| {
+            Some(state.partition_by_id(partition.id)?.1.records_between(position.max(first), high_watermark))
+        };
         self.log.metadata.view(lag).unwrap_or_default()
     }
 
@@ -79,10 +80,10 @@ impl Broker {
         }
     }
 
-    /// Where a partition begins and ends. For a node without a copy the open segment is empty, so that only its leader's word
-    /// counts; waits for one, within limits.
+    /// Returns a partition's log start offset and high watermark, waiting for a leader up to the request timeout. Only
+    /// the leader's values are reliable: to a node without a replica, the open segment looks empty.
     async fn bounds_from_leader(&self, name: &str) -> Result<(Offset, Offset), BrokerError> {
-        let deadline = self.patience();
+        let deadline = self.default_deadline();
         loop {
             let state = self.state_of(name).await?;
             if state["from_leader"] == true {
@@ -91,12 +92,12 @@ impl Broker {
             if Instant::now() >= deadline {
                 return Err(BrokerError::no_leader());
             }
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Sets the position of a group of Kafka's consumers. `false`: none of this name reads the topic, so that a cursor is
-    /// meant.
+    /// Handles `SEEK` for a Kafka consumer group. Returns false if no such group has committed offsets for the topic,
+    /// in which case the request refers to a cursor.
     pub(super) async fn seek_consumers(
         self: &Arc<Self>,
         name: &str,
@@ -112,46 +113,46 @@ impl Broker {
         if !known.iter().flat_map(|positions| positions.offsets.keys()).any(|id| reads(*id)) {
             return Ok(false);
         }
-        let (first, tail) = self.bounds_from_leader(name).await?;
+        let (first, high_watermark) = self.bounds_from_leader(name).await?;
         let offset = match to {
             SeekTo::First => first,
-            SeekTo::Last => tail,
+            SeekTo::Last => high_watermark,
             SeekTo::Offset(offset) => Offset(offset),
             SeekTo::Time(ms) => {
-                self.first_since(&partition, ms, context).await?.map_or(tail, |offset| offset.max(first))
+                self.first_since(&partition, ms, context).await?.map_or(high_watermark, |offset| offset.max(first))
             }
         };
-        if !(first..=tail).contains(&offset) {
-            return Err(BrokerError::out_of_range(first, tail));
+        if !(first..=high_watermark).contains(&offset) {
+            return Err(BrokerError::out_of_range(first, high_watermark));
         }
         let set = BrokerRequest::SetPosition { topic: &internal.name, group, partition_id: partition.id, offset };
-        self.ask(set, context).await.map(|_| true)
+        self.handle(set, context).await.map(|_| true)
     }
 
-    /// The first record of this time or later, on whichever node it is.
+    /// Returns the offset of the first record at or after `time_ms`, reading from other nodes if necessary.
     async fn first_since(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         time_ms: u64,
         context: RequestContext,
     ) -> Result<Option<Offset>, BrokerError> {
-        // Nothing of it is sent to the client, which has memory for little.
+        // These records are not sent to the client, so its reply limit does not apply.
         let context = RequestContext { reply_bytes_max: self.log.config.max_frame_bytes, ..context };
         let mut search = Search::begin(&self.log, partition, i64::try_from(time_ms).unwrap_or(i64::MAX));
         loop {
             let Limits { offset, max_records, max_bytes, form, .. } = search.limits(partition).await;
             let fetch =
                 BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms: None, form };
-            let BrokerResponse::Records(read) = self.ask(fetch, context).await? else {
+            let BrokerResponse::Records(read) = self.handle(fetch, context).await? else {
                 return Err(BrokerError::no_leader());
             };
-            if let ControlFlow::Break(found) = search.look_at(&self.log, read).await {
+            if let ControlFlow::Break(found) = search.scan(&self.log, read).await {
                 return Ok(found.map(|(_, offset)| offset));
             }
         }
     }
 
-    /// How far all groups have read, or one of them.
+    /// Returns the committed offsets of one group, or of all groups.
     async fn positions(
         self: &Arc<Self>,
         group: Option<&str>,
@@ -164,7 +165,7 @@ impl Broker {
         let mut all = Vec::new();
         for partition in internal {
             if let BrokerResponse::Json(json) =
-                self.ask(BrokerRequest::Positions { topic: &partition.name, group }, context).await?
+                self.handle(BrokerRequest::Positions { topic: &partition.name, group }, context).await?
             {
                 all.append(&mut serde_json::from_slice(&json).unwrap_or_default());
             }
@@ -177,7 +178,7 @@ impl Broker {
         internal: &Arc<Partition>,
         group: Option<&str>,
     ) -> Result<BrokerResponse, CursorError> {
-        let positions = self.consumers.for_partition(internal).positions(group).await.map_err(refused)?;
+        let positions = self.consumers.for_partition(internal).positions(group).await.map_err(cursor_error)?;
         Ok(BrokerResponse::Json(json!(positions).to_string().into()))
     }
 
@@ -188,13 +189,13 @@ impl Broker {
         partition_id: u64,
         offset: Offset,
     ) -> Result<(), CursorError> {
-        let committed = Committed { offset: offset.0 as i64, note: String::new() };
+        let committed = Committed { offset: offset.0 as i64, metadata: String::new() };
         let coordinator = self.consumers.for_partition(internal);
-        coordinator.commit(group, None, &[(partition_id, committed)]).await.map_err(refused)
+        coordinator.commit(group, None, &[(partition_id, committed)]).await.map_err(cursor_error)
     }
 
-    /// The groups that this node coordinates, with what they have not read yet, topic by topic: as far as it knows at once.
-    /// If there are too many, those that are furthest behind.
+    /// Returns the lag per topic of the groups that this node coordinates, from local state only. Keeps the
+    /// [`SHOWN_MAX`] rows with the largest lag.
     pub(super) fn lags(&self) -> Vec<Value> {
         let known = self.consumers.here().into_iter().flat_map(|coordinator| coordinator.known_positions());
         let mut rows: Vec<Value> = known.flat_map(|positions| self.lags_of(&positions)).collect();
@@ -218,17 +219,17 @@ impl Broker {
     }
 }
 
-/// Where a partition begins and ends, as `STATE` says.
+/// Extracts the log start offset and the high watermark from a `STATE` response.
 fn bounds_in(state: &Value) -> Result<(Offset, Offset), BrokerError> {
     let at = |field: &str| state[field].as_u64().map(Offset).ok_or_else(BrokerError::no_leader);
     Ok((at("first_offset")?, at("next_offset")?))
 }
 
-fn refused(error: GroupError) -> CursorError {
+fn cursor_error(error: GroupError) -> CursorError {
     match error {
         GroupError::NotCoordinator | GroupError::NoCoordinator => CursorError::NotHere,
         GroupError::UnknownMember => {
-            let text = "the group is being used: stop its consumers first, or they would go on from where they are";
+            let text = "the group has active members, which would overwrite the offset; stop its consumers first";
             BrokerError::new(ErrorKind::BadRequest, text).into()
         }
         GroupError::TooManyOffsets => {

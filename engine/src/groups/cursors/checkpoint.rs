@@ -1,4 +1,4 @@
-//! Commits of positions: all that have moved together, at most five times a second.
+//! Commits cursor positions to the metadata in batches, at most five times per second.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -15,17 +15,17 @@ use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 
-/// A position on its way into metadata.
+/// A cursor position whose commit is in flight.
 struct PendingMove {
     cursor: Arc<Cursor>,
-    /// What is being committed.
     position: CursorMove,
 }
 
-/// Takes the positions of a topic that no commit holds yet. Hand them to [`settle`] afterwards.
-async fn take_pending(topic: &Partition) -> Vec<PendingMove> {
+/// Collects the partition's positions that have changed since they were last proposed. The caller must pass them to
+/// [`complete_commit`] once the outcome is known.
+async fn take_pending(partition: &Partition) -> Vec<PendingMove> {
     let mut pending = Vec::new();
-    for cursor in topic.cursors().all() {
+    for cursor in partition.cursors().all() {
         let mut position = cursor.position.lock().await;
         if position.unsent_since.take().is_some() {
             position.at.used_ms = now_ms();
@@ -36,8 +36,8 @@ async fn take_pending(topic: &Partition) -> Vec<PendingMove> {
     pending
 }
 
-/// Says what became of positions that were taken: committed, or to be tried again.
-async fn settle(groups: &Groups, topic: &Partition, pending: Vec<PendingMove>, committed: bool) {
+/// Applies the outcome of a commit to its cursors, and schedules a retry if it failed.
+async fn complete_commit(groups: &Groups, partition: &Partition, pending: Vec<PendingMove>, committed: bool) {
     let mut again = false;
     for PendingMove { cursor, position: sent } in pending {
         let mut position = cursor.position.lock().await;
@@ -47,22 +47,24 @@ async fn settle(groups: &Groups, topic: &Partition, pending: Vec<PendingMove>, c
         if committed {
             position.uncommitted_since = position.unsent_since;
             if position.unsent_since.is_none() {
-                // It has stood still meanwhile, and may do so for long.
+                // The cursor was idle during the commit and may stay idle, so release its read-ahead memory.
                 position.ahead = ReadAhead::default();
             }
         } else {
             position.unsent_since = position.uncommitted_since;
-            // The command may have been applied all the same; a newer generation tells.
-            position.reload(in_metadata(&groups.log.metadata, topic.id, &cursor.group));
-            if topic.chain().cursors_here {
+            // The command may have been applied despite the error. The metadata then has a newer generation.
+            position.reload(in_metadata(&groups.log.metadata, partition.id, &cursor.group));
+            if partition.chain().cursors_here {
                 again |= position.unsent_since.is_some();
             } else {
                 position.ahead = ReadAhead::default();
             }
         }
     }
-    if again && let Some(topic) = groups.log.partitions.get(&topic.name).filter(|found| found.id == topic.id) {
-        groups.committer.enqueue(&topic);
+    if again
+        && let Some(partition) = groups.log.partitions.get(&partition.name).filter(|found| found.id == partition.id)
+    {
+        groups.committer.enqueue(&partition);
     }
 }
 
@@ -71,27 +73,27 @@ async fn settle(groups: &Groups, topic: &Partition, pending: Vec<PendingMove>, c
 pub struct Committer {
     moved: Mutex<HashMap<u64, Arc<Partition>>>,
     wanted: Notify,
-    /// Rings once positions were committed.
+    /// Notified after each commit attempt.
     pub(crate) committed: Notify,
 }
 
 impl Committer {
-    /// A cursor of the topic has moved: it is committed soon.
-    pub(crate) fn note_move(&self, topic: &Arc<Partition>, position: &mut Position) {
+    /// Records that a cursor has moved, and schedules a commit.
+    pub(crate) fn record_move(&self, partition: &Arc<Partition>, position: &mut Position) {
         if position.moved() {
-            self.enqueue(topic);
+            self.enqueue(partition);
         }
     }
 
-    pub(crate) fn enqueue(&self, topic: &Arc<Partition>) {
+    pub(crate) fn enqueue(&self, partition: &Arc<Partition>) {
         let mut moved = lock(&self.moved);
         if moved.is_empty() {
             self.wanted.notify_one();
         }
-        moved.entry(topic.id).or_insert_with(|| Arc::clone(topic));
+        moved.entry(partition.id).or_insert_with(|| Arc::clone(partition));
     }
 
-    /// Commits as moves come, until the broker stops.
+    /// Commits moved cursors until the broker stops.
     pub async fn run(groups: Arc<Groups>) {
         let stopping = groups.log.shutdown.stopping();
         tokio::pin!(stopping);
@@ -107,21 +109,21 @@ impl Committer {
     }
 }
 
-/// A topic, and the segment that was open when its moves were taken.
-type Place = (Arc<Partition>, SegmentAt);
+/// A partition, and the segment that was open when its positions were collected.
+type CommitTarget = (Arc<Partition>, SegmentAt);
 
-/// Commits everything that has moved, in as many commands as it takes.
+/// Commits all moved cursors, at most [`MOVES_MAX`] per command.
 pub async fn commit_moved(groups: &Arc<Groups>) {
-    let topics = std::mem::take(&mut *lock(&groups.committer.moved));
-    let mut moved = Vec::with_capacity(topics.len());
-    for topic in topics.into_values() {
-        let segment = topic.last_at();
-        if topic.chain().cursors_here {
-            let pending = take_pending(&topic).await;
-            moved.push(((topic, segment), pending));
+    let partitions = std::mem::take(&mut *lock(&groups.committer.moved));
+    let mut moved = Vec::with_capacity(partitions.len());
+    for partition in partitions.into_values() {
+        let segment = partition.last_at();
+        if partition.chain().cursors_here {
+            let pending = take_pending(&partition).await;
+            moved.push(((partition, segment), pending));
         } else {
-            // The positions went into metadata together with the end of the segment.
-            topic.cursors().drop_read_ahead();
+            // The command that seals the segment carries these positions.
+            partition.cursors().drop_read_ahead();
         }
     }
     for list in cut(moved, MOVES_MAX) {
@@ -131,19 +133,19 @@ pub async fn commit_moved(groups: &Arc<Groups>) {
     groups.committer.committed.notify_waiters();
 }
 
-/// Cuts lists into portions of at most `most` items each, in the order given.
+/// Splits keyed lists into chunks of at most `most` items in total, preserving their order.
 fn cut<P: Clone, T>(lists: Vec<(P, Vec<T>)>, most: usize) -> Vec<Vec<(P, Vec<T>)>> {
     let mut portions = Vec::new();
-    let (mut portion, mut room) = (Vec::new(), most);
-    for (place, mut items) in lists {
+    let (mut portion, mut remaining) = (Vec::new(), most);
+    for (key, mut items) in lists {
         while !items.is_empty() {
-            let rest = items.split_off(items.len().min(room));
-            room -= items.len();
-            portion.push((place.clone(), items));
+            let rest = items.split_off(items.len().min(remaining));
+            remaining -= items.len();
+            portion.push((key.clone(), items));
             items = rest;
-            if room == 0 {
+            if remaining == 0 {
                 portions.push(std::mem::take(&mut portion));
-                room = most;
+                remaining = most;
             }
         }
     }
@@ -153,7 +155,7 @@ fn cut<P: Clone, T>(lists: Vec<(P, Vec<T>)>, most: usize) -> Vec<Vec<(P, Vec<T>)
     portions
 }
 
-async fn commit(groups: &Arc<Groups>, list: Vec<(Place, Vec<PendingMove>)>) {
+async fn commit(groups: &Arc<Groups>, list: Vec<(CommitTarget, Vec<PendingMove>)>) {
     let moves = |pending: &[PendingMove]| pending.iter().map(|pending| pending.position.clone()).collect();
     let commits =
         list.iter().map(|((_, segment), pending)| CursorCommit { segment: *segment, moves: moves(pending) }).collect();
@@ -162,12 +164,12 @@ async fn commit(groups: &Arc<Groups>, list: Vec<(Place, Vec<PendingMove>)>) {
         Ok(Outcome::Applied(applied)) => applied,
         Ok(_) => Vec::new(),
         Err(error) => {
-            tracing::error!(%error, "reader positions could not be made durable");
+            tracing::error!(%error, "failed to commit cursor positions");
             Vec::new()
         }
     };
-    for (index, ((topic, _), pending)) in list.into_iter().enumerate() {
-        settle(groups, &topic, pending, applied.get(index).copied().unwrap_or(false)).await;
+    for (index, ((partition, _), pending)) in list.into_iter().enumerate() {
+        complete_commit(groups, &partition, pending, applied.get(index).copied().unwrap_or(false)).await;
     }
 }
 
@@ -180,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_cut_into_portions_and_nothing_is_lost() {
+    fn lists_are_split_into_chunks_without_losing_items() {
         let lists = vec![("a", vec![1, 2]), ("b", vec![]), ("c", vec![3, 4, 5, 6, 7]), ("d", vec![8])];
         let cut = cut(lists, 3);
         assert_eq!(
@@ -196,7 +198,7 @@ mod tests {
             cursor: CursorInfo { offset: Offset(u64::MAX), generation: u64::MAX, used_ms: u64::MAX },
         };
         let segment = SegmentAt { uid: SegmentUid { partition_id: u64::MAX, number: u64::MAX }, epoch: u64::MAX };
-        // The most that metadata take is 1 MiB; each move of a topic of its own is the worst case.
+        // A metadata command is limited to 1 MiB. In the worst case, each move belongs to a different partition.
         let commits = vec![CursorCommit { segment, moves: vec![long] }; MOVES_MAX];
         let bytes = serde_json::to_vec(&Command::CommitCursors { commits }).unwrap().len();
         assert!(bytes < 1 << 19, "{bytes} bytes");

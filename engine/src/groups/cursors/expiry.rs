@@ -1,8 +1,8 @@
-//! Forgets groups of readers that have not been used for long.
+//! Deletes cursors that have been unused for longer than `--group-retention-ms`.
 //!
-//! When a group was last used stands in the metadata, since each segment of a topic may have another leader.
-//! Every commit of a position says so by itself. A group that finds nothing new moves nowhere; its use is
-//! noted a few times within the retention.
+//! The time of last use is stored in the metadata, because the leader can change with every segment. Each commit
+//! updates it. A group that polls without finding records commits nothing, so this task records its use a few times per
+//! retention period.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -17,101 +17,102 @@ use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;
 use crate::log::partition::Partition;
 
-/// A use is noted once the last note is older than this part of the retention.
-const NOTES: u64 = 4;
+/// Number of times per retention period that the last use of a polling group is recorded.
+const USAGE_UPDATES: u64 = 4;
 
-/// Looks at the groups of every topic from time to time, until the broker stops: also in the midst of a look, which can take
-/// long while nobody leads Raft.
+/// Checks all cursors periodically until the broker stops. Shutdown also interrupts a check, which can block for a long
+/// time while Raft has no leader.
 pub async fn run(log: Arc<Log>) {
     tokio::select! {
-        () = look_regularly(&log) => {}
+        () = check_periodically(&log) => {}
         () = log.shutdown.stopping() => {}
     }
 }
 
-async fn look_regularly(log: &Arc<Log>) {
+async fn check_periodically(log: &Arc<Log>) {
     let retention_ms = log.config.group_retention_ms;
     let (mut unused, mut clock) = (HashSet::new(), WallClock::default());
     loop {
         tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
-        clock.look(now_ms(), Instant::now());
-        // A clock that was set may be wrong, and both looks at a group may fall into that time.
+        clock.observe(now_ms(), Instant::now());
+        // Distrust a clock that has just jumped: it could stay wrong for both checks that expire a group.
         let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
         let mut still_unused = HashSet::new();
-        for topic in log.partitions.all() {
+        for partition in log.partitions.all() {
             // Only the leader of the open segment moves cursors.
-            if !topic.chain().cursors_here {
+            if !partition.chain().cursors_here {
                 continue;
             }
-            topic.cursors().forget_unused(&log.metadata, topic.id);
+            partition.cursors().forget_unused(&log.metadata, partition.id);
             if let Some(now_ms) = now_ms {
-                expire(log, &topic, now_ms, &unused, &mut still_unused).await;
+                expire(log, &partition, now_ms, &unused, &mut still_unused).await;
             }
         }
         unused = still_unused;
     }
 }
 
-/// What is to be done for the groups of a topic.
+/// The result of checking one partition's cursors.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
-    /// Cursors with the newest time of their use.
+    /// Cursors whose time of last use must be updated.
     used: Vec<CursorMove>,
     /// Cursors that have certainly been unused for longer than the retention.
     unused: Vec<CursorMove>,
 }
 
-/// `used_ms`: when a group was last used, as far as this node knows; 0 if it does not.
+/// Decides which cursors to refresh and which have expired. `used_ms` returns a group's last use as seen by this node,
+/// or 0 if there was none.
 fn plan(cursors: &BTreeMap<String, CursorInfo>, used_ms: impl Fn(&str) -> u64, now_ms: u64, retention_ms: u64) -> Plan {
     let mut plan = Plan::default();
-    let step_ms = retention_ms / NOTES;
+    let step_ms = retention_ms / USAGE_UPDATES;
     for (group, stored) in cursors {
-        // Not known, or by a clock that was wrong.
+        // The stored time may be missing, or come from a clock that was ahead.
         let is_known = stored.used_ms > 0 && stored.used_ms <= now_ms + step_ms;
         let used_ms = if is_known { used_ms(group).min(now_ms).max(stored.used_ms) } else { now_ms };
         let moved = |used_ms| CursorMove { group: group.clone(), cursor: CursorInfo { used_ms, ..*stored } };
         if !is_known || used_ms - stored.used_ms > step_ms {
             plan.used.push(moved(used_ms));
         } else if now_ms.saturating_sub(used_ms) > retention_ms + step_ms {
-            // The last use may be so much younger than its note, and only a leader that is gone has known it.
+            // The margin of `step_ms` covers a later use that a previous leader saw but did not record.
             plan.unused.push(moved(stored.used_ms));
         }
     }
     plan
 }
 
-/// Notes uses, and deletes groups that are unused now and were so at the look before: a clock that is wrong for a
-/// moment costs no group its position.
+/// Records recent uses, and deletes the groups that were found expired in two consecutive checks. Requiring two checks
+/// keeps a brief clock error from deleting a cursor.
 async fn expire(
     log: &Log,
-    topic: &Partition,
+    partition: &Partition,
     now_ms: u64,
     before: &HashSet<(u64, String)>,
     still_unused: &mut HashSet<(u64, String)>,
 ) {
-    let (cursors, segment) = (topic.cursors(), topic.last_at());
+    let (cursors, segment) = (partition.cursors(), partition.last_at());
     let plan = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(topic.id)?;
+        let (_, info) = state.partition_by_id(partition.id)?;
         Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.config.group_retention_ms))
     });
     let Some(Plan { used, unused }) = plan else { return };
     let (expired, fresh): (Vec<CursorMove>, Vec<CursorMove>) =
-        unused.into_iter().partition(|unused| before.contains(&(topic.id, unused.group.clone())));
-    still_unused.extend(fresh.into_iter().map(|fresh| (topic.id, fresh.group)));
-    let notes = used.chunks(MOVES_MAX).map(|used| {
+        unused.into_iter().partition(|unused| before.contains(&(partition.id, unused.group.clone())));
+    still_unused.extend(fresh.into_iter().map(|fresh| (partition.id, fresh.group)));
+    let updates = used.chunks(MOVES_MAX).map(|used| {
         let commits = vec![CursorCommit { segment, moves: used.to_vec() }];
         Command::CommitCursors { commits }
     });
     let deletions = expired.chunks(MOVES_MAX).map(|groups| Command::DeleteGroups { segment, groups: groups.to_vec() });
-    for command in notes.chain(deletions) {
+    for command in updates.chain(deletions) {
         if let Err(error) = log.metadata.propose(command).await {
-            // The next look finds the same.
-            return tracing::info!(topic = %topic.name, %error, "uses of groups could not be recorded yet");
+            // The next check retries.
+            return tracing::info!(partition = %partition.name, %error, "failed to record cursor usage; will retry");
         }
     }
     if !expired.is_empty() {
-        tracing::info!(topic = %topic.name, groups = expired.len(), "groups expired that nobody has used for long");
-        cursors.forget_unused(&log.metadata, topic.id);
+        tracing::info!(partition = %partition.name, groups = expired.len(), "deleted expired cursors");
+        cursors.forget_unused(&log.metadata, partition.id);
     }
 }
 
@@ -127,23 +128,23 @@ mod tests {
         let cursor = CursorInfo { offset: Offset(5), generation: 1, used_ms: stored_ms };
         let Plan { used, unused } = plan(&[("g".to_owned(), cursor)].into(), |_| known_here_ms, NOW, 1000);
         assert!(used.iter().all(|used| used.cursor.used_ms <= NOW && used.cursor.offset == Offset(5)));
-        assert!(unused.iter().all(|unused| unused.cursor == cursor), "compared with what the metadata have");
+        assert!(unused.iter().all(|unused| unused.cursor == cursor), "a deletion must name the stored cursor");
         (used.len(), unused.len())
     }
 
     #[test]
     fn a_group_expires_once_its_last_use_is_older_than_the_retention() {
-        assert_eq!(plan_for(NOW - 1250, 0), (0, 0), "it may have been used later, which was not worth a note");
+        assert_eq!(plan_for(NOW - 1250, 0), (0, 0), "a later use may not have been recorded");
         assert_eq!(plan_for(NOW - 1251, 0), (0, 1));
         assert_eq!(plan_for(NOW - 1251, NOW - 1250), (0, 0), "used a moment later");
     }
 
     #[test]
-    fn uses_are_noted_a_few_times_within_the_retention() {
+    fn usage_is_recorded_a_few_times_per_retention_period() {
         assert_eq!(plan_for(NOW - 250, NOW), (0, 0));
         assert_eq!(plan_for(NOW - 251, NOW), (1, 0));
-        assert_eq!(plan_for(0, 0), (1, 0), "an older version has not noted it");
-        assert_eq!(plan_for(NOW + 300, 0), (1, 0), "a clock was wrong");
-        assert_eq!(plan_for(NOW + 200, 0), (0, 0), "clocks differ");
+        assert_eq!(plan_for(0, 0), (1, 0), "an older version stored no time");
+        assert_eq!(plan_for(NOW + 300, 0), (1, 0), "the stored time is in the future");
+        assert_eq!(plan_for(NOW + 200, 0), (0, 0), "small clock skew is tolerated");
     }
 }

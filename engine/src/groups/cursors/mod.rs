@@ -1,11 +1,9 @@
-//! Reader positions: `GET` moves them, `SEEK` sets them, and they survive a restart.
+//! Cursors: the durable read positions of the text protocol. `GET` advances a cursor and `SEEK` sets it.
 //!
-//! A move takes effect immediately. Moves are committed in batches, at most five a second per node. A crash may
-//! therefore repeat deliveries, but only those of the last 200 ms: a cursor whose oldest uncommitted move is older
-//! delivers nothing more until a commit succeeds.
+//! A cursor advances in memory at once, and [`checkpoint`] commits it later. A crash can therefore redeliver records,
+//! but only those of the last 200 ms: a cursor with an older uncommitted move stops delivering until a commit succeeds.
 //!
-//! Records are read ahead as long as there is memory set aside for that; a cursor that stands still
-//! while a commit is under way gives its own back.
+//! Cursors read ahead within a shared memory budget. A cursor that stays idle during a commit releases its share.
 
 pub mod checkpoint;
 pub mod expiry;
@@ -28,103 +26,105 @@ use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::reader::{Limits, Read, ReadError};
 use crate::log::read::{first_since, read_anywhere};
 
-/// Bytes read ahead for a cursor.
+/// Number of bytes that a cursor reads ahead.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-/// Moves in one commit: with names as long as they may be its command is less than half of the most
-/// that metadata take.
+/// Maximum number of cursor moves per command. With the longest group names, that is under half the command size limit.
 pub const MOVES_MAX: usize = 1000;
 
-/// Why a cursor cannot be moved here.
+/// The reason why a cursor operation failed.
 #[derive(Debug)]
 pub enum CursorError {
-    /// This node does not own the topic's cursors, or no longer: ask the leader.
+    /// This node does not own the partition's cursors. The request must go to the leader.
     NotHere,
-    /// The next record is larger than the reply may be. Nothing has moved.
+    /// The next record exceeds the response size limit. The cursor has not moved.
     TooLarge {
-        /// Its bytes.
+        /// Size of the record.
         bytes: usize,
     },
-    /// Refused.
-    Refused(BrokerError),
+    /// The request was rejected.
+    Rejected(BrokerError),
 }
 
 impl From<BrokerError> for CursorError {
     fn from(rejection: BrokerError) -> Self {
-        CursorError::Refused(rejection)
+        CursorError::Rejected(rejection)
     }
 }
 
-/// The next record of a group, if it was read ahead: no wait, no I/O. A record larger than `bytes_max` is left for
-/// [`next`], because its reply needs memory first.
-pub fn try_next(groups: &Groups, topic: &Arc<Partition>, group: &str, bytes_max: usize) -> Option<Bytes> {
-    let cursors = topic.cursors();
+/// Returns a group's next record if it is in the read-ahead buffer, without waiting or I/O. A record larger than
+/// `bytes_max` is left for [`next`], because memory for its response must be reserved first.
+pub fn try_next(groups: &Groups, partition: &Arc<Partition>, group: &str, bytes_max: usize) -> Option<Bytes> {
+    let cursors = partition.cursors();
     let cursor = cursors.find(group)?;
     let mut position = cursor.position.try_lock().ok()?;
-    if position.is_stale() || !owns(groups, topic, &cursors) {
+    if position.is_stale() || !owns(groups, partition, &cursors) {
         return None;
     }
     let record = (position.ahead.next_bytes() <= bytes_max).then(|| position.take_ahead())??;
-    groups.committer.note_move(topic, &mut position);
+    groups.committer.record_move(partition, &mut position);
     Some(record)
 }
 
-/// Are these the topic's cursors now, and is this node the one that moves them? To be asked with a position locked: the
-/// task that ends the segment first says so in the chain, and then takes each position under its lock.
-fn owns(groups: &Groups, topic: &Partition, cursors: &Arc<Cursors>) -> bool {
-    topic.chain().cursors_here && Arc::ptr_eq(&topic.cursors(), cursors) && groups.log.lease.is_valid()
+/// Returns true if `cursors` are the partition's current cursors and this node may move them.
+///
+/// Call this with the position locked. A rollover first clears `cursors_here` and then locks each position to collect
+/// it, so it cannot miss a move.
+fn owns(groups: &Groups, partition: &Partition, cursors: &Arc<Cursors>) -> bool {
+    partition.chain().cursors_here && Arc::ptr_eq(&partition.cursors(), cursors) && groups.log.lease.is_valid()
 }
 
-/// How long a request waits for a commit before it answers `NotReady`: as long as a write, since a commit needs the
-/// metadata's leader just as a new segment does. Never less than it takes when all is well.
+/// Returns how long a request waits for a commit before it fails with `NotReady`. This is the write timeout, because
+/// both depend on the Raft leader, but at least two commit intervals.
 fn commit_wait(groups: &Groups) -> Duration {
-    Duration::from_millis(groups.log.config.write_wait_ms).max(2 * COMMIT_INTERVAL)
+    Duration::from_millis(groups.log.config.request_timeout_ms).max(2 * COMMIT_INTERVAL)
 }
 
-/// The next record of a group, with its offset, if it has at most `reply_bytes_max`, or `None` at the tail.
+/// Returns a group's next record and its offset, or `None` at the high watermark. Fails with [`CursorError::TooLarge`]
+/// if the record exceeds `reply_bytes_max`.
 pub async fn next(
     groups: &Arc<Groups>,
-    topic: &Arc<Partition>,
+    partition: &Arc<Partition>,
     group: &str,
     reply_bytes_max: usize,
 ) -> Result<Option<(Offset, Bytes)>, CursorError> {
-    let cursors = topic.cursors();
-    let cursor = groups.cursor(&cursors, topic, group)?;
+    let cursors = partition.cursors();
+    let cursor = groups.cursor(&cursors, partition, group)?;
     let deadline = Instant::now() + commit_wait(groups);
     loop {
         let mut committed = std::pin::pin!(groups.committer.committed.notified());
         committed.as_mut().enable();
-        match take_turn(groups, topic, &cursors, &cursor, reply_bytes_max, deadline).await? {
+        match take_turn(groups, partition, &cursors, &cursor, reply_bytes_max, deadline).await? {
             Turn::Record(offset, record) => return Ok(Some((offset, record))),
             Turn::Nothing { may_be_new } => {
                 drop(cursor);
                 if may_be_new {
-                    cursors.forget_new(&groups.log.metadata, topic.id, group);
+                    cursors.forget_new(&groups.log.metadata, partition.id, group);
                 }
                 return Ok(None);
             }
             Turn::Stale => {}
         }
         if tokio::time::timeout_at(deadline, committed).await.is_err() {
-            let text = "the cursor's last moves could not be made durable yet";
+            let text = "the cursor's position is not committed yet; try again";
             return Err(BrokerError::new(ErrorKind::NotReady, text).into());
         }
     }
 }
 
-/// What a request for the next record finds.
+/// The result of one attempt to deliver a record.
 enum Turn {
     Record(Offset, Bytes),
-    /// It is at the tail.
+    /// The cursor is at the high watermark.
     Nothing {
         may_be_new: bool,
     },
-    /// A commit has to succeed first.
+    /// Delivery is paused until a commit succeeds.
     Stale,
 }
 
 async fn take_turn(
     groups: &Arc<Groups>,
-    topic: &Arc<Partition>,
+    partition: &Arc<Partition>,
     cursors: &Arc<Cursors>,
     cursor: &Cursor,
     reply_bytes_max: usize,
@@ -133,8 +133,8 @@ async fn take_turn(
     let (mut reading, mut read) = (None, None);
     loop {
         let mut position = cursor.position.lock().await;
-        // Also after a read: "nothing there" is true only if no other node had taken over by the time of the look.
-        if !owns(groups, topic, cursors) {
+        // Check again after a read: an empty result is only valid if no other node had taken over by then.
+        if !owns(groups, partition, cursors) {
             return Err(CursorError::NotHere);
         }
         if position.is_stale() {
@@ -144,17 +144,17 @@ async fn take_turn(
         if is_new {
             if reading.is_none() {
                 drop(position);
-                // Behind a read that fails slowly, requests whose clients have given up would take records later on.
+                // Without a timeout, requests queued behind a slow read would consume records after their clients left.
                 let turn = tokio::time::timeout_at(deadline, cursor.reading.lock()).await;
-                let waits = |_| BrokerError::new(ErrorKind::NotReady, "others of this group wait for the same record");
+                let waits = |_| BrokerError::new(ErrorKind::NotReady, "timed out behind another read of this group");
                 reading = Some(turn.map_err(waits)?);
                 continue;
             }
             let from = (position.at.offset, position.at.generation);
-            // The cursor may have been set meanwhile.
+            // Discard the result if a `SEEK` moved the cursor during the read.
             let Some((_, found)) = read.take().filter(|(read_from, _)| *read_from == from) else {
                 drop(position);
-                read = Some((from, read_ahead(groups, topic, from.0, reply_bytes_max).await));
+                read = Some((from, read_ahead(groups, partition, from.0, reply_bytes_max).await));
                 continue;
             };
             let Some(found): Option<Read> = found? else {
@@ -164,30 +164,31 @@ async fn take_turn(
             position.at.offset = found.first_offset();
             position.ahead = ReadAhead::new(found.chunks);
         }
-        return deliver(groups, topic, &mut position, reply_bytes_max, is_new);
+        return deliver(groups, partition, &mut position, reply_bytes_max, is_new);
     }
 }
 
-/// Records from `offset` on, wherever they are. `None`: it is the tail.
+/// Reads records from `offset` on, from any replica. Returns `None` at the high watermark.
 async fn read_ahead(
     groups: &Arc<Groups>,
-    topic: &Arc<Partition>,
+    partition: &Arc<Partition>,
     offset: Offset,
     reply_bytes_max: usize,
 ) -> Result<Option<Read>, CursorError> {
     loop {
-        // What retention removed is skipped: it is gone for every reader.
-        let offset = offset.max(topic.bounds().0);
+        // Skip records that retention has deleted.
+        let offset = offset.max(partition.bounds().0);
         let (max_records, max_bytes, form) = (u64::MAX, READ_AHEAD_BYTES, RecordFormat::Plain);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, form };
-        match read_anywhere(&groups.log, topic, limits).await {
+        match read_anywhere(&groups.log, partition, limits).await {
             Ok(read) => return Ok(Some(read).filter(|read| read.count > 0)),
             Err(ReadError::TooLarge { bytes }) => return Err(CursorError::TooLarge { bytes }),
             Err(error) => match BrokerError::from(error) {
-                // Retention was faster.
+                // Retention deleted the offset during the read.
                 rejection
-                    if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }) && topic.bounds().0 > offset => {}
-                // It was in range: a segment that is just being closed has its end here for a moment.
+                    if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. })
+                        && partition.bounds().0 > offset => {}
+                // The offset is valid, but a segment that is being sealed can briefly appear to end before it.
                 rejection if matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }) => return Ok(None),
                 rejection => return Err(rejection.into()),
             },
@@ -195,20 +196,20 @@ async fn read_ahead(
     }
 }
 
-/// Sets a cursor; durable, and applied here, when this returns.
-pub async fn seek(groups: &Groups, topic: &Arc<Partition>, group: &str, to: SeekTo) -> Result<(), CursorError> {
-    let cursors = topic.cursors();
-    // The search may take a while, and holds nobody up.
+/// Sets a cursor. Returns once the new position is committed and applied on this node.
+pub async fn seek(groups: &Groups, partition: &Arc<Partition>, group: &str, to: SeekTo) -> Result<(), CursorError> {
+    let cursors = partition.cursors();
+    // Search before locking the position, because the search can be slow.
     let since = match to {
-        SeekTo::Time(ms) => first_since(&groups.log, topic, i64::try_from(ms).unwrap_or(i64::MAX)).await?,
+        SeekTo::Time(ms) => first_since(&groups.log, partition, i64::try_from(ms).unwrap_or(i64::MAX)).await?,
         _ => None,
     };
-    let cursor = groups.cursor(&cursors, topic, group)?;
+    let cursor = groups.cursor(&cursors, partition, group)?;
     let mut position = cursor.position.lock().await;
-    if !owns(groups, topic, &cursors) {
+    if !owns(groups, partition, &cursors) {
         return Err(CursorError::NotHere);
     }
-    let (first, tail) = topic.acknowledged_bounds();
+    let (first, tail) = partition.acknowledged_bounds();
     let offset = match to {
         SeekTo::First => first,
         SeekTo::Last => tail,
@@ -219,19 +220,18 @@ pub async fn seek(groups: &Groups, topic: &Arc<Partition>, group: &str, to: Seek
         return Err(BrokerError::out_of_range(first, tail).into());
     }
     let generation = position.at.generation;
-    let command = Command::Seek { segment: topic.last_at(), group: group.to_owned(), generation, offset };
+    let command = Command::Seek { segment: partition.last_at(), group: group.to_owned(), generation, offset };
     match groups.log.metadata.propose(command).await {
         Ok(Outcome::Stale) => {
-            // Another command for this group was first, or the segment has ended: what metadata
-            // have counts from now on.
-            position.reload(in_metadata(&groups.log.metadata, topic.id, &cursor.group));
-            let text = "the cursor was moved by another request meanwhile; try again";
+            // Another command changed this cursor first, or the segment was sealed. The metadata wins.
+            position.reload(in_metadata(&groups.log.metadata, partition.id, &cursor.group));
+            let text = "another request moved the cursor concurrently; try again";
             return Err(BrokerError::new(ErrorKind::NotReady, text).into());
         }
         Ok(_) => {}
         Err(error) => {
-            // It may yet be applied: nothing is delivered from the old position.
-            position.reload(in_metadata(&groups.log.metadata, topic.id, &cursor.group));
+            // The command may have been applied despite the error. If so, drop the old position.
+            position.reload(in_metadata(&groups.log.metadata, partition.id, &cursor.group));
             return Err(BrokerError::from(error).into());
         }
     }
@@ -239,60 +239,61 @@ pub async fn seek(groups: &Groups, topic: &Arc<Partition>, group: &str, to: Seek
     Ok(())
 }
 
-/// Deletes a group: its cursor begins anew if the group is used again. Durable when this returns.
-pub async fn delete_group(groups: &Groups, topic: &Partition, group: &str) -> Result<(), CursorError> {
-    let cursors = topic.cursors();
+/// Deletes a group's cursor durably. If the group reads again, it starts from the beginning.
+pub async fn delete_group(groups: &Groups, partition: &Partition, group: &str) -> Result<(), CursorError> {
+    let cursors = partition.cursors();
     let deadline = Instant::now() + commit_wait(groups);
     loop {
         let Some(cursor) = cursors.find(group) else {
             let unknown = || {
                 let text =
-                    format!("no group {group} reads the topic with GET; Kafka's tools delete those of its consumers");
+                    format!("group {group} has no cursor on this topic; use Kafka's tools to delete consumer groups");
                 BrokerError::new(ErrorKind::BadRequest, text)
             };
-            return Err(if owns(groups, topic, &cursors) { unknown().into() } else { CursorError::NotHere });
+            return Err(if owns(groups, partition, &cursors) { unknown().into() } else { CursorError::NotHere });
         };
-        // Nothing is delivered meanwhile; a commit that is on its way may still change what metadata have.
+        // The lock stops deliveries, but a commit in flight can still change the metadata.
         let mut position = cursor.position.lock().await;
-        if !owns(groups, topic, &cursors) {
+        if !owns(groups, partition, &cursors) {
             return Err(CursorError::NotHere);
         }
-        let (known, is_new) = in_metadata(&groups.log.metadata, topic.id, group).ok_or(CursorError::NotHere)?;
-        tracing::info!(topic = %topic.name, ?group, "deleting a group's cursor at a client's request");
+        let (known, is_new) = in_metadata(&groups.log.metadata, partition.id, group).ok_or(CursorError::NotHere)?;
+        tracing::info!(partition = %partition.name, ?group, "deleting a group's cursor at a client's request");
         let deleted = vec![CursorMove { group: group.to_owned(), cursor: known }];
-        let command = Command::DeleteGroups { segment: topic.last_at(), groups: deleted };
+        let command = Command::DeleteGroups { segment: partition.last_at(), groups: deleted };
         if !is_new
             && groups.log.metadata.propose(command).await.map_err(BrokerError::from)? == Outcome::Applied(vec![true])
         {
-            *position = Position::at(in_metadata(&groups.log.metadata, topic.id, group).unwrap_or_default().0);
+            *position = Position::at(in_metadata(&groups.log.metadata, partition.id, group).unwrap_or_default().0);
             drop(position);
             drop(cursor);
-            cursors.forget_new(&groups.log.metadata, topic.id, group);
+            cursors.forget_new(&groups.log.metadata, partition.id, group);
             return Ok(());
         }
         drop(position);
         drop(cursor);
-        // One that has never moved is nowhere but here.
-        cursors.forget_new(&groups.log.metadata, topic.id, group);
+        // A cursor that has never moved exists only in memory.
+        cursors.forget_new(&groups.log.metadata, partition.id, group);
         if Instant::now() >= deadline {
-            let text = "the group is being read; stop its readers first, or try again";
+            let text = "the group is in use; stop its readers or try again";
             return Err(BrokerError::new(ErrorKind::NotReady, text).into());
         }
         tokio::time::sleep(COMMIT_INTERVAL / 4).await;
     }
 }
 
-/// Delivers the next of the records that were read ahead, which may be `fresh` and not counted yet.
+/// Delivers the next read-ahead record. `fresh` means that the buffer was just filled and is not yet charged to the
+/// memory budget.
 fn deliver(
     groups: &Groups,
-    topic: &Arc<Partition>,
+    partition: &Arc<Partition>,
     position: &mut Position,
     reply_bytes_max: usize,
     fresh: bool,
 ) -> Result<Turn, CursorError> {
     let bytes = position.ahead.next_bytes();
     if bytes > reply_bytes_max {
-        // The asker reads it again once it has memory for it; until then it must not take other readers' memory.
+        // The caller reads the record again after reserving memory. Do not hold it uncharged until then.
         position.ahead = ReadAhead::default();
         return Err(CursorError::TooLarge { bytes });
     }
@@ -300,7 +301,7 @@ fn deliver(
     if fresh {
         position.ahead.keep(&groups.read_ahead);
     }
-    groups.committer.note_move(topic, position);
-    // There is one: what was read has records.
+    groups.committer.record_move(partition, position);
+    // `record` is always `Some`, because the buffer was not empty.
     Ok(record.map_or(Turn::Nothing { may_be_new: false }, |record| Turn::Record(offset, record)))
 }

@@ -1,7 +1,8 @@
-//! The coordinator of the groups that hash to one internal partition: the leader of that partition.
+//! The group coordinator. The leader of an internal partition coordinates the groups that hash to it.
 //!
-//! *Invariant:* its state is what the log of the partition says. It is changed by appending an event and applying it, in one
-//! step, and nothing is answered before everything that the answer rests on is committed, and this node still leads.
+//! *Invariant:* the durable part of the state equals a replay of the partition's log. A change appends an event and
+//! applies it in one step. A response that depends on that state is sent only after the events are committed, and only
+//! if this node is still the leader.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -19,73 +20,75 @@ use walrus_store::SplitPolicy;
 
 use super::messages::{Description, JoinRequest, Joined};
 use super::rebalance::Group;
-use super::records::{Committed, Event};
+use super::records::Event;
 use super::state::State;
-use super::{GroupError, PARTITIONS, Positions, SEGMENT_BYTES};
+use super::{GroupError, PARTITIONS, SEGMENT_BYTES};
 use crate::log::Log;
 use crate::log::append::{Accepted, Blocked, try_append};
 use crate::log::partition::reader::Limits;
 use crate::log::partition::{Chain, Partition, Route};
-use crate::log::read::{behind_damage, read_anywhere};
+use crate::log::read::{offset_after_corruption, read_anywhere};
 use crate::memory::MemoryBudget;
 
-/// Bytes that are read of the log at a time.
+/// Number of bytes per read when the log is replayed.
 const READ_BYTES: usize = 1 << 20;
-/// Pause before an append is tried again for which nothing else says when.
-const TRY_AGAIN: Duration = Duration::from_millis(20);
+/// Delay before a retry when there is no event to wait for.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of unused groups that are deleted with one append.
 const CLEANUP_BATCH: usize = 32;
 
-/// The groups of one internal partition.
+/// Coordinates the groups of one internal partition.
 pub struct Coordinator {
     log: Arc<Log>,
     partition: Arc<Partition>,
-    /// For the members of all groups of this node.
+    /// The memory budget shared by the members of all groups on this node.
     memory: Arc<MemoryBudget>,
-    /// `None`: the log has to be read first.
-    state: Mutex<Option<State>>,
-    /// Held by the task that reads the log.
+    /// `None` until the log has been replayed.
+    pub(super) state: Mutex<Option<State>>,
+    /// Held while the log is replayed.
     reading: AsyncMutex<()>,
-    /// Held by the task that writes everything again.
-    writing: AsyncMutex<()>,
-    /// A group has changed that others may wait for.
+    /// Held while the log is compacted.
+    compacting: AsyncMutex<()>,
+    /// Wakes waiting `JoinGroup` and `SyncGroup` requests when a group changes.
     changed: Notify,
 }
 
 impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
-        let (reading, writing) = (AsyncMutex::default(), AsyncMutex::default());
-        Coordinator { log, partition, memory, state: Mutex::default(), reading, writing, changed: Notify::new() }
+        let (reading, compacting) = (AsyncMutex::default(), AsyncMutex::default());
+        Coordinator { log, partition, memory, state: Mutex::default(), reading, compacting, changed: Notify::new() }
     }
 
-    /// A member joins; returns once all others have, too.
-    pub async fn join(self: &Arc<Self>, name: &str, joining: &JoinRequest) -> Result<Joined, GroupError> {
-        joining.validate(&self.log.config)?;
-        let new_id = || format!("{:.64}-{:016x}", joining.client_id, random_u64().unwrap_or_default());
+    /// Handles `JoinGroup`. Returns once the join phase of the rebalance has ended.
+    pub async fn join(self: &Arc<Self>, name: &str, request: &JoinRequest) -> Result<Joined, GroupError> {
+        request.validate(&self.log.config)?;
+        let new_id = || format!("{:.64}-{:016x}", request.client_id, random_u64().unwrap_or_default());
         let joined = self.with(|state, now| {
             if !state.has_capacity(name, &[]) {
                 return Err(GroupError::TooManyMembers);
             }
             let group = state.group_or_new(name.to_owned());
-            group.look_at(now);
-            group.join(joining, &self.memory, new_id, now)
+            group.tick(now);
+            group.join(request, &self.memory, new_id, now)
         });
         let (member_id, before) = joined.await?;
         self.changed.notify_waiters();
-        if joining.member_id.is_empty() && before.is_none() {
-            // It has taken the place of a process before it, which the next coordinator is to fence, and not this one.
+        if request.member_id.is_empty() && before.is_none() {
+            // A static member replaced its previous instance. Persist that, or the next coordinator would fence the new
+            // instance instead of the old one.
             self.write_assignment(name).await?;
         }
-        let instance_id = joining.instance_id.as_deref();
+        let instance_id = request.instance_id.as_deref();
         self.wait_for(name, |group| group.joined(&member_id, instance_id, before)).await
     }
 
-    /// A member wants to know what it reads; the leader of the group says what everybody reads (`given`, by member id).
-    pub async fn share(
+    /// Handles `SyncGroup` and returns the member's assignment. The group leader passes all assignments in
+    /// `assignments`, by member id.
+    pub async fn sync_group(
         self: &Arc<Self>,
         name: &str,
         (member_id, instance_id, generation): (&str, Option<&str>, i32),
-        given: &HashMap<String, Vec<u8>>,
+        assignments: &HashMap<String, Vec<u8>>,
     ) -> Result<Vec<u8>, GroupError> {
         self.change(|state, now| {
             let group = state.group(name, now)?;
@@ -93,19 +96,19 @@ impl Coordinator {
             if group.is_joining() {
                 return Err(GroupError::Rebalancing);
             }
-            if !group.is_shared_by(member_id) {
-                group.awaits_partitions(member_id);
+            if !group.awaits_assignment_from(member_id) {
+                group.record_sync(member_id);
                 return Ok((Vec::new(), ()));
             }
-            group.check_assignment(given, &self.memory)?;
-            let assigned = Event::Assigned { group: name.to_owned(), assignment: group.assignment(Some(given)) };
+            group.check_assignment(assignments, &self.memory)?;
+            let assigned = Event::Assigned { group: name.to_owned(), assignment: group.assignment(Some(assignments)) };
             Ok((vec![assigned], ()))
         })
         .await?;
         self.wait_for(name, |group| group.partitions(member_id, instance_id, generation)).await
     }
 
-    /// A member is alive.
+    /// Handles `Heartbeat`.
     pub async fn heartbeat(
         self: &Arc<Self>,
         name: &str,
@@ -120,7 +123,8 @@ impl Coordinator {
         self.still_leads()
     }
 
-    /// Members go, each named by its id or its instance id. Says of each whether it was there.
+    /// Handles `LeaveGroup` for members identified by member id or instance id. Returns, for each, whether it was a
+    /// member.
     pub async fn leave(
         self: &Arc<Self>,
         name: &str,
@@ -133,85 +137,20 @@ impl Coordinator {
         let left: Vec<bool> = left.await?;
         self.changed.notify_waiters();
         if left.contains(&true) {
-            // The next coordinator is not to wait for those who have gone.
+            // Persist the change, so that the next coordinator does not wait for these members.
             self.write_assignment(name).await?;
         }
         Ok(left)
     }
 
-    /// Writes down who reads what, unless that is just being settled anew.
+    /// Appends the group's current assignment to the log, unless a rebalance is in progress.
     async fn write_assignment(self: &Arc<Self>, name: &str) -> Result<(), GroupError> {
         self.change(|state, now| {
-            let settled = state.group(name, now)?.settled_assignment();
-            let assigned = settled.map(|assignment| Event::Assigned { group: name.to_owned(), assignment });
+            let stable = state.group(name, now)?.stable_assignment();
+            let assigned = stable.map(|assignment| Event::Assigned { group: name.to_owned(), assignment });
             Ok((assigned.into_iter().collect(), ()))
         })
         .await
-    }
-
-    /// Stores positions, by partition id. `member`: who has read so far; nobody, if the group has no members.
-    pub async fn commit(
-        self: &Arc<Self>,
-        name: &str,
-        member: Option<(&str, Option<&str>, i32)>,
-        offsets: &[(u64, Committed)],
-    ) -> Result<(), GroupError> {
-        self.change(|state, now| {
-            match (member, state.group(name, now)) {
-                (Some((member_id, instance_id, generation)), Ok(group)) => {
-                    group.check(member_id, instance_id, generation, now)?;
-                }
-                (Some(_), Err(error)) => return Err(error),
-                (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
-                (None, _) => {}
-            }
-            if !state.has_capacity(name, offsets) {
-                return Err(GroupError::TooManyOffsets);
-            }
-            Ok((vec![Event::Committed { group: name.to_owned(), offsets: offsets.to_vec() }], ()))
-        })
-        .await
-    }
-
-    /// Forgets positions of a group that has no members, or none that reads these partitions (`is_unread`).
-    pub async fn forget(
-        self: &Arc<Self>,
-        name: &str,
-        partition_ids: &[u64],
-        is_unread: bool,
-    ) -> Result<(), GroupError> {
-        self.change(|state, now| match state.group(name, now) {
-            Err(_) => Err(GroupError::UnknownGroup),
-            Ok(group) if !group.has_no_members() && !is_unread => Err(GroupError::NotEmpty),
-            Ok(_) => {
-                tracing::info!(group = ?name, "deleting committed offsets at a client's request");
-                let offsets = partition_ids.iter().map(|id| (*id, Committed::NONE)).collect();
-                Ok((vec![Event::Committed { group: name.to_owned(), offsets }], ()))
-            }
-        })
-        .await
-    }
-
-    /// The positions of a group, by partition id.
-    pub async fn offsets(self: &Arc<Self>, name: &str) -> Result<HashMap<u64, Committed>, GroupError> {
-        let offsets = |state: &State| state.groups.get(name).map(|group| group.offsets.clone()).unwrap_or_default();
-        let (found, last) = self.with(|state, _| Ok((offsets(state), state.last.clone()))).await?;
-        self.settled(last).await?;
-        self.still_leads()?;
-        Ok(found)
-    }
-
-    /// How far the groups have read, or only one of them.
-    pub async fn positions(self: &Arc<Self>, only: Option<&str>) -> Result<Vec<Positions>, GroupError> {
-        let (found, last) = self.with(|state, now| Ok((state.positions(only, now), state.last.clone()))).await?;
-        self.settled(last).await?;
-        self.still_leads()?;
-        Ok(found)
-    }
-
-    /// The same as far as it is known without a look at the log; for people, not for decisions.
-    pub fn known_positions(&self) -> Vec<Positions> {
-        lock(&self.state).as_mut().map(|state| state.positions(None, Instant::now())).unwrap_or_default()
     }
 
     /// Returns the memory charged for the groups and their committed offsets.
@@ -219,11 +158,11 @@ impl Coordinator {
         lock(&self.state).as_ref().map_or(0, |state| state.bytes)
     }
 
-    /// The groups, with what they are for.
+    /// Handles `ListGroups`.
     pub async fn list(self: &Arc<Self>) -> Result<Vec<(String, Description)>, GroupError> {
         let list = |state: &mut State, now: Instant| {
             let known = state.groups.iter_mut().map(|(name, group)| {
-                group.look_at(now);
+                group.tick(now);
                 (name.clone(), group.describe())
             });
             Ok(known.collect())
@@ -231,7 +170,7 @@ impl Coordinator {
         self.with(list).await
     }
 
-    /// Describes a group.
+    /// Handles `DescribeGroups` for one group.
     pub async fn describe(self: &Arc<Self>, name: &str) -> Result<Description, GroupError> {
         self.with(|state, now| state.group(name, now).map(|group| group.describe())).await
     }
@@ -246,21 +185,21 @@ impl Coordinator {
         .await
     }
 
-    /// Reads what the log says, if that has not been done yet, and writes down which groups have lost their last member:
-    /// the next coordinator would wait for it. Those that have no positions either are forgotten.
-    /// Also drops the offsets of deleted partitions, and the whole state if another node has taken over.
-    pub async fn look_after(self: &Arc<Self>) -> Result<(), GroupError> {
+    /// Runs periodic maintenance. Replays the log if necessary, and records which groups have lost their last member so
+    /// that the next coordinator does not wait for it. Deletes empty groups without offsets and the offsets of deleted
+    /// partitions. Drops the whole state if another node has taken over.
+    pub async fn maintain(self: &Arc<Self>) -> Result<(), GroupError> {
         let left: Vec<String> = self
             .with(|state, now| {
-                // A partition with a higher id is one that this node has not heard of yet.
+                // An id above the number of applied commands belongs to a partition that this node has not seen yet.
                 let metadata = &self.log.metadata;
                 metadata.view(|known| {
                     state.retain_offsets(|id| id > known.commands || known.partition_by_id(id).is_some())
                 });
                 let all = state.groups.iter_mut();
                 let left = all.filter_map(|(name, group)| {
-                    group.look_at(now);
-                    (group.has_been_left() || group.is_unknown()).then(|| name.clone())
+                    group.tick(now);
+                    (group.has_unrecorded_departure() || group.is_unused()).then(|| name.clone())
                 });
                 Ok(left.collect())
             })
@@ -274,11 +213,11 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Looks at a group until there is something, and answers once that is committed.
+    /// Waits until `check` returns a result for the group and the state behind that result is committed.
     async fn wait_for<R>(
         self: &Arc<Self>,
         name: &str,
-        look: impl Fn(&Group) -> Option<Result<R, GroupError>>,
+        check: impl Fn(&Group) -> Option<Result<R, GroupError>>,
     ) -> Result<R, GroupError> {
         let stopping = self.log.shutdown.stopping();
         tokio::pin!(stopping);
@@ -288,32 +227,32 @@ impl Coordinator {
             let found = self.with(|state, now| {
                 let last = state.last.clone();
                 let group = state.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
-                let has_changed = group.look_at(now);
-                Ok((look(group), last, group.next_look(), has_changed))
+                let has_changed = group.tick(now);
+                Ok((check(group), last, group.next_deadline(), has_changed))
             });
-            let (found, last, next_look, has_changed) = found.await?;
+            let (found, last, next_deadline, has_changed) = found.await?;
             if has_changed {
                 self.changed.notify_waiters();
             }
             if let Some(found) = found {
-                self.settled(last).await?;
+                self.wait_committed(last).await?;
                 self.still_leads()?;
                 return found;
             }
-            let next_look = next_look.unwrap_or_else(|| Instant::now() + TRY_AGAIN);
+            let next_deadline = next_deadline.unwrap_or_else(|| Instant::now() + RETRY_DELAY);
             let has_moved = |chain: &Chain| matches!(chain.route(), Route::Node(_) | Route::Deleted).then_some(());
             tokio::select! {
                 () = changed => {}
-                // Its members look for the next coordinator then.
+                // Leadership has moved, so the members must find the new coordinator.
                 () = self.partition.wait_for(has_moved) => {}
-                () = tokio::time::sleep_until(next_look) => {}
+                () = tokio::time::sleep_until(next_deadline) => {}
                 () = &mut stopping => return Err(GroupError::NotCoordinator),
             }
         }
     }
 
-    /// Runs `step` on the state, once that is what the log says.
-    async fn with<R>(
+    /// Runs `step` on the state, after replaying the log if the state is missing or outdated.
+    pub(super) async fn with<R>(
         self: &Arc<Self>,
         step: impl FnOnce(&mut State, Instant) -> Result<R, GroupError>,
     ) -> Result<R, GroupError> {
@@ -327,9 +266,9 @@ impl Coordinator {
                 let before = state.segment;
                 if state.follow(open) {
                     if state.segment != before {
-                        self.begin_writing_again(open.base_offset);
+                        self.start_compaction(open.base_offset);
                     }
-                    // A refusal, too, is only for the one that leads to give: some of them end a client.
+                    // Only the current leader may return a group error, because clients treat some as fatal.
                     return step(state, Instant::now()).map_err(|error| self.still_leads().err().unwrap_or(error));
                 }
             }
@@ -337,13 +276,15 @@ impl Coordinator {
         }
     }
 
-    /// Appends the events that `step` asks for, and applies them; returns once they are committed. `step` may run again,
-    /// but not for ever: whoever asks would ask again meanwhile, and the two might be stored in the wrong order.
-    async fn change<R>(
+    /// Appends and applies the events that `step` returns, and waits until they are committed.
+    ///
+    /// A blocked append runs `step` again, but only until the write timeout. After that the client retries, and the
+    /// original request could be stored after the retry.
+    pub(super) async fn change<R>(
         self: &Arc<Self>,
         step: impl Fn(&mut State, Instant) -> Result<(Vec<Event>, R), GroupError>,
     ) -> Result<R, GroupError> {
-        let deadline = Instant::now() + Duration::from_millis(self.log.config.write_wait_ms);
+        let deadline = Instant::now() + Duration::from_millis(self.log.config.request_timeout_ms);
         let (result, last) = loop {
             let appended = self.with(|state, now| {
                 let (events, result) = step(state, now)?;
@@ -356,7 +297,7 @@ impl Coordinator {
             }
         };
         self.changed.notify_waiters();
-        self.settled(last).await?;
+        self.wait_committed(last).await?;
         Ok(result)
     }
 
@@ -364,14 +305,14 @@ impl Coordinator {
         if events.is_empty() {
             return Ok(());
         }
-        // Names, numbers and bytes always have a form in JSON.
+        // Serializing strings, numbers and bytes cannot fail.
         let encoded: Vec<Vec<u8>> = events.iter().map(|event| serde_json::to_vec(event).unwrap_or_default()).collect();
         let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
         let accepted = try_append(&self.log, &self.partition, &records, SplitPolicy::AllOrNone)?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
         if first != state.end || accepted.segment.spec().uid.number != state.segment {
-            // Somebody else writes here, or the segment is another one by now: the log has to be read again.
-            state.give_up();
+            // Another writer or a rollover got in between, so the log must be replayed.
+            state.invalidate();
             return Err(Blocked::OtherSegment);
         }
         (state.end, state.last) = (end, Some(Arc::new(accepted)));
@@ -383,35 +324,35 @@ impl Coordinator {
         match blocked {
             Blocked::Pool => self.log.store.pool_available().await,
             Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers => {
-                tokio::time::sleep(TRY_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 self.wait_writable().await?;
             }
-            Blocked::Elsewhere(_) | Blocked::Deleted | Blocked::Refused(_) => return Err(GroupError::NotCoordinator),
+            Blocked::Elsewhere(_) | Blocked::Deleted | Blocked::Rejected(_) => return Err(GroupError::NotCoordinator),
         }
         Ok(())
     }
 
     async fn wait_writable(&self) -> Result<(), GroupError> {
-        let limit = Duration::from_millis(self.log.config.write_wait_ms);
+        let limit = Duration::from_millis(self.log.config.request_timeout_ms);
         tokio::time::timeout(limit, self.partition.wait_writable()).await.map_err(|_| GroupError::NotCoordinator)
     }
 
-    /// Returns once everything up to the last append that an answer rests on is committed.
-    async fn settled(&self, last: Option<Arc<Accepted>>) -> Result<(), GroupError> {
+    /// Waits until the append `last`, and therefore every earlier one, is committed.
+    pub(super) async fn wait_committed(&self, last: Option<Arc<Accepted>>) -> Result<(), GroupError> {
         let Some(last) = last else { return Ok(()) };
-        if last.settled(&self.log, &self.partition).await.rejection.is_some() {
-            // It may be in the log, or not.
+        if last.outcome(&self.log, &self.partition).await.rejection.is_some() {
+            // The append may or may not be in the log.
             *lock(&self.state) = None;
             return Err(GroupError::NotCoordinator);
         }
         Ok(())
     }
 
-    fn still_leads(&self) -> Result<(), GroupError> {
+    pub(super) fn still_leads(&self) -> Result<(), GroupError> {
         if self.log.knows_tail(&self.partition) { Ok(()) } else { Err(GroupError::NotCoordinator) }
     }
 
-    /// Reads the state in the log, from its start to its end.
+    /// Rebuilds the state by replaying the whole log.
     async fn read_log(self: &Arc<Self>) -> Result<(), GroupError> {
         let _reading = self.reading.lock().await;
         self.wait_writable().await?;
@@ -434,10 +375,10 @@ impl Coordinator {
             let read = match read_anywhere(&self.log, &self.partition, limits).await {
                 Ok(read) => read,
                 Err(error) => {
-                    let behind = behind_damage(&self.log, &self.partition, &error, offset).await;
+                    let behind = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
                     let behind = behind.ok_or(GroupError::NotCoordinator)?;
-                    let (topic, from, to) = (&self.partition.name, offset.0, behind.0);
-                    tracing::error!(%topic, from, to, "damaged: groups may have lost their last positions, and go on from earlier ones");
+                    let (partition, from, to) = (&self.partition.name, offset.0, behind.0);
+                    tracing::error!(%partition, from, to, "skipped corrupt records in the group log; groups may resume from older offsets");
                     offset = behind;
                     continue;
                 }
@@ -449,28 +390,31 @@ impl Coordinator {
             for record in read.chunks.iter().filter_map(|chunk| Records::parse(chunk).ok()).flatten() {
                 match serde_json::from_slice(record) {
                     Ok(event) => state.apply(event, &self.memory, now),
-                    Err(error) => tracing::warn!(topic = %self.partition.name, %error, "not an event of a group"),
+                    Err(error) => {
+                        tracing::warn!(partition = %self.partition.name, %error, "failed to decode a group event")
+                    }
                 }
             }
             offset = read.next_offset;
         }
         *lock(&self.state) = Some(state);
-        // A leader that changes often never fills a segment, which is when this happens otherwise.
+        // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up.
         if bytes > SEGMENT_BYTES {
-            self.begin_writing_again(open.base_offset);
+            self.start_compaction(open.base_offset);
         }
         Ok(())
     }
 
-    fn begin_writing_again(self: &Arc<Self>, upto: Offset) {
-        let writing: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).write_again(upto));
-        tokio::spawn(writing);
+    fn start_compaction(self: &Arc<Self>, upto: Offset) {
+        let compacting: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).compact(upto));
+        tokio::spawn(compacting);
     }
 
-    /// Writes everything again that counts, group by group between new events, so that what stands before `upto` can go.
-    async fn write_again(self: Arc<Self>, upto: Offset) {
-        // Much state fills a segment by itself, and would have it all written once more, for ever.
-        let Ok(_writing) = self.writing.try_lock() else { return };
+    /// Compacts the log: appends each group's current state, interleaved with new events, and then trims the log before
+    /// `upto`.
+    async fn compact(self: Arc<Self>, upto: Offset) {
+        // A large state fills a segment by itself, and that rollover must not start another compaction.
+        let Ok(_compacting) = self.compacting.try_lock() else { return };
         let written = async {
             let names: Vec<String> = self.with(|state, _| Ok(state.groups.keys().cloned().collect())).await?;
             for name in &names {
@@ -478,11 +422,11 @@ impl Coordinator {
             }
             Ok::<(), GroupError>(())
         };
-        // Else the next segment brings another attempt.
+        // After a failure, the next rollover tries again.
         if written.await.is_ok() {
             let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
             if let Err(error) = self.log.metadata.propose(trim).await {
-                tracing::warn!(topic = %self.partition.name, %error, "the log of groups could not be trimmed");
+                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the group log");
             }
         }
     }

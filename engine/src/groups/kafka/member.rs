@@ -21,16 +21,16 @@ pub(super) struct Member {
     pub(super) rebalance: Duration,
     pub(super) protocols: Vec<(String, Vec<u8>)>,
     pub(super) partitions: Vec<u8>,
-    /// Last heard of.
+    /// Time of its last request.
     pub(super) seen: Instant,
-    /// It has joined, and waits for the others; or it waits to hear what it reads. Its heartbeats queue behind such a
-    /// request, so that it cannot fall silent meanwhile.
+    /// The member has a `JoinGroup` or `SyncGroup` request pending. Its heartbeats queue behind that request, so its
+    /// session must not expire meanwhile.
     pub(super) waits: bool,
     /// The deadline for its `SyncGroup` request in this generation. Heartbeats do not extend it.
     pub(super) sync_by: Option<Instant>,
     /// It joined at this coordinator. Otherwise it was loaded from the log, which has only the selected protocol.
     pub(super) has_joined_here: bool,
-    /// Its part of the budget for all members.
+    /// Its share of the member memory budget.
     pub(super) memory: Reservation,
 }
 

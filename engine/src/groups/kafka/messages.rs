@@ -1,4 +1,4 @@
-//! What members say to their group, what it tells them, and what it tells people.
+//! Requests and responses of the group coordinator, independent of their wire format.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,26 +9,25 @@ use crate::config::Config;
 /// Maximum length of a protocol type or name. A group keeps them after its members have left.
 const PROTOCOL_NAME_BYTES_MAX: usize = 255;
 
-/// A member that joins.
+/// A `JoinGroup` request.
 #[derive(Debug, Clone)]
 pub struct JoinRequest {
-    /// Its id, or nothing if it has none yet.
+    /// Empty if the member has no id yet.
     pub member_id: String,
-    /// By which it is known across restarts.
+    /// The `group.instance.id` of a static member, which survives restarts.
     pub instance_id: Option<String>,
-    /// What the client calls itself.
     pub client_id: String,
-    /// From where it connects, if that is known.
+    /// The client's address, if known.
     pub address: Option<IpAddr>,
-    /// Silent for so long, it is gone.
+    /// The session timeout: the member is evicted after this long without a request.
     pub session: Duration,
-    /// It may take so long to join again.
+    /// The rebalance timeout: how long the member may take to rejoin.
     pub rebalance: Duration,
-    /// What the group is for; `consumer` for consumers.
+    /// The kind of group, such as `consumer`.
     pub protocol_type: String,
-    /// Ways to share the partitions that it knows, the best first, each with what it says of itself.
+    /// The supported assignment protocols in order of preference, each with the member's metadata.
     pub protocols: Vec<(String, Vec<u8>)>,
-    /// A new member first gets an id, so that none is counted twice if the answer is lost.
+    /// A new member must first obtain an id, so that a lost response does not register it twice.
     pub needs_id: bool,
 }
 
@@ -44,47 +43,44 @@ impl JoinRequest {
     }
 }
 
-/// What a member is told once all have joined.
+/// A `JoinGroup` response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// Rises each time the partitions are shared out.
+    /// Increases with every rebalance.
     pub generation: i32,
-    /// The way to share them.
+    /// The selected assignment protocol.
     pub protocol: String,
-    /// Id of the member that does it.
+    /// Id of the member that computes the assignment.
     pub leader: String,
-    /// Id of the member that is told.
+    /// Id of the member that receives this response.
     pub member_id: String,
-    /// For the leader: all members, each with its instance id and what it says of itself.
+    /// The id, instance id and metadata of every member. Empty unless the recipient is the leader.
     pub members: Vec<(String, Option<String>, Vec<u8>)>,
 }
 
-/// A group for people.
+/// A group as `DescribeGroups` reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// In Kafka's words.
+    /// Kafka's name for the group state, such as `Stable`.
     pub state: &'static str,
-    /// What it is for.
+    /// The kind of group, such as `consumer`.
     pub protocol_type: String,
-    /// How the partitions are shared.
+    /// The selected assignment protocol.
     pub protocol: String,
-    /// Its members.
     pub members: Vec<MemberDescription>,
 }
 
-/// A member for people.
+/// A member as `DescribeGroups` reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberDescription {
-    /// Its id.
     pub id: String,
-    /// By which it is known across restarts.
+    /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
-    /// What the client calls itself.
     pub client_id: String,
-    /// From where it joined, if that is known.
+    /// The client's address, if known.
     pub address: Option<IpAddr>,
-    /// What it says of itself.
+    /// The member's metadata for the selected protocol.
     pub metadata: Vec<u8>,
-    /// What it reads.
+    /// The member's assignment, as encoded by the group leader.
     pub partitions: Vec<u8>,
 }

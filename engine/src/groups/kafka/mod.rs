@@ -1,17 +1,20 @@
-//! Groups of Kafka's consumers: who is a member, who reads which partition, and how far each has come.
+//! Kafka consumer groups: membership, partition assignment and committed offsets.
 //!
 //! ```text
-//! request ──▶ coordinator (of the internal partition that the group hashes to) ──▶ group: the rules for members
-//!                 │ every change that must last is an event in that partition's log
+//! request ──▶ coordinator (leader of the group's internal partition) ──▶ rebalance: the membership protocol
+//!                 │ each durable change is an event in that partition's log
 //!                 ▼
-//!              log::append ──▶ committed ──▶ the answer          whoever leads next reads the log: the same state
+//!              log::append ──▶ committed ──▶ response          the next leader replays the log
 //! ```
-//! Members that merely come, go and wait are kept in memory: after a change of the leader they say so again.
-//! `tla/Coordinator.tla` specifies what lasts.
+//! A rebalance in progress exists only in memory; after a leader change, the members join again. `tla/Coordinator.tla`
+//! specifies the durable state.
 
 mod coordinator;
+#[cfg(test)]
+mod golden;
 mod member;
 mod messages;
+mod offsets;
 mod rebalance;
 mod records;
 mod state;
@@ -31,11 +34,11 @@ use crate::log::Log;
 use crate::log::partition::{Partition, Route};
 use crate::memory::MemoryBudget;
 
-/// The topic in whose partitions the coordinators keep what must last. Some clients know it by this name.
+/// The internal topic that stores group state. Some clients rely on this name.
 pub const TOPIC: &str = "__consumer_offsets";
-/// Its partitions: so many nodes can be coordinators. Fixed, since a group would move if it changed.
+/// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
 const PARTITIONS: u32 = 16;
-/// Bytes of a segment: the log is written again, and trimmed, with each one.
+/// Segment size of the internal topic. The log is compacted after each rollover.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// Memory for the members of all groups that a node coordinates: subscriptions, assignments and pending member ids.
@@ -46,7 +49,7 @@ pub fn is_internal(name: &str) -> bool {
     split_partition(name).0 == TOPIC
 }
 
-/// How that topic is made.
+/// Returns the settings with which the internal topic is created.
 pub fn topic_settings() -> TopicSettings {
     TopicSettings {
         partitions: Some(PARTITIONS),
@@ -57,24 +60,24 @@ pub fn topic_settings() -> TopicSettings {
     }
 }
 
-/// Why a request of a member is refused. Clients act on each of them.
+/// The reason why a group request was rejected. Each variant maps to a Kafka error code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupError {
     /// Another node coordinates the group, or soon will.
     NotCoordinator,
-    /// The topic of the coordinators does not exist yet.
+    /// The internal topic does not exist yet.
     NoCoordinator,
-    /// There is no such member: it has to join anew.
+    /// The member id is unknown. The client must rejoin as a new member.
     UnknownMember,
-    /// The member acts on an assignment of before.
+    /// The request names a generation other than the current one.
     IllegalGeneration,
-    /// The members are being asked who reads what: join again.
+    /// A rebalance is in progress. The member must rejoin.
     Rebalancing,
-    /// The member gets this id, and is to join with it.
+    /// The member must repeat its `JoinGroup` request with this id.
     MemberIdRequired(String),
-    /// Another process has come with the same instance id.
+    /// Another process has joined with the same instance id.
     Fenced,
-    /// No way to share the partitions that all members know.
+    /// No assignment protocol is supported by all members.
     NoCommonProtocol,
     /// The group still has members.
     NotEmpty,
@@ -88,18 +91,17 @@ pub enum GroupError {
     InvalidSessionTimeout,
 }
 
-/// How far a group has read.
+/// A group's committed offsets, for lag reports.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Positions {
-    /// Its name.
     pub group: String,
-    /// How many members it has now.
+    /// Current number of members.
     pub members: usize,
-    /// Offsets of the next records, by partition id.
+    /// The next offset to read, by partition id.
     pub offsets: HashMap<u64, i64>,
 }
 
-/// The coordinators of the internal partitions, as far as this node has been asked for them.
+/// This node's coordinators, one per internal partition, created on first use.
 pub struct Coordinators {
     log: Arc<Log>,
     memory: Arc<MemoryBudget>,
@@ -107,29 +109,29 @@ pub struct Coordinators {
 }
 
 impl Coordinators {
-    /// None yet.
     pub fn new(log: Arc<Log>) -> Self {
         let memory = Arc::new(MemoryBudget::new(0, MEMBERS_BYTES_MAX));
         Coordinators { log, memory, by_partition_id: Mutex::default() }
     }
 
-    /// The internal partition that a group belongs to.
+    /// Returns the internal partition that a group hashes to.
     pub fn partition_of(&self, group: &str) -> Result<Arc<Partition>, GroupError> {
         let number = crc_fast::crc32_iscsi(group.as_bytes()) % PARTITIONS;
         self.log.partitions.get(&partition_name(TOPIC, number)).ok_or(GroupError::NoCoordinator)
     }
 
-    /// The coordinator of a group. If that is another node, its methods answer [`GroupError::NotCoordinator`].
+    /// Returns a group's coordinator. If another node leads the group's partition, its methods fail with
+    /// [`GroupError::NotCoordinator`].
     pub fn of(&self, group: &str) -> Result<Arc<Coordinator>, GroupError> {
         self.partition_of(group).map(|partition| self.for_partition(&partition))
     }
 
-    /// The internal partitions; none before the first group.
+    /// Returns the internal partitions. There are none until the first group is used.
     pub fn partitions(&self) -> Vec<Arc<Partition>> {
         (0..PARTITIONS).filter_map(|number| self.log.partitions.get(&partition_name(TOPIC, number))).collect()
     }
 
-    /// The coordinators that this node is.
+    /// Returns the coordinators of the internal partitions that this node leads.
     pub fn here(&self) -> Vec<Arc<Coordinator>> {
         let partitions = self.partitions().into_iter().filter(|partition| partition.is_led_here());
         partitions.map(|partition| self.for_partition(&partition)).collect()
@@ -145,27 +147,27 @@ impl Coordinators {
         self.memory.used_bytes()
     }
 
-    /// Looks after the groups that this node coordinates, until the broker stops.
+    /// Runs periodic maintenance on all coordinators until the broker stops.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
-            () = self.look_after_all() => {}
+            () = self.maintain_all() => {}
             () = self.log.shutdown.stopping() => {}
         }
     }
 
-    async fn look_after_all(&self) {
+    async fn maintain_all(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(self.log.config.monitor_check_ms)).await;
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
             for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);
-                // Else another node coordinates them by now, or the next look succeeds.
-                let _ = coordinator.look_after().await;
+                // After an error, either another node has taken over or the next pass retries.
+                let _ = coordinator.maintain().await;
             }
         }
     }
 
-    /// As [`Coordinators::of`], of the groups that hash to an internal partition.
+    /// Returns the coordinator of an internal partition. See [`Coordinators::of`].
     pub fn for_partition(&self, partition: &Arc<Partition>) -> Arc<Coordinator> {
         let new = || Arc::new(Coordinator::new(Arc::clone(&self.log), Arc::clone(partition), Arc::clone(&self.memory)));
         Arc::clone(lock(&self.by_partition_id).entry(partition.id).or_insert_with(new))

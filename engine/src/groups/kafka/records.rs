@@ -1,53 +1,45 @@
-//! What lasts of a group: events in the log of its internal partition. Each says how something is from then on, so the last
-//! one counts, and writing one again changes nothing.
+//! The durable state of groups, stored as events in their internal partition. Each event carries a new value rather
+//! than a delta, so the latest one wins and repeating one is harmless.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A change that must last.
+/// A durable change to a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Event {
-    /// Positions of a group.
+    /// Offsets were committed or deleted.
     Committed {
-        /// The group.
         group: String,
-        /// Partition ids with their positions.
+        /// Committed offsets by partition id.
         offsets: Vec<(u64, Committed)>,
     },
-    /// The members have their partitions, or there are none any more.
-    Assigned {
-        /// The group.
-        group: String,
-        /// Who reads what.
-        assignment: Assignment,
-    },
-    /// The group is deleted.
-    Deleted {
-        /// The group.
-        group: String,
-    },
+    /// A rebalance has completed, or the group has become empty.
+    Assigned { group: String, assignment: Assignment },
+    /// The group was deleted.
+    Deleted { group: String },
 }
 
-/// How far a group has read a partition.
+/// A group's committed offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The next offset to read; −1: the group has none any more.
+    /// The next offset to read, or −1 to delete the committed offset.
     pub offset: i64,
-    /// Whatever the client wants to have back with it.
-    pub note: String,
+    /// Opaque client metadata, returned with the offset.
+    #[serde(rename = "note")]
+    pub metadata: String,
 }
 
 impl Committed {
-    /// No position.
-    pub(super) const NONE: Committed = Committed { offset: -1, note: String::new() };
+    /// The tombstone that deletes a committed offset.
+    pub(super) const NONE: Committed = Committed { offset: -1, metadata: String::new() };
 
     pub(super) fn is_none(&self) -> bool {
         self.offset < 0
     }
 }
 
-/// The members of a group and what each reads.
+/// The members of a group generation and their assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Assignment {
     pub(super) generation: i32,
@@ -57,18 +49,18 @@ pub(super) struct Assignment {
     pub(super) members: Vec<Assigned>,
 }
 
-/// One member.
+/// One member of an [`Assignment`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Assigned {
     pub(super) id: String,
     pub(super) instance_id: Option<String>,
     pub(super) client_id: String,
-    /// From where it joined; older records do not tell.
+    /// The client's address. Missing in records from older versions.
     pub(super) address: Option<IpAddr>,
     pub(super) session_ms: u64,
     pub(super) rebalance_ms: u64,
-    /// What it said of itself when it joined.
+    /// The member's metadata for the selected protocol.
     pub(super) metadata: Vec<u8>,
-    /// What the group's leader has given it.
+    /// The member's assignment, as encoded by the group leader.
     pub(super) partitions: Vec<u8>,
 }

@@ -1,4 +1,4 @@
-//! What the log of an internal partition says of its groups.
+//! The in-memory state of an internal partition's groups, built by applying the events in its log.
 //!
 //! *Invariant:* requests never grow the groups and committed offsets of an internal partition beyond its share of
 //! `--group-state-bytes`. The budget is per internal partition so that it still holds when a node takes over from
@@ -22,13 +22,13 @@ const GROUP_BYTES: usize = 1536;
 /// Memory charged for a committed offset, not counting its metadata.
 const OFFSET_BYTES: usize = 128;
 
-/// The groups, up to an offset.
+/// The groups as of offset `end`.
 pub(super) struct State {
-    /// The segment that takes records while this is what the log says.
+    /// Number of the open segment for which this state is valid.
     pub(super) segment: u64,
-    /// Offset behind the last event.
+    /// The offset after the last applied event.
     pub(super) end: Offset,
-    /// The last append: once it is committed, everything is.
+    /// The latest append. Once it is committed, so is the whole state.
     pub(super) last: Option<Arc<Accepted>>,
     pub(super) groups: HashMap<String, Group>,
     /// Memory charged for the groups and their committed offsets.
@@ -37,7 +37,7 @@ pub(super) struct State {
 }
 
 fn offset_bytes(committed: &Committed) -> usize {
-    if committed.is_none() { 0 } else { OFFSET_BYTES + committed.note.len() }
+    if committed.is_none() { 0 } else { OFFSET_BYTES + committed.metadata.len() }
 }
 
 impl State {
@@ -78,11 +78,11 @@ impl State {
     /// Returns the event that deletes the group if it is unused, or else the one that records its current members.
     pub(super) fn membership_event(&mut self, name: &str, now: Instant) -> Option<Event> {
         let group = self.group(name, now).ok()?;
-        if group.is_unknown() {
+        if group.is_unused() {
             return Some(Event::Deleted { group: name.to_owned() });
         }
         // During a rebalance the last assignment is obsolete, and the next one will be written.
-        group.settled_assignment().map(|assignment| Event::Assigned { group: name.to_owned(), assignment })
+        group.stable_assignment().map(|assignment| Event::Assigned { group: name.to_owned(), assignment })
     }
 
     /// Returns the events that recreate a group.
@@ -93,7 +93,8 @@ impl State {
         [committed].into_iter().chain(self.membership_event(name, now)).collect()
     }
 
-    /// Does this still hold, now that `open` takes records? Only if the next segment begins where this ends.
+    /// Returns true if the state is valid for the open segment `open`. It carries over to the next segment only if that
+    /// starts exactly where the state ends.
     pub(super) fn follow(&mut self, open: Opened) -> bool {
         let follows = open.number == self.segment + 1 && open.base_offset == self.end && !open.after_loss;
         if follows {
@@ -102,9 +103,9 @@ impl State {
         self.segment == open.number
     }
 
-    /// It does not hold any more, for whatever comes next.
-    pub(super) fn give_up(&mut self) {
-        // Segments count from 1, and no log is so long.
+    /// Invalidates the state, so that the log is replayed before the next request.
+    pub(super) fn invalidate(&mut self) {
+        // No segment can match these values: numbers start at 1, and no log reaches this offset.
         (self.segment, self.end) = (0, Offset(u64::MAX));
     }
 
@@ -134,17 +135,17 @@ impl State {
     pub(super) fn positions(&mut self, only: Option<&str>, now: Instant) -> Vec<Positions> {
         let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
         let positions = asked.map(|(name, group)| {
-            group.look_at(now);
+            group.tick(now);
             let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.offset)).collect();
             Positions { group: name.clone(), members: group.describe().members.len(), offsets }
         });
         positions.collect()
     }
 
-    /// A group that there is, after a look at the clock.
+    /// Returns an existing group after applying its elapsed deadlines.
     pub(super) fn group(&mut self, name: &str, now: Instant) -> Result<&mut Group, GroupError> {
         let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
-        group.look_at(now);
+        group.tick(now);
         Ok(group)
     }
 }

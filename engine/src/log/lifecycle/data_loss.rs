@@ -1,9 +1,9 @@
-//! Sealed segments of which every copy has lost records.
+//! Detects and records data loss in sealed segments.
 //!
-//! In the page-cache tier a segment may be sealed before its records have reached any disk. If all machines that hold
-//! it lose their power then, the metadata know its end, and the files are short. Once every disk of its set has
-//! answered, or is lost as an operator says, and none holds the whole, waiting for the rest would be in vain: what is
-//! missing becomes a gap that readers skip, and is reported to the record.
+//! With page-cache durability, a segment can be sealed before its records reach any disk. If all its replicas then lose
+//! power, their files are shorter than the metadata says. Once every replica has responded or been declared dead, and
+//! none is complete, the missing records cannot come back. The loss is recorded in the metadata, and readers skip the
+//! gap.
 
 use std::io;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::log::partition::Partition;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::log::rpc::{call, declared_dead};
 
-/// Has the loss recorded if no copy of a sealed segment is whole. False: one is. An error: not every disk
-/// has answered.
-pub async fn record(log: &Arc<Log>, topic: &Partition, info: &SegmentInfo) -> io::Result<bool> {
+/// Records a loss if no replica of a sealed segment is complete. Returns false if one is complete, and an error if a
+/// replica that is not declared dead fails to respond.
+pub async fn record(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo) -> io::Result<bool> {
     let Phase::Sealed { count, .. } = info.phase else { return Ok(false) };
-    let uid = SegmentUid { partition_id: topic.id, number: info.number };
+    let uid = SegmentUid { partition_id: partition.id, number: info.number };
     let mut left = 0;
     for replica in &info.replicas {
         let ask = ReplicaRequest::Held {
-            spec: segment_spec(topic.id, &topic.config(), info).into(),
+            spec: segment_spec(partition.id, &partition.config(), info).into(),
             disk_id: replica.disk_id.clone(),
             count,
         };
@@ -46,9 +46,9 @@ pub async fn record(log: &Arc<Log>, topic: &Partition, info: &SegmentInfo) -> io
     let outcome = log.metadata.propose(command).await;
     // Stale: the replicas were deleted or moved since the repair was planned.
     if !matches!(outcome, Ok(Outcome::Stale)) {
-        tracing::error!(topic = %topic.name, segment = %uid, %from, %next, "acknowledged records are lost: no copy holds them");
+        tracing::error!(partition = %partition.name, segment = %uid, %from, %next, "acknowledged records are lost: no replica holds them");
     }
     outcome.map_err(io::Error::other)?;
-    log.in_step().await;
+    log.wait_reconciled().await;
     Ok(true)
 }

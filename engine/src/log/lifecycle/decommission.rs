@@ -1,7 +1,7 @@
-//! Removes a departing node from the replica sets of sealed segments once enough complete copies remain.
+//! Removes a departing node from the replica sets of sealed segments once enough complete replicas remain.
 //!
-//! The metadata do not tell a copy that is still being completed from a complete one, so each remaining node is first
-//! asked for the segment's last record. The remaining node with the lowest id does this.
+//! The metadata does not prove that a replica is complete, so the remaining replica with the lowest node id first reads
+//! the segment's last record from each of the others.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::log::Log;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-/// Segments in one round.
+/// Maximum number of segments per round.
 const SEGMENTS_MAX: usize = 256;
 
-/// A sealed segment that names a leaving node and need not.
+/// A planned change that removes departing nodes from a sealed segment's replica set.
 struct Departure {
     spec: SegmentSpec,
     count: u64,
@@ -29,59 +29,63 @@ struct Departure {
     to: Vec<Replica>,
 }
 
-/// Looks once at all segments. `whole`: those of which this node's own copy was found whole.
-pub async fn round(log: &Arc<Log>, whole: &HashSet<SegmentUid>) {
-    let departures = log.metadata.view(|state| plan(log, state, whole));
+/// Runs one pass over all segments. `complete` holds the segments whose local replica is verified as complete.
+pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>) {
+    let departures = log.metadata.view(|state| plan(log, state, complete));
     let mut short = HashSet::new();
     for Departure { spec, count, from, to } in departures {
-        // Asked once a round: a node that does not answer would hold up all the others.
+        // Skip a node for the rest of the round once it fails, or its timeouts would delay all other segments.
         if to.iter().any(|replica| short.contains(&replica.node_id)) {
             continue;
         }
         if let Some(node_id) = first_that_lacks(log, spec, count, &to).await {
-            tracing::debug!(segment = %spec.uid, "node {node_id} does not hold all of it yet, so no other may leave");
+            tracing::debug!(node = node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
             short.insert(node_id);
             continue;
         }
         let command = Command::SetReplicas { incarnation_id: log.metadata.incarnation_id(), uid: spec.uid, from, to };
         if let Err(error) = log.metadata.propose(command).await {
-            tracing::debug!(segment = %spec.uid, %error, "a leaving node is still named");
+            tracing::debug!(segment = %spec.uid, %error, "failed to remove a departing node from the replica set");
             return;
         }
     }
 }
 
-fn plan(log: &Log, state: &State, whole: &HashSet<SegmentUid>) -> Vec<Departure> {
+fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>) -> Vec<Departure> {
     if state.leaving.is_empty() {
         return Vec::new();
     }
-    let segments = state.topics.values().flat_map(|topic| topic.segments.iter().map(move |info| (topic, info)));
-    segments.filter_map(|(topic, info)| departure(log, state, topic, info, whole)).take(SEGMENTS_MAX).collect()
+    let segments =
+        state.partitions.values().flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)));
+    segments
+        .filter_map(|(partition, info)| departure(log, state, partition, info, complete))
+        .take(SEGMENTS_MAX)
+        .collect()
 }
 
 fn departure(
     log: &Log,
     state: &State,
-    topic: &PartitionInfo,
+    partition: &PartitionInfo,
     info: &SegmentInfo,
-    whole: &HashSet<SegmentUid>,
+    complete: &HashSet<SegmentUid>,
 ) -> Option<Departure> {
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let leaves = |replica: &Replica| state.leaving.contains(&replica.node_id);
     let to: Vec<Replica> = info.replicas.iter().filter(|one| state.exists(one) && !leaves(one)).cloned().collect();
     let me = log.config.node_id;
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
-    let spec = segment_spec(topic.id, &topic.config, info);
+    let spec = segment_spec(partition.id, &partition.config, info);
     let due = info.replicas.iter().any(leaves)
-        && to.len() >= state.wanted_copies(&topic.config)
+        && to.len() >= state.target_replicas(&partition.config)
         && asks
-        && whole.contains(&spec.uid);
+        && complete.contains(&spec.uid);
     due.then(|| Departure { spec, count, from: info.replicas.clone(), to })
 }
 
-/// The first of these nodes that is not known to hold the segment to its end.
+/// Returns the first of `nodes` that fails to confirm that it holds the segment's last record.
 async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: &[Replica]) -> Option<u64> {
-    if injected_bugs::is_on(Bug::LetGoUnasked) {
+    if injected_bugs::is_on(Bug::DecommissionUnchecked) {
         return None;
     }
     for replica in nodes.iter().filter(|replica| replica.node_id != log.config.node_id) {

@@ -1,9 +1,8 @@
-//! A disk that takes no records: topics that this node leads refuse them, with the reason, until it does.
+//! Rejects appends while the local disk is full or unwritable, and resumes them when it recovers.
 //!
-//! The segment whose write has failed is sealed, and the next one opened, once; nothing is written to that
-//! before a trial has shown that it can be. So writes that are refused change no metadata, however
-//! many there are. Where other nodes can store, the Raft leader gives them the topics meanwhile
-//! (`metadata/leader.rs`).
+//! A failed write causes one rollover. The new segment accepts nothing until a probe write succeeds, so rejected
+//! appends never change the metadata. Meanwhile, the Raft leader reassigns the partitions if other nodes can store
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,52 +13,53 @@ use walrus_store::Segment;
 use crate::log::Log;
 use crate::log::partition::{AppendState, Chain};
 
-/// How often it is looked whether a disk that takes nothing is to be tried again.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between checks of whether a probe write is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until the broker stops.
+/// Probes a blocked disk periodically until the broker stops.
 pub async fn run(log: Arc<Log>) {
     let stopping = log.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = &mut stopping => return,
         }
         try_again(&log).await;
     }
 }
 
-/// If the disk takes no records, and it is time for it, tries whether it does by now.
+/// Probes the disk if it is blocked and a probe is due, and resumes appends if the probe succeeds.
 pub async fn try_again(log: &Arc<Log>) {
-    if log.store.health().refusal().is_none() {
+    if log.store.health().write_error().is_none() {
         return;
     }
     let store = log.store.clone();
-    // A panic was printed; the next look tries again.
+    // A panic has already been logged, and the next check retries.
     if exec::spawn_blocking(move || store.try_again()).await.unwrap_or(false) {
-        tracing::info!("the disk takes records again");
+        tracing::info!("the disk accepts writes again");
         resume(log);
     }
 }
 
-/// In the change that lets a topic's records in, or stops them: if the disk takes none, nor does the topic.
-pub fn refuse_if_the_disk_does(log: &Log, chain: &mut Chain) {
-    let rejection = log.store.health().refusal();
+/// Makes the partition reject appends if the disk is blocked. Call this in the same chain update that opens or closes a
+/// segment.
+pub fn reject_if_disk_blocked(log: &Log, chain: &mut Chain) {
+    let rejection = log.store.health().write_error();
     chain.waits_for_disk = rejection.is_some();
     if let Some(error) = rejection {
-        chain.writing = AppendState::Refusing(error.into());
+        chain.writing = AppendState::Rejecting(error.into());
     }
 }
 
 fn resume(log: &Log) {
-    for topic in log.partitions.all() {
-        if !topic.chain().waits_for_disk {
+    for partition in log.partitions.all() {
+        if !partition.chain().waits_for_disk {
             continue;
         }
-        topic.change(|chain| {
-            if std::mem::take(&mut chain.waits_for_disk) && matches!(chain.writing, AppendState::Refusing(_)) {
-                // The segment that has failed takes nothing more; the next one is on its way.
+        partition.change(|chain| {
+            if std::mem::take(&mut chain.waits_for_disk) && matches!(chain.writing, AppendState::Rejecting(_)) {
+                // A failed segment stays closed, and its rollover is already in progress.
                 let is_open = chain.last().segment.as_ref().is_some_and(Segment::is_open);
                 chain.writing = if is_open { AppendState::Open } else { AppendState::RollingOver };
             }

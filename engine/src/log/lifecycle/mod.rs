@@ -1,10 +1,10 @@
-//! What happens to a topic's segments from the first record to the last, in the background.
+//! Background tasks that take a segment from opening to deletion.
 //!
 //! ```text
-//! metadata ──applied──▶ reconciler ─┬─▶ opens what this node leads, follows what others do
-//!                                   └─▶ recovery (a leader is lost) ──▶ SealAndOpen
+//! metadata ──applied──▶ reconciler ─┬─▶ opens segments as leader or follower
+//!                                   └─▶ recovery (the leader failed) ──▶ SealAndOpen
 //! full, old or failed ──▶ rollover ──▶ SealAndOpen
-//! sealed ──▶ repair (copies that are short, damaged or missing) ──▶ loss (none is whole)
+//! sealed ──▶ repair (incomplete, corrupt or missing replicas) ──▶ data_loss (no replica is complete)
 //!        └─▶ retention ──▶ removal
 //! ```
 

@@ -1,10 +1,9 @@
-//! From one segment to the next: because it is full, old, or failed.
+//! Seals the open segment and requests the next, because the segment is full, old or failed.
 //!
-//! The leader stops assigning, waits until what is in flight is committed, and proposes to close the
-//! segment there. From then on it neither assigns nor delivers in it, whatever it hears or does not
-//! hear: it repeats the identical proposal until its metadata show what became of it. What cannot
-//! be committed in time is left to a recovery. The [`crate::log::lifecycle::reconciler`] opens what comes next,
-//! here or on another node.
+//! The leader stops accepting appends, waits for the records in flight to commit, and proposes to seal the segment at
+//! that length. From then on it neither appends nor moves cursors in that segment, even if the proposal times out: it
+//! repeats the same proposal until the metadata shows the outcome. If the records do not commit in time, it requests a
+//! recovery instead. The [`crate::log::lifecycle::reconciler`] of the next leader opens the new segment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,45 +19,45 @@ use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::partition::{AppendState, Partition};
 
-/// Longest wait for what is in flight to be committed, before a recovery is asked for.
+/// Timeout for the records in flight to commit. After it, the leader requests a recovery.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause before a proposal is repeated.
-const REPEAT: Duration = Duration::from_millis(20);
-/// Segments in one command.
+/// Delay before a proposal is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Maximum number of segments per command.
 const LIST_MAX: usize = 1000;
 
-/// Starts the rollover of `segment`, unless it is under way or done. `failure` is what made the
-/// segment unusable, if anything did.
-pub fn start(log: &Arc<Log>, topic: &Arc<Partition>, segment: &Segment, failure: Option<&StoreError>) {
-    if !stop_assigning(log, topic, segment, failure) {
+/// Starts the rollover of `segment`, unless it has already started. `failure` is the error that made the segment
+/// unusable, if any.
+pub fn start(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment, failure: Option<&StoreError>) {
+    if !stop_assigning(log, partition, segment, failure) {
         return;
     }
     if let Some(error) = failure {
-        tracing::error!(topic = %topic.name, segment = segment.spec().uid.number, %error, "a segment failed and is being sealed");
+        tracing::error!(partition = %partition.name, segment = segment.spec().uid.number, %error, "a segment failed and is being sealed");
     }
-    let (log, topic, segment) = (Arc::clone(log), Arc::clone(topic), segment.clone());
+    let (log, partition, segment) = (Arc::clone(log), Arc::clone(partition), segment.clone());
     let failed = failure.is_some();
     tokio::spawn(async move {
         if failed {
-            // Most failures are of one segment, and the next one takes records at once.
+            // Most failures affect only one segment. Probe now, so that the next one can accept appends at once.
             disk_full::try_again(&log).await;
         }
-        match close(&log, &topic, &segment).await {
-            Ok(closing) => propose(&log, vec![(Arc::clone(&topic), closing)]).await,
+        match close(&log, &partition, &segment).await {
+            Ok(closing) => propose(&log, vec![(Arc::clone(&partition), closing)]).await,
             Err(at) => begin_seal(&log, vec![at]).await,
         }
     });
 }
 
-/// Closes the open segments of many topics that this node leads, with few commands; returns once the metadata show what
-/// became of them. The Raft leader chooses who leads next.
-pub async fn hand_over(log: &Arc<Log>, topics: Vec<Arc<Partition>>) {
+/// Rolls over many partitions with batched commands, and waits until the metadata shows the outcome. The Raft leader
+/// chooses the next leaders.
+pub async fn hand_over(log: &Arc<Log>, partitions: Vec<Arc<Partition>>) {
     let mut closings = JoinSet::new();
-    for topic in topics {
-        let open = topic.chain().last().segment.clone();
-        if let Some(segment) = open.filter(|segment| stop_assigning(log, &topic, segment, None)) {
+    for partition in partitions {
+        let open = partition.chain().last().segment.clone();
+        if let Some(segment) = open.filter(|segment| stop_assigning(log, &partition, segment, None)) {
             let log = Arc::clone(log);
-            closings.spawn(async move { close(&log, &topic, &segment).await.map(|closing| (topic, closing)) });
+            closings.spawn(async move { close(&log, &partition, &segment).await.map(|closing| (partition, closing)) });
         }
     }
     let (mut drained, mut stuck) = (Vec::new(), Vec::new());
@@ -66,7 +65,7 @@ pub async fn hand_over(log: &Arc<Log>, topics: Vec<Arc<Partition>>) {
         match closing {
             Ok(Ok(closing)) => drained.push(closing),
             Ok(Err(at)) => stuck.push(at),
-            // A task that panicked has said so.
+            // The panic has already been logged.
             Err(_) => {}
         }
     }
@@ -77,35 +76,36 @@ pub async fn hand_over(log: &Arc<Log>, topics: Vec<Arc<Partition>>) {
     begin_seal(log, stuck).await;
 }
 
-/// From now on the topic waits for its next segment. False: it does so already, or is led elsewhere.
-fn stop_assigning(log: &Log, topic: &Partition, segment: &Segment, failure: Option<&StoreError>) -> bool {
-    topic.change(|chain| {
+/// Stops accepting appends to `segment`. Returns false if the rollover has already started or another node leads.
+fn stop_assigning(log: &Log, partition: &Partition, segment: &Segment, failure: Option<&StoreError>) -> bool {
+    partition.change(|chain| {
         let mine = chain.last().number == segment.spec().uid.number && chain.is_led();
         if mine {
             chain.writing = AppendState::RollingOver;
             chain.waits_for_disk = false;
-            // Waiting for space could take for ever, so writers are told.
+            // Disk space may never become available, so reject appends instead of making them wait.
             if failure.is_some_and(StoreError::is_shortage) {
-                disk_full::refuse_if_the_disk_does(log, chain);
+                disk_full::reject_if_disk_blocked(log, chain);
             }
         }
         mine
     })
 }
 
-/// Waits for what is in flight, stops the cursors, and says how the segment is to be closed. `Err`:
-/// only a recovery can find out where it ends.
-async fn close(log: &Log, topic: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
+/// Drains the segment, freezes the cursors and returns the seal to propose. Fails if only a recovery can determine the
+/// segment's end.
+async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
     let led = log.led.get(segment.spec().uid);
-    // A disk that hangs now and then would hold up the next segment, too.
+    // Hand over leadership after a stall, because the same disk would probably stall the next segment too.
     let is_stuck = led.as_ref().is_some_and(|(_, leading)| leading.waiting(segment) >= Some(watchdog::STUCK_AFTER));
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
     #[cfg(feature = "sim")]
-    segment.took(walrus_common::sim::steps::Step::Close { count });
-    // Delivered from now on would be delivered twice. (Of several that close it the last one may come when the next is open.)
-    topic.change(|chain| chain.cursors_here &= chain.last().number != at.uid.number);
+    segment.trace_step(walrus_common::sim::steps::Step::Close { count });
+    // Records delivered after this point would be delivered twice. A late caller must not freeze the cursors of the
+    // next segment.
+    partition.change(|chain| chain.cursors_here &= chain.last().number != at.uid.number);
     Ok(Closing {
         segment: at,
         count,
@@ -113,19 +113,19 @@ async fn close(log: &Log, topic: &Partition, segment: &Segment) -> Result<Closin
         possible_loss: false,
         holders: None,
         next: Placement::default(),
-        cursors: topic.cursors().final_positions().await,
+        cursors: partition.cursors().final_positions().await,
         hands_over: is_stuck || log.shutdown.is_leaving(),
         ahead_ms: Some(segment.ahead_ms()),
-        short: led.map_or_else(Vec::new, |(_, leading)| leading.short_of(segment, count)),
+        incomplete: led.map_or_else(Vec::new, |(_, leading)| leading.short_of(segment, count)),
     })
 }
 
-/// The final count, once everything that was assigned is committed.
+/// Waits until all appended records are committed, and returns their number. Returns `None` if recovery is needed.
 async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
-    // Closed, so this is the final length, if everything up to it is committed.
+    // The segment is closed, so this no longer grows.
     let assigned = segment.next_index();
     if !segment.has_other_replicas() {
-        // Records that could not be written were never acknowledged, and no other node has them.
+        // Records whose write failed were never acknowledged, and no other replica has them.
         let _ = segment.wait_local_end(assigned).await;
         return Some(segment.local_end());
     }
@@ -139,8 +139,8 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
     }
 }
 
-/// Proposes the closings until the metadata show the segments closed, or being recovered; in smaller
-/// commands if they are too large for one.
+/// Proposes the seals until the metadata shows each segment as sealed or in recovery. Splits a command that is too
+/// large.
 async fn propose(log: &Log, mut closings: Vec<(Arc<Partition>, Closing)>) {
     let stopped = log.shutdown.stopped();
     tokio::pin!(stopped);
@@ -158,49 +158,49 @@ async fn propose(log: &Log, mut closings: Vec<(Arc<Partition>, Closing)>) {
         };
         match outcome {
             Ok(_) => {}
-            Err(error) if may_pass(&error) => tokio::time::sleep(REPEAT).await,
+            Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_DELAY).await,
             Err(MetadataError::TooLarge { .. }) if most > 1 => most /= 2,
-            // Rather deliver some records again than take no more.
+            // Drop the cursor positions: redelivering some records is better than blocking the partition.
             Err(MetadataError::TooLarge { .. }) if !closings[0].1.cursors.is_empty() => closings[0].1.cursors.clear(),
-            Err(error) => return refuse(&closings, &error.into()),
+            Err(error) => return reject(&closings, &error.into()),
         }
     }
 }
 
-fn refuse(closings: &[(Arc<Partition>, Closing)], rejection: &BrokerError) {
-    for (topic, _) in closings {
+fn reject(closings: &[(Arc<Partition>, Closing)], rejection: &BrokerError) {
+    for (partition, _) in closings {
         if rejection.kind != ErrorKind::NotReady {
-            tracing::error!(topic = %topic.name, error = %rejection, "the topic takes no more records");
+            tracing::error!(partition = %partition.name, error = %rejection, "failed to roll over; the partition rejects appends");
         }
-        topic.change(|chain| chain.writing = AppendState::Refusing(rejection.clone()));
+        partition.change(|chain| chain.writing = AppendState::Rejecting(rejection.clone()));
     }
 }
 
-/// Does this node's metadata show the segment open, at this epoch?
+/// Returns true if the local metadata shows the segment as open in this epoch.
 fn is_open(log: &Log, at: SegmentAt) -> bool {
     log.metadata.view(|state| {
-        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, topic)| {
-            let last = topic.last();
+        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, partition)| {
+            let last = partition.last();
             last.number == at.uid.number && last.epoch == at.epoch && last.phase == Phase::Open
         })
     })
 }
 
-/// Will the same proposal perhaps be taken later?
-fn may_pass(error: &MetadataError) -> bool {
+/// Returns true if the same proposal may succeed later.
+fn is_transient(error: &MetadataError) -> bool {
     matches!(
         error,
         MetadataError::NoLeader | MetadataError::Unknown | MetadataError::TooFewNodes { .. } | MetadataError::Full
     )
 }
 
-/// Has segments recovered, by whomever the Raft leader names: asks until the metadata show that it
-/// has happened.
+/// Requests recovery of the segments, and retries until the metadata shows that it has started. The Raft leader chooses
+/// the recoverer.
 pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
     let stopped = log.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
-        // A newer epoch is another recovery's business.
+        // A newer epoch means that a recovery has already started.
         segments.retain(|at| is_last(log, *at));
         let some: Vec<SegmentAt> = segments.iter().copied().take(LIST_MAX).collect();
         if some.is_empty() {
@@ -213,17 +213,17 @@ pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
         };
         match outcome {
             Ok(_) => {}
-            Err(error) if may_pass(&error) => tokio::time::sleep(REPEAT).await,
-            Err(error) => return tracing::error!(%error, "segments of an earlier run cannot be recovered"),
+            Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            Err(error) => return tracing::error!(%error, "failed to request segment recovery"),
         }
     }
 }
 
 fn is_last(log: &Log, at: SegmentAt) -> bool {
     log.metadata.view(|state| {
-        state
-            .partition_by_id(at.uid.partition_id)
-            .is_some_and(|(_, topic)| topic.last().number == at.uid.number && topic.last().epoch == at.epoch)
+        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, partition)| {
+            partition.last().number == at.uid.number && partition.last().epoch == at.epoch
+        })
     })
 }
 
@@ -234,17 +234,19 @@ mod tests {
     use super::*;
     use crate::node::test_nodes::{RECORDS, Running, eventually};
 
-    /// As when many writers hear at once that the disk is full.
+    /// This happens when many writers hit a full disk at once.
     #[test]
-    fn who_closes_a_segment_late_leaves_the_cursors_of_the_next_one_alone() {
+    fn a_late_close_does_not_freeze_the_cursors_of_the_next_segment() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
-        let topic = node.log().partitions.get("t").expect("is there");
-        let first = topic.chain().last().segment.clone().expect("is open");
+        let partition = node.log().partitions.get("t").expect("is there");
+        let first = partition.chain().last().segment.clone().expect("is open");
         (0..RECORDS).for_each(|_| node.client().put("t", b"a record").expect("is taken"));
-        eventually("the next one is led", || (topic.chain().last().number == 2 && topic.is_led_here()).then_some(()));
-        node.runtime.block_on(close(node.log(), &topic, &first)).expect("is closed");
-        assert!(topic.chain().cursors_here);
+        eventually("the next one is led", || {
+            (partition.chain().last().number == 2 && partition.is_led_here()).then_some(())
+        });
+        node.runtime.block_on(close(node.log(), &partition, &first)).expect("is closed");
+        assert!(partition.chain().cursors_here);
     }
 }

@@ -1,4 +1,4 @@
-//! Positions of groups of readers in a topic, as its leader keeps them between commits. [`crate::groups`] moves them.
+//! The in-memory cursors of a partition, which its leader holds between commits. [`crate::groups`] moves them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -15,72 +15,70 @@ use walrus_metadata::state::{CursorInfo, CursorMove, PartitionInfo};
 use super::read_ahead::ReadAhead;
 use crate::error::{BrokerError, ErrorKind};
 
-/// The group of a `GET` that names none.
+/// The group that `GET` uses by default.
 pub const SHARED_GROUP: &str = "shared";
-/// Age of an uncommitted move at which nothing more is delivered; also the time between commits.
+/// Interval between cursor commits. A cursor with an uncommitted move of this age stops delivering.
 pub const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
-/// Groups that a topic may have.
+/// Maximum number of cursors per partition.
 const GROUPS_MAX: usize = 10_000;
 
-/// All cursors of a topic, by group.
+/// All cursors of a partition, by group name.
 pub struct Cursors {
     groups: Mutex<HashMap<Arc<str>, Arc<Cursor>>>,
 }
 
 /// One group's cursor.
 ///
-/// *Invariant:* no task waits for records while it holds the position. The records may be on a node that does not
-/// answer, and the tasks that end the segment or commit positions need it meanwhile.
+/// *Invariant:* no task waits for records while it holds `position`. The records may be on an unreachable node, and
+/// rollovers and commits need the lock meanwhile.
 pub struct Cursor {
-    /// Name of the group.
     pub group: Arc<str>,
-    /// Held by the request that reads records for the group, and never taken while holding the position: one request
-    /// reads, the others find what it has read ahead.
+    /// Held while reading records for the group, so that concurrent requests share one read. Never acquire it while
+    /// holding `position`.
     pub reading: AsyncMutex<()>,
-    /// Where it is.
     pub position: AsyncMutex<Position>,
 }
 
-/// Where a cursor is, and what it has read ahead.
+/// A cursor's offset, commit status and read-ahead buffer.
 pub struct Position {
     /// The next offset to deliver.
     pub at: CursorInfo,
-    /// Oldest move that no commit holds.
+    /// Time of the oldest uncommitted move.
     pub uncommitted_since: Option<Instant>,
-    /// Oldest move that no commit, not even one under way, holds.
+    /// Time of the oldest move that is neither committed nor part of a commit in flight.
     pub unsent_since: Option<Instant>,
-    /// Records that follow.
+    /// Buffered records, starting at the cursor's offset.
     pub ahead: ReadAhead,
 }
 
 impl Position {
-    /// Nothing moved, nothing read ahead.
+    /// Creates a position without uncommitted moves or buffered records.
     pub fn at(at: CursorInfo) -> Self {
         Position { at, uncommitted_since: None, unsent_since: None, ahead: ReadAhead::default() }
     }
 
-    /// Starts again from what the metadata have ([`in_metadata`]), if that is of a newer generation.
+    /// Resets the position to the result of [`in_metadata`], if that has a newer generation.
     pub fn reload(&mut self, committed: Option<(CursorInfo, bool)>) {
         let Some((known, is_new)) = committed else { return };
         if known.generation <= self.at.generation {
             return;
         }
         if is_new {
-            // Groups were deleted, or this one was at the moment when it was used again: it goes on.
+            // A deletion raised the generation for new groups. This group is in use, so it keeps its offset.
             self.at.generation = known.generation;
         } else {
             *self = Position::at(known);
         }
     }
 
-    /// Takes the next record that was read ahead.
+    /// Takes the next buffered record and advances the offset.
     pub fn take_ahead(&mut self) -> Option<Bytes> {
         let record = self.ahead.take()?;
         self.at.offset += 1;
         Some(record)
     }
 
-    /// It has moved. Returns true if a commit is now due: no commit, not even one under way, holds an earlier move.
+    /// Records a move. Returns true if the caller must schedule a commit, because no earlier move is waiting for one.
     pub fn moved(&mut self) -> bool {
         let now = Instant::now();
         self.uncommitted_since.get_or_insert(now);
@@ -89,13 +87,14 @@ impl Position {
         due
     }
 
-    /// Its oldest uncommitted move is so old that nothing more may be delivered.
+    /// Returns true if delivery must pause because a move has been uncommitted for [`COMMIT_INTERVAL`].
     pub fn is_stale(&self) -> bool {
         self.uncommitted_since.is_some_and(|since| since.elapsed() >= COMMIT_INTERVAL)
     }
 }
 
-/// A group's cursor as the metadata have it, and whether the group is new to them. `None`: the topic is gone.
+/// Returns a group's cursor according to the metadata, and true if the group is not stored there yet. Returns `None` if
+/// the partition was deleted.
 pub fn in_metadata(metadata: &Metadata, partition_id: u64, group: &str) -> Option<(CursorInfo, bool)> {
     metadata.view(|state| {
         let (_, info) = state.partition_by_id(partition_id)?;
@@ -104,18 +103,18 @@ pub fn in_metadata(metadata: &Metadata, partition_id: u64, group: &str) -> Optio
 }
 
 impl Cursors {
-    /// The cursors as metadata has them.
+    /// Creates the cursors from their committed positions.
     pub fn new(committed: &BTreeMap<String, CursorInfo>) -> Self {
         let groups = committed.iter().map(|(group, at)| (group.as_str().into(), Cursor::new(group, *at))).collect();
         Cursors { groups: Mutex::new(groups) }
     }
 
-    /// The cursor of a group that has one.
+    /// Returns a group's cursor if it exists.
     pub fn find(&self, group: &str) -> Option<Arc<Cursor>> {
         lock(&self.groups).get(group).cloned()
     }
 
-    /// The cursor of a group; a new one stands at offset 0. The shared one is always let in.
+    /// Returns a group's cursor, creating it at offset 0 if needed. The shared cursor is exempt from [`GROUPS_MAX`].
     pub fn get(&self, metadata: &Metadata, partition_id: u64, group: &str) -> Result<Arc<Cursor>, BrokerError> {
         if let Some(cursor) = self.find(group) {
             return Ok(cursor);
@@ -124,7 +123,7 @@ impl Cursors {
         let mut groups = lock(&self.groups);
         if groups.len() >= GROUPS_MAX && group != SHARED_GROUP && !groups.contains_key(group) {
             let text = format!(
-                "a topic has at most {GROUPS_MAX} groups; delete some (GROUPS, DELETE-GROUP), or wait until unused \
+                "a partition can have at most {GROUPS_MAX} groups; delete some (GROUPS, DELETE-GROUP), or wait until unused \
                  ones expire (--group-retention-ms)"
             );
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
@@ -132,8 +131,8 @@ impl Cursors {
         Ok(Arc::clone(groups.entry(group.into()).or_insert_with(|| Cursor::new(group, at))))
     }
 
-    /// Forgets the cursor of a group that is new to the metadata, unless it has moved or is in use: a request that
-    /// found no record leaves nothing behind.
+    /// Drops a cursor that is not in the metadata, has not moved and is not in use. This way, a request that finds no
+    /// record leaves no state behind.
     pub fn forget_new(&self, metadata: &Metadata, partition_id: u64, group: &str) {
         if in_metadata(metadata, partition_id, group).is_some_and(|(_, is_new)| !is_new) {
             return;
@@ -148,7 +147,7 @@ impl Cursors {
         }
     }
 
-    /// Forgets the cursors of all groups that the metadata do not have, as [`Cursors::forget_new`].
+    /// Applies [`Cursors::forget_new`] to every group that is not in the metadata.
     pub fn forget_unused(&self, metadata: &Metadata, partition_id: u64) {
         let groups: Vec<Arc<str>> = lock(&self.groups).keys().map(Arc::clone).collect();
         let is_new = |info: &PartitionInfo, group: &str| !info.cursors.contains_key(group);
@@ -159,21 +158,21 @@ impl Cursors {
         new.iter().for_each(|group| self.forget_new(metadata, partition_id, group));
     }
 
-    /// When a group was last used, in milliseconds since 1970, as far as it is known here; 0 if it was not.
+    /// Returns a group's last use on this node in Unix milliseconds, or 0 if it is unknown.
     pub fn used_ms(&self, group: &str) -> u64 {
         self.find(group).map_or(0, |cursor| {
-            // It is in use now.
+            // A locked cursor is in use right now.
             cursor.position.try_lock().map_or_else(|_| now_ms(), |position| position.at.used_ms)
         })
     }
 
-    /// All of them, in no order.
+    /// Returns all cursors in arbitrary order.
     pub fn all(&self) -> Vec<Arc<Cursor>> {
         lock(&self.groups).values().cloned().collect()
     }
 
-    /// The positions that go into the metadata with the end of the segment: all that no commit is known to hold.
-    /// Nothing may be delivered any more when this is called, so that they are final.
+    /// Returns the uncommitted positions, to be committed with the seal of the segment. The caller must have stopped
+    /// deliveries, so that the positions are final.
     pub async fn final_positions(&self) -> Vec<CursorMove> {
         let mut moves = Vec::new();
         for cursor in self.all() {
@@ -186,10 +185,10 @@ impl Cursors {
         moves
     }
 
-    /// Gives back the memory of records that were read ahead.
+    /// Releases the read-ahead buffers.
     pub fn drop_read_ahead(&self) {
         for cursor in self.all() {
-            // A read may take long, and no commit may wait for it.
+            // Skip cursors that are in use, so that commits are never delayed.
             if let Ok(mut position) = cursor.position.try_lock() {
                 position.ahead = ReadAhead::default();
             }

@@ -1,4 +1,4 @@
-//! A topic on this node: its chain of segments, and which of them takes appends.
+//! A partition as this node sees it: its chain of segments, its leader, its cursors and its producer state.
 
 pub mod cursors;
 pub mod producer_budget;
@@ -24,79 +24,78 @@ use crate::error::BrokerError;
 /// One segment of the chain.
 #[derive(Clone)]
 pub struct SegmentEntry {
-    /// Position in the chain.
+    /// Sequence number within the partition.
     pub number: u64,
-    /// The newest epoch that this node's metadata show.
+    /// The latest epoch in the local metadata.
     pub epoch: u64,
     /// Offset of its first record.
     pub base_offset: Offset,
-    /// Its final number of records; `None` for the last one.
+    /// The final number of records, or `None` if the segment is not sealed.
     pub sealed_count: Option<u64>,
-    /// This node's copy, if it has one.
+    /// The local replica, if there is one.
     pub segment: Option<Segment>,
 }
 
 impl SegmentEntry {
-    /// First offset past the committed records that this node knows of.
+    /// Returns the offset after the last committed record that this node knows to be readable.
     pub fn end_offset(&self) -> Offset {
         let open_end = || self.segment.as_ref().map_or(0, Segment::readable_end);
         self.base_offset + self.sealed_count.unwrap_or_else(open_end)
     }
 }
 
-/// What an append meets.
+/// Determines how this node handles appends to a partition.
 #[derive(Debug, Clone)]
 pub enum AppendState {
-    /// This node leads, and the last segment takes it.
+    /// This node is the leader, and the last segment accepts appends.
     Open,
-    /// The next segment is being opened, or the last one recovered; wait.
+    /// A rollover or recovery is in progress. Appends wait.
     RollingOver,
-    /// That node leads: pass it on.
+    /// The node with this id is the leader. Appends are forwarded.
     Elsewhere(u64),
-    /// Refused until the cause is gone (a full disk).
-    Refusing(BrokerError),
-    /// The topic was deleted.
+    /// Appends are rejected with this error until its cause, such as a full disk, is resolved.
+    Rejecting(BrokerError),
+    /// The partition was deleted.
     Deleted,
 }
 
-/// The node that serves a topic now.
+/// The node that currently serves a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     /// This node.
     Here,
-    /// None yet; wait for a change.
+    /// No node at the moment. Wait for the chain to change.
     Wait,
     /// Another node.
     Node(u64),
-    /// None: the topic was deleted.
+    /// The partition was deleted.
     Deleted,
 }
 
-/// The chain as this node has it, in step with the metadata.
+/// A partition's segments and append state. The reconciler keeps them consistent with the metadata.
 pub struct Chain {
-    /// Never empty; all but the last are sealed. A link that begins past the end of the one before it
-    /// has a gap before it: records were lost there.
+    /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
     pub segments: VecDeque<SegmentEntry>,
-    /// First offset that retention has left.
+    /// The log start offset.
     pub first_offset: Offset,
-    /// What an append meets.
     pub writing: AppendState,
-    /// This node moves the topic's cursors. Not any more once their positions are on their way
-    /// into metadata together with the end of the segment.
+    /// This node may move the partition's cursors. Cleared when a rollover collects their final positions.
     pub cursors_here: bool,
-    /// This node's disk takes no records: so `writing` refuses them, until it does (`log/lifecycle/space.rs`).
+    /// `writing` rejects appends until the disk recovers. See [`crate::log::lifecycle::disk_full`].
     pub waits_for_disk: bool,
 }
 
 impl Chain {
-    /// The last link.
+    /// Returns the last segment, which is the only unsealed one.
     pub fn last(&self) -> &SegmentEntry {
-        // A chain is built with one segment and only loses those before the last.
+        // A chain starts with one segment, and the last one is never removed.
         &self.segments[self.segments.len() - 1]
     }
 
-    /// Where a reader gets who reads everything below `tail`, the first offset that is not committed. After a loss that is
-    /// less: the next record comes behind a gap ([`walrus_metadata::state::gaps`]), and nobody gets there before it does.
+    /// Returns the position of a consumer that has read every record below the high watermark `tail`.
+    ///
+    /// After a data loss this can be less than `tail`: the open segment starts after a gap
+    /// ([`walrus_metadata::state::gaps`]), which consumers cross only once it has a record.
     pub fn end_of_records(&self, tail: Offset) -> Offset {
         if tail > self.last().base_offset {
             return tail;
@@ -105,46 +104,46 @@ impl Chain {
         before.unwrap_or(self.first_offset).max(self.first_offset).min(tail)
     }
 
-    /// The last segment, for those who remember the one before.
+    /// Describes the start of the last segment, for validating state that was derived from the previous one.
     pub fn opened(&self) -> Opened {
         self.opened_at(self.segments.len() - 1)
     }
 
     fn opened_at(&self, index: usize) -> Opened {
-        let link = &self.segments[index];
+        let entry = &self.segments[index];
         let before = index.checked_sub(1).map(|before| self.segments[before].end_offset());
-        let after_loss = before.is_some_and(|end| end < link.base_offset);
-        Opened { number: link.number, base_offset: link.base_offset, after_loss }
+        let after_loss = before.is_some_and(|end| end < entry.base_offset);
+        Opened { number: entry.number, base_offset: entry.base_offset, after_loss }
     }
 
-    /// The link with the first record at or after `offset`, and that record's offset: what was lost is
-    /// skipped. For offsets at and past the tail it is the last link. `None`: retention has passed it.
+    /// Returns the segment and offset of the first record at or after `offset`, skipping gaps. Offsets at or past the
+    /// high watermark map to the last segment. Returns `None` before the log start offset.
     pub fn locate(&self, offset: Offset) -> Option<(&SegmentEntry, Offset)> {
         if offset < self.first_offset {
             return None;
         }
-        let next = self.segments.partition_point(|link| link.base_offset <= offset);
-        let over = next.checked_sub(1).map(|index| &self.segments[index]).filter(|link| {
-            let ended = link.sealed_count.is_some() && link.end_offset() <= offset;
+        let next = self.segments.partition_point(|entry| entry.base_offset <= offset);
+        let over = next.checked_sub(1).map(|index| &self.segments[index]).filter(|entry| {
+            let ended = entry.sealed_count.is_some() && entry.end_offset() <= offset;
             !ended || next == self.segments.len()
         });
-        let link = over.unwrap_or_else(|| &self.segments[next]);
-        Some((link, offset.max(link.base_offset)))
+        let entry = over.unwrap_or_else(|| &self.segments[next]);
+        Some((entry, offset.max(entry.base_offset)))
     }
 
-    /// Does this node take the topic's records, or would if its disk did?
+    /// Returns true if this node leads the partition, even if its disk currently blocks appends.
     pub fn is_led(&self) -> bool {
         match self.writing {
             AppendState::Open => true,
-            AppendState::Refusing(_) => self.waits_for_disk,
+            AppendState::Rejecting(_) => self.waits_for_disk,
             _ => false,
         }
     }
 
-    /// Who does the work now.
+    /// Returns the node that currently serves the partition.
     pub fn route(&self) -> Route {
         match self.writing {
-            AppendState::Open | AppendState::Refusing(_) => Route::Here,
+            AppendState::Open | AppendState::Rejecting(_) => Route::Here,
             AppendState::RollingOver => Route::Wait,
             AppendState::Elsewhere(node_id) => Route::Node(node_id),
             AppendState::Deleted => Route::Deleted,
@@ -152,28 +151,27 @@ impl Chain {
     }
 }
 
-/// A topic on this node. An idle one costs its chain and a few hundred bytes: no task, no timer.
+/// A partition on this node. An idle one costs its chain plus a few hundred bytes, and has no task or timer.
 pub struct Partition {
-    /// Id; a topic that is deleted and registered again has another one.
+    /// Unique id. A partition that is deleted and recreated gets a new one.
     pub id: u64,
-    /// Name.
     pub name: Arc<str>,
     config: RwLock<Arc<TopicConfig>>,
-    /// Of the topic, as in the settings: each `GET` asks for it, and takes no lock.
+    /// The topic's partition count, cached from `config` so that `GET` can read it without a lock.
     partitions: AtomicU32,
     cursors: RwLock<Arc<Cursors>>,
     producers: Mutex<Producers>,
-    /// Held by the task that reads in the log what `producers` has to hold.
-    pub learning: AsyncMutex<()>,
+    /// Held while `producers` is rebuilt from the log.
+    pub loading_producers: AsyncMutex<()>,
     chain: RwLock<Chain>,
     changed: Notify,
 }
 
 impl Partition {
-    /// A topic that metadata have, without any segment handle yet.
+    /// Creates a partition from its metadata, without opening any segment.
     pub fn new(name: &str, info: &PartitionInfo) -> Self {
         let first = &info.segments[0];
-        let link = SegmentEntry {
+        let entry = SegmentEntry {
             number: first.number,
             epoch: 0,
             base_offset: first.base_offset,
@@ -187,9 +185,9 @@ impl Partition {
             partitions: AtomicU32::new(info.config.partitions),
             cursors: RwLock::new(Arc::new(Cursors::new(&info.cursors))),
             producers: Mutex::default(),
-            learning: AsyncMutex::default(),
+            loading_producers: AsyncMutex::default(),
             chain: RwLock::new(Chain {
-                segments: VecDeque::from([link]),
+                segments: VecDeque::from([entry]),
                 first_offset: info.first_offset(),
                 writing: AppendState::RollingOver,
                 cursors_here: false,
@@ -199,12 +197,12 @@ impl Partition {
         }
     }
 
-    /// Its settings now.
+    /// Returns the current topic configuration.
     pub fn config(&self) -> Arc<TopicConfig> {
         Arc::clone(&lock::read(&self.config))
     }
 
-    /// Takes the settings that the metadata have.
+    /// Updates the topic configuration.
     pub fn configure(&self, config: &TopicConfig) {
         if *self.config() != *config {
             *lock::write(&self.config) = Arc::new(config.clone());
@@ -212,13 +210,13 @@ impl Partition {
         }
     }
 
-    /// Partitions of the topic to which this one belongs.
+    /// Returns the number of partitions in this partition's topic.
     pub fn partitions(&self) -> u32 {
         self.partitions.load(Ordering::Relaxed)
     }
 
-    /// The chain, for a short look. Never take it twice at a time, not even within one expression: a
-    /// writer that waits in between would make the second one wait for the first, for ever.
+    /// Locks the chain for reading. Hold the guard briefly, and never take two at once, even within one expression: a
+    /// writer that queues between them causes a deadlock.
     pub fn chain(&self) -> RwLockReadGuard<'_, Chain> {
         lock::read(&self.chain)
     }
@@ -230,11 +228,11 @@ impl Partition {
         result
     }
 
-    /// Waits until `check` finds something in the chain.
+    /// Waits until `check` returns `Some` for the chain.
     pub async fn wait_for<R>(&self, check: impl Fn(&Chain) -> Option<R>) -> R {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // Listening begins before the look, so that no change falls in between.
+            // Register before checking, so that no change is missed.
             changed.as_mut().enable();
             if let Some(found) = check(&self.chain()) {
                 return found;
@@ -243,22 +241,22 @@ impl Partition {
         }
     }
 
-    /// Waits until an append may be tried again, or for the refusal that it would meet.
+    /// Waits until no rollover or recovery is in progress. An append may still be rejected or forwarded afterwards.
     pub async fn wait_writable(&self) {
         self.wait_for(|chain| (!matches!(chain.writing, AppendState::RollingOver)).then_some(())).await;
     }
 
-    /// Does this node take the topic's records, or would if its disk did?
+    /// Returns true if this node leads the partition, even if its disk currently blocks appends.
     pub fn is_led_here(&self) -> bool {
         self.chain().is_led()
     }
 
-    /// Reader positions, which count while this node leads.
+    /// Returns the cursors. They are valid only while this node leads.
     pub fn cursors(&self) -> Arc<Cursors> {
         Arc::clone(&lock::read(&self.cursors))
     }
 
-    /// What this node remembers of producers that number their batches. Whoever appends such a batch holds it meanwhile.
+    /// Locks the state of idempotent producers. The lock is held during each idempotent append.
     pub fn producers(&self) -> MutexGuard<'_, Producers> {
         lock::lock(&self.producers)
     }
@@ -278,44 +276,44 @@ impl Partition {
         offset
     }
 
-    /// This node becomes the leader: the positions start from what metadata have.
+    /// Reloads the cursors from the metadata when this node becomes the leader.
     pub fn take_cursors(&self, info: &PartitionInfo) {
         *lock::write(&self.cursors) = Arc::new(Cursors::new(&info.cursors));
     }
 
-    /// The last segment as metadata names it, for compare-and-set.
+    /// Returns the id and epoch of the last segment, for conditional metadata commands.
     pub fn last_at(&self) -> SegmentAt {
         self.route_and_last().1
     }
 
-    /// The last segment.
+    /// Returns the id of the last segment.
     pub fn segment_uid(&self) -> SegmentUid {
         self.last_at().uid
     }
 
-    /// The node that serves the topic now, and the last segment.
+    /// Returns the current route and the last segment as one consistent snapshot.
     pub fn route_and_last(&self) -> (Route, SegmentAt) {
-        self.look_at(&self.chain())
+        self.route_and_last_of(&self.chain())
     }
 
-    /// Completes once [`Partition::route_and_last`] is something else than `seen`, also if it is already.
+    /// Waits until [`Partition::route_and_last`] differs from `seen`.
     pub async fn changed_since(&self, seen: (Route, SegmentAt)) {
-        self.wait_for(|chain| (self.look_at(chain) != seen).then_some(())).await;
+        self.wait_for(|chain| (self.route_and_last_of(chain) != seen).then_some(())).await;
     }
 
-    fn look_at(&self, chain: &Chain) -> (Route, SegmentAt) {
+    fn route_and_last_of(&self, chain: &Chain) -> (Route, SegmentAt) {
         let last = chain.last();
         let at = SegmentAt { uid: SegmentUid { partition_id: self.id, number: last.number }, epoch: last.epoch };
         (chain.route(), at)
     }
 
-    /// First offset that is kept, and the first that is not committed yet, as far as this node knows.
+    /// Returns the log start offset and the end of the committed records that are readable on this node.
     pub fn bounds(&self) -> (Offset, Offset) {
         let chain = self.chain();
         (chain.first_offset, chain.last().end_offset())
     }
 
-    /// The same, but the second one counts what is acknowledged although this node's own disk does not have it yet.
+    /// Like [`Partition::bounds`], but includes committed records that the local replica has not stored yet.
     pub fn acknowledged_bounds(&self) -> (Offset, Offset) {
         let chain = self.chain();
         let last = chain.last();
@@ -323,20 +321,20 @@ impl Partition {
         (chain.first_offset, last.end_offset().max(last.base_offset + committed))
     }
 
-    /// First offset that is not committed yet, as far as this node knows.
+    /// Returns the end of the committed records that are readable on this node.
     pub fn tail(&self) -> Offset {
         self.chain().last().end_offset()
     }
 
-    /// The last segment, if this node leads it.
+    /// Returns the last segment if this node leads it.
     pub fn led_segment(&self) -> Option<Segment> {
         let chain = self.chain();
         chain.last().segment.clone().filter(|_| chain.is_led())
     }
 
-    /// This node's copy of a segment of the chain.
+    /// Returns the local replica of the segment with this number.
     pub fn segment(&self, number: u64) -> Option<Segment> {
-        self.chain().segments.iter().find(|link| link.number == number)?.segment.clone()
+        self.chain().segments.iter().find(|entry| entry.number == number)?.segment.clone()
     }
 
     fn chain_mut(&self) -> RwLockWriteGuard<'_, Chain> {
@@ -353,7 +351,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Topic 1 with an open segment that no node leads yet.
+    /// Returns a partition with id 1 and one open segment, which no node has started to lead.
     pub fn partition_named(name: &str) -> Arc<Partition> {
         let config = TopicConfig {
             partitions: 1,
@@ -378,7 +376,7 @@ pub(crate) mod tests {
             phase: Phase::Open,
             opened_at_ms: 0,
             ahead_ms: None,
-            short: Vec::new(),
+            incomplete: Vec::new(),
         };
         let info = PartitionInfo {
             id: 1,
@@ -396,10 +394,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn behind_a_loss_the_records_end_where_a_reader_can_come() {
-        let topic = partition_named("t");
+    fn after_a_loss_the_end_of_records_is_reachable_by_consumers() {
+        let partition = partition_named("t");
         let end = || {
-            let chain = topic.chain();
+            let chain = partition.chain();
             chain.end_of_records(chain.last().end_offset())
         };
         assert_eq!(end(), Offset(0));
@@ -410,13 +408,13 @@ pub(crate) mod tests {
             sealed_count,
             segment: None,
         };
-        topic.change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
+        partition.change(|chain| chain.segments = VecDeque::from([next(1, 0, Some(500)), next(2, 500, None)]));
         assert_eq!(end(), Offset(500));
-        topic.change(|chain| chain.segments[1] = next(2, 1 << 31, None));
-        assert_eq!(end(), Offset(500), "nobody would ever be at the tail");
-        topic.change(|chain| drop(chain.segments.pop_front()));
+        partition.change(|chain| chain.segments[1] = next(2, 1 << 31, None));
+        assert_eq!(end(), Offset(500), "no consumer can cross the gap yet");
+        partition.change(|chain| drop(chain.segments.pop_front()));
         assert_eq!(end(), Offset(0), "everything is lost");
-        topic.change(|chain| chain.segments[0].sealed_count = Some(7));
+        partition.change(|chain| chain.segments[0].sealed_count = Some(7));
         assert_eq!(end(), Offset((1 << 31) + 7));
     }
 }

@@ -1,4 +1,4 @@
-//! The memory budget that the [producer tables](crate::log::partition::producer_state) of all partitions on a node share.
+//! The memory budget shared by the [producer tables](super::producer_state) of all partitions on a node.
 //!
 //! *Invariant:* when [`ProducerBudget::charge`] returns, the producers charged so far fit the budget.
 //!
@@ -38,9 +38,9 @@ impl ProducerBudget {
 
     /// Accounts for producers that were added to a table, and evicts if needed. The caller must not hold a table's
     /// lock.
-    pub fn charge(&self, added: usize, topics: &PartitionRegistry) {
+    pub fn charge(&self, added: usize, partitions: &PartitionRegistry) {
         if added > 0 && self.charged.fetch_add(added, Ordering::Relaxed) + added > self.producers_max {
-            self.evict(topics);
+            self.evict(partitions);
         }
     }
 
@@ -50,18 +50,18 @@ impl ProducerBudget {
     }
 
     #[cold]
-    fn evict(&self, topics: &PartitionRegistry) {
+    fn evict(&self, partitions: &PartitionRegistry) {
         let _evicting = lock(&self.evicting);
         let charged = self.charged.load(Ordering::Relaxed);
         if charged <= self.producers_max {
             return;
         }
-        let topics = topics.all();
+        let partitions = partitions.all();
         let mut used = Vec::with_capacity(charged);
-        topics.iter().for_each(|topic| used.extend(topic.producers().last_used()));
+        partitions.iter().for_each(|partition| used.extend(partition.producers().last_used()));
         if let Some(last_evicted) = used.len().checked_sub(self.producers_max / 4 * 3 + 1) {
             let (cutoff, now) = (*used.select_nth_unstable(last_evicted).1, Instant::now());
-            topics.iter().for_each(|topic| topic.producers().evict(cutoff));
+            partitions.iter().for_each(|partition| partition.producers().evict(cutoff));
             let recent = used.iter().filter(|used| **used <= cutoff && now < **used + RETRY_WINDOW);
             self.evicted.fetch_add(recent.count() as u64, Ordering::Relaxed);
         }
@@ -71,12 +71,13 @@ impl ProducerBudget {
             release_free_pages();
         }
         // Producers added during the scan may be counted twice, but are never missed.
-        self.charged.fetch_add(topics.iter().map(|topic| topic.producers().count()).sum(), Ordering::Relaxed);
+        self.charged
+            .fetch_add(partitions.iter().map(|partition| partition.producers().count()).sum(), Ordering::Relaxed);
         self.charged.fetch_sub(charged, Ordering::Relaxed);
     }
 }
 
 /// Returns the memory that the producer tables of all partitions use.
-pub fn used_bytes(topics: &PartitionRegistry) -> usize {
-    topics.all().iter().map(|topic| topic.producers().count()).sum::<usize>() * PRODUCER_BYTES
+pub fn used_bytes(partitions: &PartitionRegistry) -> usize {
+    partitions.all().iter().map(|partition| partition.producers().count()).sum::<usize>() * PRODUCER_BYTES
 }

@@ -1,4 +1,4 @@
-//! Records that a cursor has read ahead, within a budget of all cursors.
+//! A cursor's read-ahead buffer, charged to a budget that all cursors share.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,27 +7,26 @@ use bytes::{Buf, Bytes};
 
 use crate::memory::{MemoryBudget, Reservation};
 
-/// Records from a cursor's position on.
+/// Buffered records, starting at a cursor's offset.
 #[derive(Default)]
 pub struct ReadAhead {
     /// Each record is `[u32 LE length][bytes]`; no piece is empty.
     pieces: VecDeque<Bytes>,
-    /// What it counts for.
+    /// The buffer's share of the budget.
     memory: Option<Reservation>,
 }
 
 impl ReadAhead {
-    /// Not counted yet.
+    /// Creates a buffer that is not charged to the budget until [`ReadAhead::keep`].
     pub fn new(chunks: Vec<Bytes>) -> Self {
         ReadAhead { pieces: chunks.into(), memory: None }
     }
 
-    /// Nothing is there.
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// Bytes of the next record.
+    /// Returns the size of the next record in bytes, or 0 if the buffer is empty.
     pub fn next_bytes(&self) -> usize {
         self.pieces.front().map_or(0, |piece| piece.as_ref().get_u32_le() as usize)
     }
@@ -46,7 +45,7 @@ impl ReadAhead {
         Some(record)
     }
 
-    /// Keeps what is left for the next time, if there is memory for it.
+    /// Charges the remaining records to the budget, or drops them if they do not fit.
     pub fn keep(&mut self, memory: &Arc<MemoryBudget>) {
         if !self.is_empty() {
             let bytes = self.pieces.iter().map(Bytes::len).sum();
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_kept_that_there_is_no_memory_for() {
+    fn records_that_exceed_the_budget_are_dropped() {
         let memory = Arc::new(MemoryBudget::new(0, 15));
         let two = || ReadAhead::new(vec![Bytes::from_static(b"\x01\0\0\0a\x01\0\0\0b")]);
         let (mut first, mut second) = (two(), two());
@@ -72,6 +71,6 @@ mod tests {
         assert!(second.is_empty());
         assert_eq!((first.next_bytes(), first.take().as_deref()), (1, Some(&b"a"[..])));
         assert_eq!((memory.used_bytes(), first.take().as_deref()), (10, Some(&b"b"[..])));
-        assert_eq!(memory.used_bytes(), 0, "what is taken is counted no more");
+        assert_eq!(memory.used_bytes(), 0, "an empty buffer releases its memory");
     }
 }

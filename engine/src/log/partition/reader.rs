@@ -1,4 +1,4 @@
-//! Reading by offset, across segments, up to the committed tail.
+//! Reads records by offset from local replicas, across segments and up to the high watermark.
 
 use std::io;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use super::{Chain, Partition, Route, SegmentEntry};
 use crate::error::{BrokerError, ErrorKind};
 use crate::memory::decompression::{DecoderPermit, Decoders};
 
-/// Segments that one read goes through. Opening many small ones takes longer than filling the next, and a reader whose
-/// topic has gone on meanwhile begins anew, for ever.
+/// Maximum number of segments per read. Opening many small segments can take longer than filling a new one, and a read
+/// that restarts after each rollover would then never finish.
 const SEGMENTS_MAX: usize = 16;
-/// How long a reader waits until this node's disk has what other copies have.
-const LAGGING_MAX: Duration = Duration::from_secs(1);
+/// Timeout for the leader's disk to store records that the followers have already committed.
+const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of reads from this node's disk whose results have not been handed to their callers yet.
 const READS_MAX: usize = 64;
 
@@ -38,85 +38,84 @@ impl Default for ReadBudget {
     }
 }
 
-/// Consecutive records in the form that was asked for.
+/// Consecutive records in the requested format.
 #[derive(Debug, Default)]
 pub struct Read {
-    /// Offset after the last of them. If there are none: the offset asked for, or the tail if only lost
-    /// records lie between the two.
+    /// The offset after the last record. For an empty read, this is the requested offset, or the high watermark if only
+    /// lost records lie in between.
     pub next_offset: Offset,
-    /// How many. Record batches of Kafka are whole, and the first one may begin before the offset asked for.
+    /// Number of records. Kafka batches are returned whole, so the first may start before the requested offset.
     pub count: u64,
-    /// The records.
+    /// The encoded records.
     pub chunks: Vec<Bytes>,
 }
 
 impl Read {
-    /// Offset of the first of them: past the one asked for if records were lost there.
+    /// Returns the offset of the first record, which is past the requested offset if records were lost there.
     pub fn first_offset(&self) -> Offset {
         self.next_offset - self.count
     }
 
-    /// Bytes in all chunks.
+    /// Returns the total size of the chunks.
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
     }
 }
 
-/// Why nothing was read here.
+/// The reason why a local read failed.
 #[derive(Debug)]
 pub enum ReadError {
-    /// This node does not know whether there is a record, or has no sound copy of it: another one
-    /// is to be asked. `sealed`: any that has a copy; else the one that leads.
+    /// This node has no intact replica, or cannot tell whether the record exists. Another node must serve the read.
     Elsewhere {
         /// Number of the segment.
         number: u64,
-        /// It is sealed.
+        /// If true, any replica can serve the read. Otherwise only the leader can.
         sealed: bool,
-        /// The refusal if no other node can be asked.
+        /// The error to return if no other node is available.
         rejection: BrokerError,
     },
-    /// The offset lies past the tail as this node, which leads, knows it.
+    /// This node is the leader, and the offset is past its high watermark.
     PastTail(BrokerError),
-    /// The records are larger than the reply may be, and are on another node or have to be decompressed.
+    /// The records exceed the response size limit, and would have to be fetched from another node or decompressed.
     TooLarge {
-        /// Bytes of the records.
+        /// Size of the records.
         bytes: usize,
     },
-    /// Refused; another node would say the same.
-    Refused(BrokerError),
+    /// The read was rejected, and trying another node would not help.
+    Rejected(BrokerError),
 }
 
 impl From<ReadError> for BrokerError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Elsewhere { rejection, .. } | ReadError::PastTail(rejection) | ReadError::Refused(rejection) => {
-                rejection
-            }
+            ReadError::Elsewhere { rejection, .. }
+            | ReadError::PastTail(rejection)
+            | ReadError::Rejected(rejection) => rejection,
             ReadError::TooLarge { bytes } => {
-                BrokerError::new(ErrorKind::Overloaded, format!("there is no room for a reply of {bytes} bytes"))
+                BrokerError::new(ErrorKind::Overloaded, format!("not enough memory for a response of {bytes} bytes"))
             }
         }
     }
 }
 
-/// Reads on a thread that may block, since the disk may be involved.
-pub async fn read(budget: &ReadBudget, topic: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
+/// Reads from the local replicas. Disk I/O runs on the blocking thread pool.
+pub async fn read(budget: &ReadBudget, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
     let offset = limits.offset;
-    wait_for_own_copy(topic, offset).await?;
-    // At the tail there is nothing to read, and it is where most readers are.
-    let (link, next_offset) = locate(&topic.chain(), offset)?;
-    if link.end_offset() == next_offset {
+    wait_for_local_replica(partition, offset).await?;
+    // Fast path: most consumers are at the high watermark, where there is nothing to read.
+    let (entry, next_offset) = locate(&partition.chain(), offset)?;
+    if entry.end_offset() == next_offset {
         return Ok(Read { next_offset, ..Read::default() });
     }
     // The semaphore is never closed.
     let mut slot = budget.reads.acquire().await.ok();
     let mut permit = DecoderPermit::default();
     loop {
-        let topic = Arc::clone(topic);
-        let attempt = exec::spawn_blocking(move || (read_blocking(&topic, limits, permit.decoder()), permit)).await;
+        let partition = Arc::clone(partition);
+        let attempt = exec::spawn_blocking(move || (read_blocking(&partition, limits, permit.decoder()), permit)).await;
         let read;
-        (read, permit) =
-            attempt.map_err(|_| ReadError::Refused(BrokerError::new(ErrorKind::Internal, "a read was given up")))?;
+        (read, permit) = attempt
+            .map_err(|_| ReadError::Rejected(BrokerError::new(ErrorKind::Internal, "the read was cancelled")))?;
         if read.is_ok() || !permit.needs_upgrade() {
             return read;
         }
@@ -126,24 +125,24 @@ pub async fn read(budget: &ReadBudget, topic: &Arc<Partition>, limits: Limits) -
     }
 }
 
-/// Other copies can have a record before this node, which leads, has it on its own disk. It is acknowledged then, so a
-/// reader must not hear that there is nothing: it waits for this copy.
-async fn wait_for_own_copy(topic: &Partition, offset: Offset) -> Result<(), ReadError> {
-    let Some((segment, committed)) = lagging(&topic.chain(), offset) else { return Ok(()) };
-    let _ = tokio::time::timeout(LAGGING_MAX, segment.readable(committed - 1)).await;
-    if segment.readable_end() >= committed || lagging(&topic.chain(), offset).is_none() {
+/// Waits until the leader's replica has stored the committed records at `offset`. Followers can commit a record before
+/// the leader has written it, and a consumer must not get an empty result for an acknowledged record.
+async fn wait_for_local_replica(partition: &Partition, offset: Offset) -> Result<(), ReadError> {
+    let Some((segment, committed)) = lagging(&partition.chain(), offset) else { return Ok(()) };
+    let _ = tokio::time::timeout(LOCAL_WRITE_TIMEOUT, segment.readable(committed - 1)).await;
+    if segment.readable_end() >= committed || lagging(&partition.chain(), offset).is_none() {
         return Ok(());
     }
-    let text = "this node's disk does not have the record yet that others have stored; try again";
+    let text = "the record is committed but not yet on this node's disk; try again";
     let rejection = BrokerError::new(ErrorKind::NotReady, text);
-    if topic.chain().route() == Route::Here {
-        return Err(ReadError::Refused(rejection));
+    if partition.chain().route() == Route::Here {
+        return Err(ReadError::Rejected(rejection));
     }
     Err(ReadError::Elsewhere { number: segment.spec().uid.number, sealed: false, rejection })
 }
 
-/// The open segment and its committed tail, if this node leads, or has led until a moment ago and still moves the cursors,
-/// and its copy ends before both `offset` and that tail.
+/// Returns the open segment and its committed count if a read at `offset` must wait for the local replica. This applies
+/// only while this node leads the partition or still owns its cursors.
 fn lagging(chain: &Chain, offset: Offset) -> Option<(Segment, u64)> {
     let (last, offset) = chain.locate(offset)?;
     let leads = chain.route() == Route::Here || chain.cursors_here;
@@ -153,30 +152,29 @@ fn lagging(chain: &Chain, offset: Offset) -> Option<(Segment, u64)> {
     (lacks && offset <= last.base_offset + committed).then(|| (segment.clone(), committed))
 }
 
-/// What is to be read.
+/// The start, size limits and format of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// First record.
+    /// Offset of the first record.
     pub offset: Offset,
-    /// At most so many records.
     pub max_records: u64,
-    /// About so many bytes; one record is read however large it is.
+    /// Soft limit in bytes. The first record is returned even if it is larger.
     pub max_bytes: usize,
-    /// Most bytes of records that another node may send, or that one record may be decompressed to beyond `max_bytes`.
+    /// Hard limit in bytes for records fetched from another node, and for one record decompressed beyond `max_bytes`.
     pub reply_bytes_max: usize,
-    /// How they are to be written.
+    /// The format in which the records are returned.
     pub form: RecordFormat,
 }
 
-/// Reads from an offset on: about `max_bytes`, at least one record if there is one. Damage at
-/// the offset is an error; damage further on ends the read before it, and so does a gap.
-fn read_blocking(topic: &Partition, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
+/// Reads about `max_bytes`, and at least one record if there is one. Corruption at the start offset is an error. Later
+/// corruption or a gap ends the read early.
+fn read_blocking(partition: &Partition, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
     let mut read = Read { next_offset: limits.offset, ..Read::default() };
     for _ in 0..SEGMENTS_MAX {
         if read.count >= limits.max_records {
             break;
         }
-        let (link, next_offset) = match locate(&topic.chain(), read.next_offset) {
+        let (entry, next_offset) = match locate(&partition.chain(), read.next_offset) {
             Ok(located) => located,
             Err(_) if read.count > 0 => break,
             Err(error) => return Err(error),
@@ -185,27 +183,27 @@ fn read_blocking(topic: &Partition, limits: Limits, decoder: &mut Decoder) -> Re
             break;
         }
         read.next_offset = next_offset;
-        if link.end_offset() == next_offset {
+        if entry.end_offset() == next_offset {
             break;
         }
-        match read_link(&link, &mut read, limits, decoder) {
+        match read_segment(&entry, &mut read, limits, decoder) {
             Ok(()) => {}
-            Err(ReadError::Refused(rejection)) if read.count == 0 => {
-                let (first, tail) = topic.bounds();
-                // Retention may have removed it just now.
+            Err(ReadError::Rejected(rejection)) if read.count == 0 => {
+                let (first, tail) = partition.bounds();
+                // Retention may have deleted the segment during the read.
                 let gone = first > next_offset;
                 return Err(if gone {
-                    ReadError::Refused(BrokerError::out_of_range(first, tail))
+                    ReadError::Rejected(BrokerError::out_of_range(first, tail))
                 } else {
-                    unsound(&link, rejection)
+                    redirect(&entry, rejection)
                 });
             }
             Err(error) if read.count == 0 => return Err(error),
             Err(_) => break,
         }
-        // Another look at the same segment would take one record more, also if it is too much.
+        // Do not read the same segment twice: each read returns at least one record, even past the limit.
         let is_over =
-            read.bytes() >= limits.max_bytes || link.sealed_count.is_none() || link.end_offset() > read.next_offset;
+            read.bytes() >= limits.max_bytes || entry.sealed_count.is_none() || entry.end_offset() > read.next_offset;
         if read.count > 0 && is_over {
             break;
         }
@@ -213,54 +211,55 @@ fn read_blocking(topic: &Partition, limits: Limits, decoder: &mut Decoder) -> Re
     Ok(read)
 }
 
-/// Another copy of a sealed segment may be sound where this one is damaged or short.
-fn unsound(link: &SegmentEntry, rejection: BrokerError) -> ReadError {
-    ReadError::Elsewhere { number: link.number, sealed: link.sealed_count.is_some(), rejection }
+/// Redirects the read to another node, whose replica may be intact.
+fn redirect(entry: &SegmentEntry, rejection: BrokerError) -> ReadError {
+    ReadError::Elsewhere { number: entry.number, sealed: entry.sealed_count.is_some(), rejection }
 }
 
-fn read_link(link: &SegmentEntry, read: &mut Read, limits: Limits, decoder: &mut Decoder) -> Result<(), ReadError> {
-    let from = read.next_offset - link.base_offset;
-    let number = link.number;
-    let corrupt = |text: String| ReadError::Refused(BrokerError::new(ErrorKind::Corrupt, text));
-    // A sealed copy may be short after a crash: repair fetches the rest, or finds that no node has it.
+fn read_segment(entry: &SegmentEntry, read: &mut Read, limits: Limits, decoder: &mut Decoder) -> Result<(), ReadError> {
+    let from = read.next_offset - entry.base_offset;
+    let number = entry.number;
+    let corrupt = |text: String| ReadError::Rejected(BrokerError::new(ErrorKind::Corrupt, text));
+    // A sealed replica can be incomplete after a crash. Repair fetches the rest or records the loss.
     let lacking = || {
-        let text = format!("segment {number} lacks record {from} here, and other copies are being asked; try again");
-        ReadError::Refused(BrokerError::new(ErrorKind::NotReady, text))
+        let text = format!("record {from} of segment {number} is missing here and is being repaired; try again");
+        ReadError::Rejected(BrokerError::new(ErrorKind::NotReady, text))
     };
-    let segment = link.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
+    let segment = entry.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = limits.max_bytes.saturating_sub(read.bytes());
     let batches = match segment.read(from, limits.max_records - read.count, bytes_left) {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
-        batches => batches.map_err(|error| ReadError::Refused(error.into()))?,
+        batches => batches.map_err(|error| ReadError::Rejected(error.into()))?,
     };
     let Some(first) = batches.first() else { return Err(lacking()) };
-    // Only the first batch of all may be larger than what was asked for.
+    // Only the first batch of a read may exceed the byte limit.
     if read.count > 0 && first.records.len() > bytes_left {
         return Ok(());
     }
     let before = read.next_offset;
     for batch in batches {
-        let expected = read.next_offset - link.base_offset;
+        let expected = read.next_offset - entry.base_offset;
         if !(batch.base_index..batch.base_index + batch.count).contains(&expected) {
-            // A gap would skip records, which no reader may ever see.
+            // Consumers must never skip records silently.
             return Err(corrupt(format!("segment {number}: record {expected} is missing")));
         }
-        let is_whole = read.add(batch, link.base_offset, limits, decoder).map_err(|error| match error {
+        let is_complete = read.add(batch, entry.base_offset, limits, decoder).map_err(|error| match error {
             PayloadError::TooLarge(bytes) => ReadError::TooLarge { bytes },
             PayloadError::Unreadable(error) => {
-                corrupt(format!("record {} was sent compressed, and cannot be uncompressed: {error}", read.next_offset))
+                corrupt(format!("failed to decompress record {}: {error}", read.next_offset))
             }
         })?;
-        if !is_whole {
+        if !is_complete {
             break;
         }
     }
-    assert!(read.next_offset > before || read.count > 0, "a read from here would never end");
+    assert!(read.next_offset > before || read.count > 0, "a read must make progress");
     Ok(())
 }
 
 impl Read {
-    /// Adds a batch in the form that is wanted; false if not all of it was taken. `base_offset`: of the segment.
+    /// Adds a batch, converted to the requested format. Returns false if only part of it was added. `base_offset` is
+    /// the segment's.
     fn add(
         &mut self,
         batch: ReadBatch,
@@ -282,8 +281,8 @@ impl Read {
         Ok(true)
     }
 
-    /// Adds the payloads of record batches, which begin at `start`; false if not all of them were taken. A read ends
-    /// before offsets that have no record.
+    /// Adds the record values of Kafka batches that begin at offset `start`. Returns false if only some were added. A
+    /// read stops before an offset that has no record.
     fn add_payloads(
         &mut self,
         batch: &ReadBatch,
@@ -308,35 +307,35 @@ impl Read {
     }
 }
 
-/// The link to read from, on this node, and the offset of the first record that is there at or after
-/// `offset`.
+/// Returns the local segment to read from, and the offset of its first record at or after `offset`.
 fn locate(chain: &Chain, offset: Offset) -> Result<(SegmentEntry, Offset), ReadError> {
     let tail = chain.last().end_offset();
     let leads = chain.route() == Route::Here;
     let rejection = BrokerError::out_of_range(chain.first_offset, tail);
-    // What is not kept any more never comes back, so every node may say so.
-    let Some((link, offset)) = chain.locate(offset) else { return Err(ReadError::Refused(rejection)) };
-    let sealed = link.sealed_count.is_some();
-    if link.segment.is_none() {
-        let rejection = BrokerError::new(ErrorKind::NotReady, "the records are on nodes that cannot be asked now");
-        return Err(ReadError::Elsewhere { number: link.number, sealed, rejection });
+    // The log start offset only grows, so any node may reject an offset below it.
+    let Some((entry, offset)) = chain.locate(offset) else { return Err(ReadError::Rejected(rejection)) };
+    let sealed = entry.sealed_count.is_some();
+    if entry.segment.is_none() {
+        let rejection =
+            BrokerError::new(ErrorKind::NotReady, "the nodes that hold the records are unavailable; try again");
+        return Err(ReadError::Elsewhere { number: entry.number, sealed, rejection });
     }
-    // How far the open segment reaches, only its leader knows.
+    // Only the leader knows the end of the open segment.
     if !sealed && !leads && offset >= tail {
-        return Err(ReadError::Elsewhere { number: link.number, sealed, rejection });
+        return Err(ReadError::Elsewhere { number: entry.number, sealed, rejection });
     }
-    if offset <= tail { Ok((link.clone(), offset)) } else { Err(ReadError::PastTail(rejection)) }
+    if offset <= tail { Ok((entry.clone(), offset)) } else { Err(ReadError::PastTail(rejection)) }
 }
 
-/// Waits until there is a record at `offset`, which is the tail now, or the chain changes.
-pub async fn wait_past(topic: &Partition, offset: Offset) {
+/// Waits until a record is readable at `offset`, the current high watermark, or the chain changes.
+pub async fn wait_past(partition: &Partition, offset: Offset) {
     let (segment, wanted, number) = {
-        let chain = topic.chain();
+        let chain = partition.chain();
         let last = chain.last();
         (last.segment.clone(), offset.since(last.base_offset), last.number)
     };
     let is_open = segment.is_some();
-    let rolled = topic.wait_for(|chain| {
+    let rolled = partition.wait_for(|chain| {
         let moved = chain.last().number != number
             || chain.last().segment.is_some() != is_open
             || chain.last().end_offset() > offset
@@ -348,7 +347,7 @@ pub async fn wait_past(topic: &Partition, offset: Offset) {
             Some(segment) => {
                 segment.readable(wanted).await;
                 if segment.readable_end() <= wanted {
-                    // This segment will never hold it; the next one may.
+                    // The segment ended before this offset, so wait for the rollover.
                     std::future::pending::<()>().await;
                 }
             }
@@ -370,7 +369,7 @@ mod tests {
     use crate::log::partition::AppendState;
     use crate::log::partition::tests::partition_named;
 
-    /// Other nodes hold copies, and the test says what they have.
+    /// Stands in for followers. The tests set the committed count directly.
     #[derive(Debug)]
     struct Others;
 
@@ -379,9 +378,9 @@ mod tests {
         fn progressed(&self, _segment: &Segment) {}
     }
 
-    /// A topic that this node leads, and its open segment.
+    /// Returns a partition that this node leads, and its open segment.
     fn led(store: &Store) -> (Arc<Partition>, Segment) {
-        let (topic, uid) = (partition_named("t"), SegmentUid { partition_id: 1, number: 1 });
+        let (partition, uid) = (partition_named("t"), SegmentUid { partition_id: 1, number: 1 });
         let spec = SegmentSpec {
             uid,
             epoch: 1,
@@ -390,15 +389,15 @@ mod tests {
             segment_bytes: 1 << 20,
         };
         let segment = store.create_observed(spec, Arc::new(Others));
-        topic.change(|chain| {
+        partition.change(|chain| {
             chain.segments[0].segment = Some(segment.clone());
             chain.writing = AppendState::Open;
         });
-        (topic, segment)
+        (partition, segment)
     }
 
-    async fn read(topic: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-        super::read(&ReadBudget::default(), topic, limits).await
+    async fn read(partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
+        super::read(&ReadBudget::default(), partition, limits).await
     }
 
     fn ten_from(offset: u64) -> Limits {
@@ -407,40 +406,41 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_waits_for_records_that_only_other_copies_have() {
+    async fn a_reader_waits_for_records_that_only_followers_have() {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let (topic, segment) = led(&store);
+        let (partition, segment) = led(&store);
         segment.commit(5);
         let write = async {
             segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).expect("appended");
             segment.write_pending();
         };
-        // From the first on, and from the tail that a reader has heard of elsewhere.
-        let (from_start, at_tail, ()) = tokio::join!(read(&topic, ten_from(0)), read(&topic, ten_from(5)), write);
+        // Read from the start, and from a high watermark that the consumer learned elsewhere.
+        let (from_start, at_tail, ()) =
+            tokio::join!(read(&partition, ten_from(0)), read(&partition, ten_from(5)), write);
         assert_eq!(from_start.expect("records").count, 5);
         assert_eq!(at_tail.expect("nothing yet").count, 0);
     }
 
-    /// The chain shows a new segment a moment before it takes records.
+    /// A new segment appears in the chain shortly before it accepts appends.
     #[tokio::test]
-    async fn whoever_waits_while_a_segment_is_being_opened_sees_its_first_records() {
+    async fn a_waiting_reader_is_woken_when_the_segment_opens() {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let (topic, segment) = led(&store);
-        topic.change(|chain| chain.segments[0].segment = None);
-        let open = async { topic.change(|chain| chain.segments[0].segment = Some(segment)) };
-        let waited = async { tokio::join!(wait_past(&topic, Offset(0)), open) };
-        tokio::time::timeout(Duration::from_secs(10), waited).await.expect("it looks again");
+        let (partition, segment) = led(&store);
+        partition.change(|chain| chain.segments[0].segment = None);
+        let open = async { partition.change(|chain| chain.segments[0].segment = Some(segment)) };
+        let waited = async { tokio::join!(wait_past(&partition, Offset(0)), open) };
+        tokio::time::timeout(Duration::from_secs(10), waited).await.expect("the waiter is woken");
     }
 
     #[tokio::test]
-    async fn a_copy_that_stays_behind_is_no_reason_to_say_that_there_is_nothing() {
+    async fn a_lagging_leader_replica_returns_an_error_instead_of_an_empty_read() {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let (topic, segment) = led(&store);
+        let (partition, segment) = led(&store);
         segment.commit(5);
-        let rejection = BrokerError::from(read(&topic, ten_from(0)).await.expect_err("it has none of the five"));
+        let rejection = BrokerError::from(read(&partition, ten_from(0)).await.expect_err("it has none of the five"));
         assert_eq!(rejection.kind, ErrorKind::NotReady);
     }
 }

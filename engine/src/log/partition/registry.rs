@@ -1,4 +1,4 @@
-//! The topics that this node knows of.
+//! The registry of all partitions that this node knows.
 
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
@@ -9,26 +9,27 @@ use walrus_store::Segment;
 
 use super::Partition;
 
-/// The topics, by name and by id.
+/// The partitions, indexed by name and by id.
 #[derive(Default)]
 pub struct PartitionRegistry {
-    known: RwLock<Known>,
+    index: RwLock<Index>,
 }
 
 #[derive(Default)]
-struct Known {
+struct Index {
     by_name: HashMap<Arc<str>, Arc<Partition>>,
     by_id: HashMap<u64, Arc<Partition>>,
 }
 
 impl PartitionRegistry {
-    /// The topic of this name, or one of its partitions: without a number it is the first one.
+    /// Returns the partition with this name. A topic name without a partition number refers to partition 0.
     pub fn get(&self, name: &str) -> Option<Arc<Partition>> {
-        let known = lock::read(&self.known);
-        known.by_name.get(name).or_else(|| known.by_name.get(name.strip_suffix("/0")?)).cloned()
+        let index = lock::read(&self.index);
+        index.by_name.get(name).or_else(|| index.by_name.get(name.strip_suffix("/0")?)).cloned()
     }
 
-    /// The partition that a client writes to whose `turn` it is, if it names none: if possible, one that this node leads.
+    /// Chooses the partition for a write that may name only a topic. Rotates with `turn`, and prefers partitions that
+    /// this node leads.
     pub fn pick(&self, name: &str, turn: usize) -> Option<Arc<Partition>> {
         let first = self.get(name)?;
         let partitions = first.partitions() as usize;
@@ -44,37 +45,35 @@ impl PartitionRegistry {
         partitions.find(|partition| partition.is_led_here()).or(next)
     }
 
-    /// The topic with this id.
     pub fn by_id(&self, id: u64) -> Option<Arc<Partition>> {
-        lock::read(&self.known).by_id.get(&id).cloned()
+        lock::read(&self.index).by_id.get(&id).cloned()
     }
 
-    /// All topics, in no order.
+    /// Returns all partitions in arbitrary order.
     pub fn all(&self) -> Vec<Arc<Partition>> {
-        lock::read(&self.known).by_id.values().cloned().collect()
+        lock::read(&self.index).by_id.values().cloned().collect()
     }
 
-    /// Adds a topic that metadata have.
-    pub fn insert(&self, topic: &Arc<Partition>) {
-        let mut known = lock::write(&self.known);
-        known.by_name.insert(Arc::clone(&topic.name), Arc::clone(topic));
-        known.by_id.insert(topic.id, Arc::clone(topic));
+    pub fn insert(&self, partition: &Arc<Partition>) {
+        let mut index = lock::write(&self.index);
+        index.by_name.insert(Arc::clone(&partition.name), Arc::clone(partition));
+        index.by_id.insert(partition.id, Arc::clone(partition));
     }
 
-    /// Forgets a topic that metadata no longer have.
-    pub fn remove(&self, topic: &Partition) {
-        let mut known = lock::write(&self.known);
-        known.by_id.remove(&topic.id);
-        if known.by_name.get(&topic.name).is_some_and(|found| found.id == topic.id) {
-            known.by_name.remove(&topic.name);
+    /// Removes a deleted partition. A newer partition with the same name stays.
+    pub fn remove(&self, partition: &Partition) {
+        let mut index = lock::write(&self.index);
+        index.by_id.remove(&partition.id);
+        if index.by_name.get(&partition.name).is_some_and(|found| found.id == partition.id) {
+            index.by_name.remove(&partition.name);
         }
     }
 
-    /// Puts this node's copy of a segment that is not sealed into its chain, if it is there.
+    /// Attaches a local replica to its partition's chain, if it belongs to the last segment and none is attached yet.
     pub fn attach(&self, segment: &Segment) {
         let uid = segment.spec().uid;
-        let Some(topic) = self.by_id(uid.partition_id) else { return };
-        topic.change(|chain| {
+        let Some(partition) = self.by_id(uid.partition_id) else { return };
+        partition.change(|chain| {
             if let Some(last) = chain.segments.back_mut()
                 && last.number == uid.number
             {

@@ -1,9 +1,9 @@
-//! The replica's side of a replication stream: batches of another node's segments come in, are
-//! checked and stored as they lie, and acknowledged with one message a segment a read.
+//! The follower's side of a replication stream. It verifies incoming batches, stores them verbatim, and sends one
+//! acknowledgement per segment after each socket read.
 //!
-//! Nothing is acknowledged that is not stored in the segment's tier, and nothing before it is on
-//! record that this node has a copy. What a newer epoch was promised for, and what the metadata
-//! show ended before it, is refused.
+//! A batch is acknowledged only once it is stored with the segment's durability and the existence of the replica is
+//! persisted. The follower rejects a leader whose epoch is fenced, and segments that the metadata shows as sealed or
+//! deleted.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,71 +23,71 @@ use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
 use super::messages::{Message, Open, next_message};
 use super::sender::PING_AFTER;
 
-/// Bytes read at once.
+/// Number of bytes per socket read.
 const READ_BYTES: usize = 512 << 10;
 
-/// A leader's node that says nothing for so long is gone; it makes itself heard when it is idle.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
-const _: () = assert!(PING_AFTER.as_millis() < SILENCE_MAX.as_millis());
+/// Idle timeout of a stream. A live leader sends pings while it has no batches.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const _: () = assert!(PING_AFTER.as_millis() < IDLE_TIMEOUT.as_millis());
 
-/// One stream of one leader.
+/// The state of one incoming replication stream.
 struct ReplicaSession<'a> {
-    copies: &'a Arc<LocalReplicas>,
+    replicas: &'a Arc<LocalReplicas>,
     metadata: &'a Metadata,
     following: HashMap<SegmentUid, Following>,
     outbox: Arc<Outbox>,
-    /// Its number: see [`serve`].
+    /// The stream's sequence number. See [`serve`].
     stream: u64,
-    /// Segments that took something in this read.
+    /// Segments that received batches in the current socket read.
     touched: Vec<SegmentUid>,
-    /// Copies that are in doubt no longer, with their leader's epoch.
-    whole: Vec<(Segment, u64)>,
-    /// Replies that are not sent yet.
+    /// Replicas whose suspect flag can be cleared, each with its leader's epoch.
+    complete: Vec<(Segment, u64)>,
+    /// Encoded responses that have not been sent yet.
     out: Vec<u8>,
-    /// At so many segments those that have ended are forgotten.
+    /// Size of `following` at which sealed segments are pruned from it.
     forget_at: usize,
 }
 
-/// Least number of segments at which it is worth to look for those that have ended.
+/// Lower bound for `forget_at`.
 const FORGET_AT_MIN: usize = 256;
 
-/// A segment that this stream feeds.
+/// A segment that is replicated over this stream.
 struct Following {
-    copy: LocalReplica,
+    replica: LocalReplica,
     at: SegmentAt,
-    /// The leader was told where to go on, and has not done so yet.
-    told_position: bool,
+    /// A `Position` was sent after a gap, and the leader has not resumed from it yet.
+    position_sent: bool,
     /// Already in `touched`.
     touched: bool,
-    record: Record,
+    registration: Registration,
 }
 
-/// Is it on record that this node has a copy?
+/// Whether the store has persisted that this node holds the replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Record {
-    Made,
-    /// `fresh`: the leader opened the segment just now.
+enum Registration {
+    Done,
+    /// `fresh` means that the leader has just opened the segment.
     Missing {
         fresh: bool,
     },
 }
 
-/// Serves a stream until the leader's node goes away. `number`: rises from each accepted stream to the next.
+/// Serves a replication stream until the leader disconnects. `number` must increase with each accepted stream.
 pub async fn serve(
-    copies: &Arc<LocalReplicas>,
+    replicas: &Arc<LocalReplicas>,
     metadata: &Metadata,
     mut stream: TcpStream,
     number: u64,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut incoming = ReplicaSession {
-        copies,
+        replicas,
         metadata,
         following: HashMap::new(),
         outbox: Arc::default(),
         stream: number,
         touched: Vec::new(),
-        whole: Vec::new(),
+        complete: Vec::new(),
         out: Vec::new(),
         forget_at: FORGET_AT_MIN,
     };
@@ -106,7 +106,7 @@ pub async fn serve(
                 }
             }
             () = outbox.wake.notified() => {}
-            () = tokio::time::sleep(SILENCE_MAX) => return Err(io::ErrorKind::TimedOut.into()),
+            () = tokio::time::sleep(IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
         }
         incoming.acknowledge();
         if !incoming.out.is_empty() {
@@ -123,23 +123,25 @@ impl ReplicaSession<'_> {
                 Message::Open(open) => self.open(open).await,
                 Message::Append { at, committed, batches } => self.append(at, committed, &batches).await?,
                 Message::Commit { at, committed } => self.commit(at, committed),
-                Message::Whole { at, length, token } => self.note_whole(at, length, token),
+                Message::ClearSuspect { at, length, token } => self.handle_clear_suspect(at, length, token),
                 Message::Ping => Message::Ping.encode(&mut self.out),
-                Message::Stored { .. } | Message::Position { .. } | Message::Refused { .. } | Message::Later { .. } => {
-                }
+                Message::Stored { .. }
+                | Message::Position { .. }
+                | Message::Rejected { .. }
+                | Message::Later { .. } => {}
             }
         }
         self.write_touched();
-        self.clear_doubts().await;
+        self.clear_suspect_flags().await;
         Ok(())
     }
 
-    /// Written once a read, so that many small batches are one write.
+    /// Starts the disk writes. Doing so once per socket read combines many small batches into one write.
     fn write_touched(&mut self) {
         for uid in self.touched.drain(..) {
             if let Some(following) = self.following.get_mut(&uid) {
                 following.touched = false;
-                following.copy.segment.start_writing();
+                following.replica.segment.start_writing();
             }
         }
     }
@@ -147,86 +149,87 @@ impl ReplicaSession<'_> {
     async fn open(&mut self, open: Open) {
         let spec = SegmentSpec::from(open.spec);
         let at = SegmentAt { uid: spec.uid, epoch: spec.epoch };
-        if !self.copies.is_named(&open.replicas) || self.metadata.view(|state| is_over(state, at.uid)) {
-            self.refuse(at, 0);
+        if !self.replicas.is_named(&open.replicas) || self.metadata.view(|state| is_over(state, at.uid)) {
+            self.reject(at, 0);
             return;
         }
-        let copies = Arc::clone(self.copies);
+        let replicas = Arc::clone(self.replicas);
         let opened = exec::spawn_blocking(move || {
-            let copy = copies.open_in_chain(spec)?;
-            let fresh = open.from == Some(0) && copy.segment.next_index() == 0;
-            copies.store.follow(&copy.segment, fresh);
-            Ok::<_, StoreError>((copy, fresh))
+            let replica = replicas.open_in_chain(spec)?;
+            let fresh = open.from == Some(0) && replica.segment.next_index() == 0;
+            replicas.store.follow(&replica.segment, fresh);
+            Ok::<_, StoreError>((replica, fresh))
         });
-        let Ok(Ok((copy, fresh))) = opened.await else {
-            // The error was logged; it may pass.
+        let Ok(Ok((replica, fresh))) = opened.await else {
+            // The error has been logged and may be transient.
             return Message::Later { at }.encode(&mut self.out);
         };
-        let promised = copy.segment.promised();
-        if promised > at.epoch {
-            return self.refuse(at, promised);
+        let fence_epoch = replica.segment.fence_epoch();
+        if fence_epoch > at.epoch {
+            return self.reject(at, fence_epoch);
         }
-        copy.reports.connect(at, &self.outbox, self.stream);
-        let next = copy.segment.next_index();
+        replica.reports.connect(at, &self.outbox, self.stream);
+        let next = replica.segment.next_index();
         if open.from != Some(next) {
-            self.tell_position(at, &copy.segment);
+            self.send_position(at, &replica.segment);
         }
-        if self.copies.store.health().refusal().is_some() {
-            // What it has counts, but more would be sent in vain.
+        if self.replicas.store.health().write_error().is_some() {
+            // The reported position still counts, but the disk cannot accept more batches.
             return Message::Later { at }.encode(&mut self.out);
         }
         if self.following.len() >= self.forget_at {
-            self.following.retain(|_, following| following.copy.segment.sealed_count().is_none());
+            self.following.retain(|_, following| following.replica.segment.sealed_count().is_none());
             self.forget_at = (2 * self.following.len()).max(FORGET_AT_MIN);
         }
-        let record = Record::Missing { fresh };
-        self.following.insert(at.uid, Following { copy, at, told_position: false, touched: false, record });
+        let registration = Registration::Missing { fresh };
+        self.following.insert(at.uid, Following { replica, at, position_sent: false, touched: false, registration });
     }
 
     async fn append(&mut self, at: SegmentAt, committed: u64, batches: &Bytes) -> io::Result<()> {
         if !self.following.get(&at.uid).is_some_and(|following| following.at == at) {
             return Ok(());
         }
-        self.put_on_record(at.uid).await?;
+        self.register_replicas(at.uid).await?;
         loop {
             let Some(following) = self.following.get_mut(&at.uid) else { return Ok(()) };
-            let segment = &following.copy.segment;
+            let segment = &following.replica.segment;
             match segment.append_batches(at.epoch, batches) {
                 Ok(()) => {
                     segment.commit(committed);
-                    following.told_position = false;
+                    following.position_sent = false;
                     if !std::mem::replace(&mut following.touched, true) {
                         self.touched.push(at.uid);
                     }
                     return Ok(());
                 }
                 Err(BatchError::Store(StoreError::PoolEmpty)) => {
-                    // What was taken gives its memory back once it is written.
+                    // Writing the pending batches frees their buffers.
                     self.write_touched();
-                    self.copies.store.pool_available().await;
+                    self.replicas.store.pool_available().await;
                 }
                 Err(BatchError::Gap { .. }) => {
-                    if !std::mem::replace(&mut following.told_position, true) {
+                    if !std::mem::replace(&mut following.position_sent, true) {
                         let segment = segment.clone();
-                        self.tell_position(at, &segment);
+                        self.send_position(at, &segment);
                     }
                     return Ok(());
                 }
-                Err(BatchError::Promised { promised }) => {
-                    self.drop_segment(at, promised);
+                Err(BatchError::Fenced { fence_epoch }) => {
+                    self.drop_segment(at, fence_epoch);
                     return Ok(());
                 }
                 Err(error @ BatchError::Bad(_)) => return Err(io::Error::other(error)),
-                // Not if a flush has failed for lack of space: that copy takes nothing more, however much there is.
+                // Retry only while the whole disk is blocked. A replica whose fsync failed stays failed, even if space
+                // returns.
                 Err(BatchError::Store(error))
-                    if error.is_shortage() && self.copies.store.health().refusal().is_some() =>
+                    if error.is_shortage() && self.replicas.store.health().write_error().is_some() =>
                 {
                     self.following.remove(&at.uid);
                     Message::Later { at }.encode(&mut self.out);
                     return Ok(());
                 }
                 Err(error) => {
-                    tracing::warn!(segment = %at.uid, %error, "a replica's records are not taken");
+                    tracing::warn!(segment = %at.uid, %error, "failed to append replicated batches");
                     self.drop_segment(at, 0);
                     return Ok(());
                 }
@@ -234,65 +237,68 @@ impl ReplicaSession<'_> {
         }
     }
 
-    /// Before anything of a segment is acknowledged. All that came new with this stream share a flush.
-    async fn put_on_record(&mut self, uid: SegmentUid) -> io::Result<()> {
-        if self.following.get(&uid).is_none_or(|following| following.record == Record::Made) {
+    /// Persists that this node holds the replica, which must precede any acknowledgement. All new segments of the
+    /// stream share one fsync.
+    async fn register_replicas(&mut self, uid: SegmentUid) -> io::Result<()> {
+        if self.following.get(&uid).is_none_or(|following| following.registration == Registration::Done) {
             return Ok(());
         }
         let new: Vec<(Segment, bool)> = self
             .following
             .values_mut()
-            .filter_map(|following| match std::mem::replace(&mut following.record, Record::Made) {
-                Record::Made => None,
-                Record::Missing { fresh } => Some((following.copy.segment.clone(), fresh)),
+            .filter_map(|following| match std::mem::replace(&mut following.registration, Registration::Done) {
+                Registration::Done => None,
+                Registration::Missing { fresh } => Some((following.replica.segment.clone(), fresh)),
             })
             .collect();
-        let store = self.copies.store.clone();
+        let store = self.replicas.store.clone();
         let recorded = exec::spawn_blocking(move || store.record_replicas(&new, Some(uid))).await;
         let ahead = recorded.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        self.copies.record_ahead(ahead);
+        self.replicas.record_ahead(ahead);
         Ok(())
     }
 
     fn commit(&self, at: SegmentAt, committed: u64) {
         if let Some(following) = self.following.get(&at.uid).filter(|following| following.at == at) {
-            following.copy.segment.commit(committed);
+            following.replica.segment.commit(committed);
         }
     }
 
-    /// The leader says that this copy has all again that it may have lost, and it was this run that had a doubt.
-    fn note_whole(&mut self, at: SegmentAt, length: u64, token: u64) {
+    /// Handles the leader's confirmation that a suspect replica is complete again. The token must come from this
+    /// incarnation.
+    fn handle_clear_suspect(&mut self, at: SegmentAt, length: u64, token: u64) {
         let Some(following) = self.following.get(&at.uid).filter(|following| following.at == at) else { return };
-        let segment = &following.copy.segment;
+        let segment = &following.replica.segment;
         if token == self.metadata.incarnation_id() && segment.local_end() >= length {
-            self.whole.push((segment.clone(), at.epoch));
+            self.complete.push((segment.clone(), at.epoch));
         }
     }
 
-    /// Once a read: after a power cut there may be thousands, and each flush holds this stream up.
-    async fn clear_doubts(&mut self) {
-        if self.whole.is_empty() {
+    /// Clears the suspect flags in one batch. After a power failure there can be thousands, and each fsync stalls the
+    /// stream.
+    async fn clear_suspect_flags(&mut self) {
+        if self.complete.is_empty() {
             return;
         }
-        let (store, whole) = (self.copies.store.clone(), std::mem::take(&mut self.whole));
-        if let Ok(Err(error)) = exec::spawn_blocking(move || store.clear_suspect(&whole)).await {
-            tracing::warn!(%error, "copies stay in doubt");
+        let (store, complete) = (self.replicas.store.clone(), std::mem::take(&mut self.complete));
+        if let Ok(Err(error)) = exec::spawn_blocking(move || store.clear_suspect(&complete)).await {
+            tracing::warn!(%error, "failed to clear the suspect flags of replicas");
         }
     }
 
-    fn tell_position(&mut self, at: SegmentAt, segment: &Segment) {
-        let token = if self.copies.store.is_suspect(segment) { self.metadata.incarnation_id() } else { 0 };
+    fn send_position(&mut self, at: SegmentAt, segment: &Segment) {
+        let token = if self.replicas.store.is_suspect(segment) { self.metadata.incarnation_id() } else { 0 };
         Message::Position { at, next: segment.next_index(), token }.encode(&mut self.out);
         Message::Stored { at, stored: segment.local_end() }.encode(&mut self.out);
     }
 
-    fn drop_segment(&mut self, at: SegmentAt, promised: u64) {
+    fn drop_segment(&mut self, at: SegmentAt, fence_epoch: u64) {
         self.following.remove(&at.uid);
-        self.refuse(at, promised);
+        self.reject(at, fence_epoch);
     }
 
-    fn refuse(&mut self, at: SegmentAt, promised: u64) {
-        Message::Refused { at, promised }.encode(&mut self.out);
+    fn reject(&mut self, at: SegmentAt, fence_epoch: u64) {
+        Message::Rejected { at, fence_epoch }.encode(&mut self.out);
     }
 
     fn acknowledge(&mut self) {
@@ -302,17 +308,17 @@ impl ReplicaSession<'_> {
     }
 }
 
-/// Do the metadata show that nothing may be added to the segment any more? A copy that is shorter than a sealed segment
-/// still accepts batches below its end, which the store checks.
+/// Returns true if the metadata shows the segment as sealed or deleted, so that a leader may no longer open it here. A
+/// replica that is already open still accepts batches below the sealed end, which the store checks.
 fn is_over(state: &State, uid: SegmentUid) -> bool {
-    let Some((_, topic)) = state.partition_by_id(uid.partition_id) else {
-        // Ids rise: a larger one than was ever applied here is yet to come.
+    let Some((_, partition)) = state.partition_by_id(uid.partition_id) else {
+        // Ids are command numbers, so a larger id belongs to a partition that this node has not seen yet.
         return uid.partition_id <= state.commands;
     };
-    if uid.number > topic.last().number {
+    if uid.number > partition.last().number {
         return false;
     }
-    topic
+    partition
         .segments
         .iter()
         .find(|segment| segment.number == uid.number)

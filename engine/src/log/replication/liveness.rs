@@ -1,4 +1,4 @@
-//! Nodes that answer no more, and for how long.
+//! Tracks which nodes fail to respond to requests, and for how long.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,49 +9,49 @@ use walrus_common::platform::lock::lock;
 
 use super::local_replicas::LOST_AFTER;
 
-/// A node whose last call failed so recently is better asked last.
+/// For this long after a failed request, other nodes are tried first.
 const RECENT: Duration = Duration::from_secs(5);
 
-/// Since when and until when every call to a node has failed.
+/// The first and the latest of a node's consecutive failed requests.
 #[derive(Debug, Clone, Copy)]
 struct Span {
     first: Instant,
     last: Instant,
 }
 
-/// The nodes whose last call has failed.
+/// The nodes whose latest request failed.
 #[derive(Debug, Default)]
-pub struct Silence(Mutex<BTreeMap<u64, Span>>);
+pub struct Liveness(Mutex<BTreeMap<u64, Span>>);
 
-impl Silence {
-    /// A call to a node has ended now.
-    pub fn note(&self, node_id: u64, answered: bool) {
-        self.note_at(node_id, answered, Instant::now());
+impl Liveness {
+    /// Records the outcome of a request that has just ended.
+    pub fn record(&self, node_id: u64, answered: bool) {
+        self.record_at(node_id, answered, Instant::now());
     }
 
-    fn note_at(&self, node_id: u64, answered: bool, now: Instant) {
-        let mut silent = lock(&self.0);
+    fn record_at(&self, node_id: u64, answered: bool, now: Instant) {
+        let mut failing = lock(&self.0);
         if answered {
-            silent.remove(&node_id);
+            failing.remove(&node_id);
             return;
         }
-        let span = silent.entry(node_id).or_insert(Span { first: now, last: now });
+        let span = failing.entry(node_id).or_insert(Span { first: now, last: now });
         if now - span.last >= LOST_AFTER / 2 {
-            // Nobody knows what a call would have found in between.
+            // The node may have been reachable during such a long gap, so start over.
             span.first = now;
         }
         span.last = now;
     }
 
-    /// Has a node not answered a moment ago?
-    pub fn is_recent(&self, node_id: u64) -> bool {
+    /// Returns true if the latest request to the node failed within [`RECENT`].
+    pub fn failed_recently(&self, node_id: u64) -> bool {
         lock(&self.0).get(&node_id).is_some_and(|span| span.last.elapsed() < RECENT)
     }
 
-    /// Nodes that were called again and again for [`LOST_AFTER`], and never answered.
-    pub fn long(&self) -> Vec<u64> {
-        let silent = lock(&self.0);
-        silent.iter().filter(|(_, span)| span.last - span.first >= LOST_AFTER).map(|(node_id, _)| *node_id).collect()
+    /// Returns the nodes whose requests have failed continuously for [`LOST_AFTER`].
+    pub fn long_unreachable(&self) -> Vec<u64> {
+        let failing = lock(&self.0);
+        failing.iter().filter(|(_, span)| span.last - span.first >= LOST_AFTER).map(|(node_id, _)| *node_id).collect()
     }
 }
 
@@ -60,17 +60,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_failures_that_are_far_apart_are_no_long_silence() {
-        let (silence, start) = (Silence::default(), Instant::now());
+    fn two_failures_far_apart_do_not_count_as_a_long_outage() {
+        let (liveness, start) = (Liveness::default(), Instant::now());
         let step = LOST_AFTER / 3;
-        (0..3).for_each(|steps| silence.note_at(7, false, start + steps * step));
-        assert!(silence.long().is_empty(), "it is not long yet");
-        silence.note_at(7, false, start + 3 * step);
-        assert_eq!(silence.long(), [7]);
-        silence.note_at(7, true, start + 3 * step);
-        assert!(silence.long().is_empty(), "it has answered");
-        silence.note_at(7, false, start);
-        silence.note_at(7, false, start + 10 * LOST_AFTER);
-        assert!(silence.long().is_empty());
+        (0..3).for_each(|steps| liveness.record_at(7, false, start + steps * step));
+        assert!(liveness.long_unreachable().is_empty(), "the timeout has not elapsed");
+        liveness.record_at(7, false, start + 3 * step);
+        assert_eq!(liveness.long_unreachable(), [7]);
+        liveness.record_at(7, true, start + 3 * step);
+        assert!(liveness.long_unreachable().is_empty(), "the node has responded");
+        liveness.record_at(7, false, start);
+        liveness.record_at(7, false, start + 10 * LOST_AFTER);
+        assert!(liveness.long_unreachable().is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! This node's copies of segments that are not sealed, led here or elsewhere: one handle each, opened by the first of
-//! the metadata, a leader's stream and a recovery to need it.
+//! The local replicas of unsealed segments, as leader or follower. Each has a single handle, which the reconciler, a
+//! replication stream or a recovery opens on first use.
 
 use std::collections::hash_map::Entry as Slot;
 use std::collections::{HashMap, HashSet};
@@ -16,137 +16,136 @@ use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
 
 use crate::log::partition::registry::PartitionRegistry;
 
-/// How long a copy must be unreadable before it counts as lost. What passes (a process or a system without
-/// descriptors, a device that is reset, a mount that comes late) has passed by then.
+/// How long a replica must be unreadable before it counts as lost. This outlasts transient faults such as file
+/// descriptor exhaustion, a device reset or a late mount.
 pub const LOST_AFTER: Duration = Duration::from_secs(30);
 
-/// The copies by segment.
+/// The open local replicas, by segment.
 pub struct LocalReplicas {
-    /// Where their records are.
     pub store: Store,
-    /// This node as the metadata name the holder of a copy.
+    /// This node and its disk, as they appear in replica sets.
     pub me: Replica,
-    topics: Arc<PartitionRegistry>,
+    partitions: Arc<PartitionRegistry>,
     by_uid: Mutex<HashMap<SegmentUid, Arc<Entry>>>,
-    /// Those that could not be read at the last attempt, and since when.
+    /// Replicas that failed to open, with the time of the first failure.
     unreadable: Mutex<HashMap<SegmentUid, Instant>>,
-    /// When this run last tried to save what can be read of them.
+    /// Time of the last attempt to salvage each unreadable replica.
     salvages: Mutex<HashMap<SegmentUid, Instant>>,
-    /// Held by whoever opens copies that fences ask for.
+    /// Held while replicas are opened for a fence request.
     pub opener: tokio::sync::Mutex<()>,
-    /// Whole copies that this run has asked the metadata to name, and has no outcome yet.
+    /// Complete replicas that this node has proposed to add to a replica set, with the outcome still unknown.
     offered: Mutex<HashSet<SegmentUid>>,
-    /// Damage that readers came upon: a segment and the record where it begins.
-    damaged: Mutex<HashSet<(SegmentUid, u64)>>,
+    /// Corruption found by reads: the segment and the index of the first corrupt record.
+    corrupt: Mutex<HashSet<(SegmentUid, u64)>>,
 }
 
 struct Entry {
     opened: OnceLock<Result<LocalReplica, StoreError>>,
 }
 
-/// A copy that takes the batches of its leader.
+/// An open local replica.
 #[derive(Debug, Clone)]
 pub struct LocalReplica {
-    /// The records.
     pub segment: Segment,
-    /// Where it reports what it has stored.
+    /// Reports the replica's progress to its leader.
     pub reports: Arc<Reports>,
 }
 
 impl LocalReplicas {
-    /// None yet, of the topics given, on the disk that `me` names.
-    pub fn new(store: Store, topics: Arc<PartitionRegistry>, me: Replica) -> Self {
-        let (by_uid, unreadable, salvages, opener, offered, damaged) = Default::default();
-        LocalReplicas { store, me, topics, by_uid, unreadable, salvages, opener, offered, damaged }
+    /// Creates an empty set for the disk that `me` identifies.
+    pub fn new(store: Store, partitions: Arc<PartitionRegistry>, me: Replica) -> Self {
+        let (by_uid, unreadable, salvages, opener, offered, corrupt) = Default::default();
+        LocalReplicas { store, me, partitions, by_uid, unreadable, salvages, opener, offered, corrupt }
     }
 
-    /// Is this node, with this disk, among the holders of a copy?
+    /// Returns true if the replica set includes this node with its current disk.
     pub fn is_named(&self, replicas: &[Replica]) -> bool {
         replicas.contains(&self.me)
     }
 
-    /// As [`LocalReplicas::open`], and puts the copy into the chain of its topic.
+    /// Like [`LocalReplicas::open`], and also attaches the replica to its partition's chain.
     pub fn open_in_chain(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
-        let copy = self.open(spec)?;
-        self.topics.attach(&copy.segment);
-        Ok(copy)
+        let replica = self.open(spec)?;
+        self.partitions.attach(&replica.segment);
+        Ok(replica)
     }
 
-    /// Puts segments on record that may come next. Runs on a thread of its own, since no request needs to wait for it.
+    /// Persists in advance that this node may hold replicas of these upcoming segments. Runs in the background, because
+    /// no request depends on it.
     pub fn record_ahead(&self, segments: Vec<SegmentUid>) {
         if !segments.is_empty() {
             let store = self.store.clone();
             exec::spawn_blocking(move || {
                 if let Err(error) = store.record_ahead(&segments) {
-                    tracing::warn!(%error, "segments could not be put on record ahead of time");
+                    tracing::warn!(%error, "failed to record upcoming replicas in advance");
                 }
             });
         }
     }
 
-    /// A reader could not read this record of a copy.
-    pub fn note_damage(&self, uid: SegmentUid, index: u64) {
-        lock(&self.damaged).insert((uid, index));
+    /// Records that a read found corruption at `index`, for repair to fix.
+    pub fn record_corruption(&self, uid: SegmentUid, index: u64) {
+        lock(&self.corrupt).insert((uid, index));
     }
 
-    /// Takes the damage that was noted since the last call.
-    pub fn take_damage(&self) -> HashSet<(SegmentUid, u64)> {
-        std::mem::take(&mut lock(&self.damaged))
+    /// Takes the corruption reports that have accumulated since the last call.
+    pub fn take_corruption(&self) -> HashSet<(SegmentUid, u64)> {
+        std::mem::take(&mut lock(&self.corrupt))
     }
 
-    /// The copy of a segment; what an earlier run left of it is recovered at the first call. May block.
+    /// Returns a segment's local replica. The first call recovers any existing file, and may block.
     pub fn open(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
         let entry = Arc::clone(
             lock(&self.by_uid).entry(spec.uid).or_insert_with(|| Arc::new(Entry { opened: OnceLock::new() })),
         );
-        // Not under the lock: reading a large file must not keep all others waiting.
+        // Open outside the lock, so that scanning a large file does not block other segments.
         let opened = entry.opened.get_or_init(|| {
             let reports = Arc::new(Reports::default());
             let open = || self.store.open_replica(spec, Arc::<Reports>::clone(&reports));
             let (segment, recovered) = match open() {
                 Err(_) if self.is_salvage_due(spec.uid) => {
-                    tracing::error!(segment = %spec.uid, "what cannot be read of this node's copy is given up, to save the rest");
+                    tracing::error!(segment = %spec.uid, "discarding the unreadable part of a replica to salvage the rest");
                     let salvaged = self.store.salvage(spec.uid);
                     lock(&self.salvages).insert(spec.uid, Instant::now());
                     salvaged.and_then(|()| open())?
                 }
                 opened => opened?,
             };
-            for range in &recovered.damaged {
-                tracing::error!(segment = %spec.uid, ?range, "records of this copy are damaged");
+            for range in &recovered.corrupt_ranges {
+                tracing::error!(segment = %spec.uid, ?range, "the local replica has corrupt records");
             }
             Ok(LocalReplica { segment, reports })
         });
         if let Err(error) = opened {
-            // The next caller tries again; one may have done so already.
+            // Remove the failed entry so that the next caller retries, unless it has already been replaced.
             let mut by_uid = lock(&self.by_uid);
             let is_current = by_uid.get(&spec.uid).is_some_and(|found| Arc::ptr_eq(found, &entry));
             if is_current {
                 by_uid.remove(&spec.uid);
             }
             drop(by_uid);
-            // Else somebody else has noted it, or the segment has ended, and its file is gone.
+            // Otherwise another caller has recorded the failure, or the segment has been removed.
             if is_current {
                 lock(&self.unreadable).entry(spec.uid).or_insert_with(|| {
-                    tracing::error!(segment = %spec.uid, %error, "this node's copy cannot be read now; it is tried again");
+                    tracing::error!(segment = %spec.uid, %error, "failed to open the local replica; will retry");
                     Instant::now()
                 });
             }
         } else {
             let unreadable = lock(&self.unreadable).remove(&spec.uid);
             if unreadable.is_some() {
-                tracing::info!(segment = %spec.uid, "this node's copy can be read again");
+                tracing::info!(segment = %spec.uid, "the local replica is readable again");
             }
         }
         opened.clone()
     }
 
-    /// Has a copy been unreadable for so long that it counts as lost?
+    /// Returns true if the replica has been unreadable for [`LOST_AFTER`].
     pub fn is_lost(&self, uid: SegmentUid) -> bool {
         lock(&self.unreadable).get(&uid).is_some_and(|since| since.elapsed() >= LOST_AFTER)
     }
 
-    /// Has the last attempt to open it failed?
+    /// Returns true if the last attempt to open the replica failed.
     pub fn is_unreadable(&self, uid: SegmentUid) -> bool {
         lock(&self.unreadable).contains_key(&uid)
     }
@@ -155,38 +154,38 @@ impl LocalReplicas {
         self.is_lost(uid) && lock(&self.salvages).get(&uid).is_none_or(|tried| tried.elapsed() >= LOST_AFTER)
     }
 
-    /// Copies that could not be read at the last attempt, in order.
+    /// Returns the sorted ids of the replicas that failed to open.
     pub fn unreadable(&self) -> Vec<SegmentUid> {
         let mut unreadable: Vec<SegmentUid> = lock(&self.unreadable).keys().copied().collect();
         unreadable.sort_unstable();
         unreadable
     }
 
-    /// The metadata are asked to name this node's copy: it must stay until the outcome is applied here.
+    /// Protects a replica from removal while a proposal to add it to the replica set is in flight.
     pub fn offer(&self, uid: SegmentUid) {
         lock(&self.offered).insert(uid);
     }
 
-    /// The outcome is applied: from now on the metadata decide whether the copy stays.
+    /// Ends the protection of [`LocalReplicas::offer`] once the proposal's outcome is applied.
     pub fn withdraw(&self, uid: SegmentUid) {
         lock(&self.offered).remove(&uid);
     }
 
-    /// Must the copy stay although the metadata do not name it here?
+    /// Returns true if the replica must be kept even though the local metadata does not list it.
     pub fn is_offered(&self, uid: SegmentUid) -> bool {
         lock(&self.offered).contains(&uid)
     }
 
-    /// The copy of a segment, if it is open already.
+    /// Returns a segment's local replica if it is already open.
     pub fn get(&self, uid: SegmentUid) -> Option<LocalReplica> {
         lock(&self.by_uid).get(&uid)?.opened.get()?.clone().ok()
     }
 
-    /// Adds the copy of a segment that this node is to lead: from now on a fence meets its handle. False:
-    /// a recovery was first, and what it was promised binds another handle.
+    /// Registers the handle of a segment that this node will lead, so that fences reach it. Returns false if a recovery
+    /// has already opened another handle, whose fence would not apply to this one.
     pub fn insert(&self, segment: &Segment) -> bool {
-        let copy = LocalReplica { segment: segment.clone(), reports: Arc::default() };
-        let entry = Entry { opened: OnceLock::from(Ok(copy)) };
+        let replica = LocalReplica { segment: segment.clone(), reports: Arc::default() };
+        let entry = Entry { opened: OnceLock::from(Ok(replica)) };
         match lock(&self.by_uid).entry(segment.spec().uid) {
             Slot::Occupied(_) => false,
             Slot::Vacant(slot) => {
@@ -196,28 +195,28 @@ impl LocalReplicas {
         }
     }
 
-    /// The segment is sealed, or gone.
+    /// Forgets the replica of a sealed or deleted segment.
     pub fn remove(&self, uid: SegmentUid) -> Option<LocalReplica> {
         lock(&self.unreadable).remove(&uid);
         self.close(uid)
     }
 
-    /// As [`LocalReplicas::close`], unless somebody else has done so for the same failure.
+    /// Like [`LocalReplicas::close`], but only if the current handle has failed. Another caller may have replaced it.
     pub fn close_failed(&self, uid: SegmentUid) {
         let mut by_uid = lock(&self.by_uid);
         let opened = by_uid.get(&uid).and_then(|entry| entry.opened.get()?.as_ref().ok());
-        if opened.is_some_and(|copy| copy.segment.failure().is_some()) {
+        if opened.is_some_and(|replica| replica.segment.failure().is_some()) {
             by_uid.remove(&uid);
         }
     }
 
-    /// Whoever wants the copy next opens it anew.
+    /// Drops the handle, so that the next use reopens the file.
     pub fn close(&self, uid: SegmentUid) -> Option<LocalReplica> {
         lock(&self.by_uid).remove(&uid)?.opened.get()?.clone().ok()
     }
 }
 
-/// Where a copy's progress goes: to the stream of its leader, if one is connected.
+/// Forwards a replica's progress to its leader's stream, if one is connected.
 #[derive(Debug, Default)]
 pub struct Reports {
     to: Mutex<Option<Reported>>,
@@ -231,8 +230,8 @@ struct Reported {
 }
 
 impl Reports {
-    /// From now on progress is told there, unless a later stream has come: its leader has given up this one, which may
-    /// still have been opening the copy. `stream`: rises from each accepted stream to the next.
+    /// Directs future progress reports to `outbox`, unless a newer stream is already connected. An abandoned stream can
+    /// get here late if it was still opening the replica. `stream` increases with each accepted stream.
     pub fn connect(&self, at: SegmentAt, outbox: &Arc<Outbox>, stream: u64) {
         let mut to = lock(&self.to);
         if to.as_ref().is_none_or(|to| to.at != at || to.stream <= stream) {
@@ -240,7 +239,7 @@ impl Reports {
         }
     }
 
-    /// Does the leader of this epoch feed the copy?
+    /// Returns true if the leader of this epoch has connected to the replica.
     pub fn is_connected(&self, at: SegmentAt) -> bool {
         lock(&self.to).as_ref().is_some_and(|to| to.at == at)
     }
@@ -250,22 +249,22 @@ impl Observer for Reports {
     fn submitted(&self, _segment: &Segment, _batch: &Arc<Batch>) {}
 
     fn progressed(&self, segment: &Segment) {
-        // In this order: whatever was stored before the promise is in the answer to the recovery. What is stored later may
-        // come from the recovery itself, and the old leader must not count it.
-        let (stored, promised) = (segment.local_end(), segment.promised());
+        // Read the local end before the fence epoch. Records stored before the fence are included in the fence
+        // response. Later records may come from the recovery, and the old leader must not count them.
+        let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
         if let Some(Reported { at, outbox, .. }) = &*lock(&self.to)
-            && promised <= at.epoch
+            && fence_epoch <= at.epoch
         {
             outbox.stored(*at, stored);
         }
     }
 }
 
-/// Acknowledgements that are on their way to one leader: the newest of each segment.
+/// Pending acknowledgements for one leader. Only the highest per segment is kept.
 #[derive(Debug, Default)]
 pub struct Outbox {
     stored: Mutex<HashMap<SegmentAt, u64>>,
-    /// Rings when something is there.
+    /// Notified when the outbox becomes non-empty.
     pub wake: Notify,
 }
 
@@ -273,15 +272,15 @@ impl Outbox {
     fn stored(&self, at: SegmentAt, index: u64) {
         let mut stored = lock(&self.stored);
         let was_empty = stored.is_empty();
-        // Two threads may have looked, and the one that saw more may be the first to say so.
-        stored.entry(at).and_modify(|told| *told = index.max(*told)).or_insert(index);
+        // Threads can report out of order, so keep the maximum.
+        stored.entry(at).and_modify(|pending| *pending = index.max(*pending)).or_insert(index);
         drop(stored);
         if was_empty {
             self.wake.notify_one();
         }
     }
 
-    /// Takes what is there.
+    /// Takes all pending acknowledgements.
     pub fn take(&self) -> HashMap<SegmentAt, u64> {
         std::mem::take(&mut *lock(&self.stored))
     }
@@ -306,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_hears_nothing_of_what_a_recovery_copies() {
+    fn records_written_by_a_recovery_are_not_acknowledged_to_the_old_leader() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [source, target] = dirs.each_ref().map(|dir| Store::open(StoreConfig::new(dir.path())).unwrap());
         let led = source.create(spec(1));
         led.try_append(&[b"a", b"b"], SplitPolicy::AllOrNone).unwrap();
         led.write_pending();
-        // Perhaps by a thread of the store.
+        // A store thread may perform the write.
         let wait_written = |segment: &Segment| {
             while segment.local_end() < 2 {
                 std::thread::yield_now();
@@ -320,32 +319,32 @@ mod tests {
         };
         wait_written(&led);
         let batches = led.read_batches(0, 1 << 20).unwrap();
-        let copies =
+        let replicas =
             LocalReplicas::new(target.clone(), Arc::default(), Replica { node_id: 2, disk_id: "disk 2".into() });
-        let (copy, outbox) = (copies.open(spec(1)).unwrap(), Arc::default());
-        copy.reports.connect(SegmentAt { uid: spec(1).uid, epoch: 1 }, &outbox, 1);
-        target.fence(&[(copy.segment.clone(), 2)]).unwrap();
-        copy.segment.append_batches(2, &batches.bytes).unwrap();
-        copy.segment.start_writing();
-        wait_written(&copy.segment);
+        let (replica, outbox) = (replicas.open(spec(1)).unwrap(), Arc::default());
+        replica.reports.connect(SegmentAt { uid: spec(1).uid, epoch: 1 }, &outbox, 1);
+        target.fence(&[(replica.segment.clone(), 2)]).unwrap();
+        replica.segment.append_batches(2, &batches.bytes).unwrap();
+        replica.segment.start_writing();
+        wait_written(&replica.segment);
         assert_eq!(outbox.take().len(), 0);
     }
 
     #[test]
-    fn a_leader_is_told_through_its_newest_stream() {
+    fn progress_is_reported_on_the_newest_stream() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let (segment, reports) = (store.create(spec(1)), Reports::default());
-        let (declared_dead, newest) = (Arc::default(), Arc::default());
+        let (abandoned, newest) = (Arc::default(), Arc::default());
         let at = SegmentAt { uid: spec(1).uid, epoch: 1 };
         reports.connect(at, &newest, 2);
-        reports.connect(at, &declared_dead, 1);
+        reports.connect(at, &abandoned, 1);
         reports.progressed(&segment);
-        assert_eq!((declared_dead.take().len(), newest.take().len()), (0, 1));
+        assert_eq!((abandoned.take().len(), newest.take().len()), (0, 1));
     }
 
     #[test]
-    fn what_a_leader_was_told_is_not_taken_back() {
+    fn acknowledgements_never_move_backwards() {
         let (outbox, at) = (Outbox::default(), SegmentAt { uid: spec(1).uid, epoch: 1 });
         outbox.stored(at, 10);
         outbox.stored(at, 5);
@@ -353,18 +352,18 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_binds_the_handle_of_the_leader_or_there_is_none() {
+    fn a_fence_either_reaches_the_leader_handle_or_prevents_its_registration() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let me = Replica { node_id: 1, disk_id: "disk 1".into() };
-        let copies = LocalReplicas::new(store.clone(), Arc::default(), me);
+        let replicas = LocalReplicas::new(store.clone(), Arc::default(), me);
         let led = store.create(spec(1));
-        assert!(copies.insert(&led));
-        let met = copies.open(spec(1)).unwrap().segment;
+        assert!(replicas.insert(&led));
+        let met = replicas.open(spec(1)).unwrap().segment;
         store.fence(&[(met, 2)]).unwrap();
         assert!(matches!(led.try_append(&[b"late"], SplitPolicy::AllOrNone), Err(StoreError::Closed)));
-        // The fence comes first.
-        copies.open(spec(2)).unwrap();
-        assert!(!copies.insert(&store.create(spec(2))));
+        // This time the recovery opens the replica first.
+        replicas.open(spec(2)).unwrap();
+        assert!(!replicas.insert(&store.create(spec(2))));
     }
 }

@@ -1,21 +1,20 @@
-//! What the nodes say to each other on data connections. Between nodes of one version only.
+//! The wire format of replication streams. Both nodes must run the same version.
 //!
-//! The first byte of a connection says what it is for. On a replication stream
-//! everything after it comes in frames:
+//! The first byte of a data connection gives its [`Purpose`]. A replication stream then carries frames:
 //!
 //! ```text
-//! frame      │ u32 length of the rest │ u8 kind │ ...
-//! Open       JSON: a segment that this leader writes; answered by Position unless `from` fits
-//! Append     │ topic id │ number │ epoch │ committed │ whole batches as they lie ...
-//! Commit     │ topic id │ number │ epoch │ committed │
-//! Whole      │ topic id │ number │ epoch │ length │ token │   clears a doubt
-//! Stored     │ topic id │ number │ epoch │ stored │           cumulative
-//! Position   │ topic id │ number │ epoch │ next │ token │     send from `next` on; token ≠ 0: in doubt
-//! Refused    │ topic id │ number │ epoch │ promised │
-//! Later      │ topic id │ number │ epoch │ 0 │            the copy cannot be opened now: ask again
-//! Ping       nothing: is the stream alive? The same comes back.
+//! frame        │ u32 length of the rest │ u8 kind │ ...
+//! Open         JSON: announces a segment; the follower replies with Position unless `from` matches
+//! Append       │ partition id │ number │ epoch │ committed │ whole batches, verbatim ...
+//! Commit       │ partition id │ number │ epoch │ committed │
+//! ClearSuspect │ partition id │ number │ epoch │ length │ token │
+//! Stored       │ partition id │ number │ epoch │ stored │           cumulative acknowledgement
+//! Position     │ partition id │ number │ epoch │ next │ token │     resume at `next`; token ≠ 0: suspect
+//! Rejected     │ partition id │ number │ epoch │ fence epoch │
+//! Later        │ partition id │ number │ epoch │ 0 │                transient failure: send Open again
+//! Ping         no body; the follower echoes it
 //! ```
-//! Numbers are little-endian, eight bytes each.
+//! The fields of a body are little-endian `u64` values.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -26,49 +25,47 @@ use walrus_store::SegmentSpec;
 
 use crate::config::CLIENT_FRAME_BYTES_MAX;
 
-/// Bytes of an `Append` before its batches, length and kind included.
+/// Size of an `Append` header, including the length and kind.
 pub const APPEND_HEAD_BYTES: usize = PREFIX_BYTES + 1 + 4 * 8;
-/// Longest frame that is taken.
+/// Maximum size of an incoming frame.
 const FRAME_BYTES_MAX: usize = 256 << 20;
-// A client's longest request may become a batch, which every node must be able to send and take.
+// The largest client request can become one batch, which must fit in a frame.
 const _: () = assert!(CLIENT_FRAME_BYTES_MAX <= FRAME_BYTES_MAX / 2);
 
-/// What a data connection is for.
+/// The purpose of a data connection, sent as its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Purpose {
-    /// The leader's batches to a replica, and the acknowledgements back.
+    /// A replication stream: batches from the leader, and acknowledgements from the follower.
     Replicate = b'R',
-    /// Requests of recoveries and repairs.
+    /// Requests for recovery, repair and remote reads. See [`crate::log::rpc`].
     Call = b'C',
-    /// Requests of clients that another node passes on.
+    /// Client requests that another node forwards.
     Forward = b'F',
 }
 
 impl Purpose {
-    /// Of the first byte.
+    /// Parses the first byte of a connection.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Purpose::Replicate, Purpose::Call, Purpose::Forward].into_iter().find(|purpose| *purpose as u8 == byte)
     }
 }
 
-/// Bytes that are no message.
+/// The error for a frame that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message from another node")]
 pub struct BadMessage;
 
-/// A segment as its leader announces it to a replica, whose metadata may not show it yet.
+/// The leader's announcement of a segment. The follower's metadata may not show the segment yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Open {
-    /// The segment.
     pub spec: Spec,
-    /// Its set.
     pub replicas: Vec<Replica>,
-    /// Index of the first record that will be sent; `None`: tell me where you are.
+    /// Index of the first record that will be sent, or `None` to request the follower's position.
     pub from: Option<u64>,
 }
 
-/// A [`SegmentSpec`] as it is sent.
+/// The wire form of a [`SegmentSpec`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
     uid: SegmentUid,
@@ -93,75 +90,61 @@ impl From<Spec> for SegmentSpec {
     }
 }
 
-/// One message of a replication stream. `Append` borrows nothing: its batches share the read buffer.
+/// A message on a replication stream. `at` identifies the segment and the leader's epoch. The batches of an `Append`
+/// share the read buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// See the drawing above.
+    /// Leader to follower: starts or resumes the replication of a segment.
     Open(Open),
-    /// Batches, and how far the segment is committed.
+    /// Leader to follower: batches to store.
     Append {
-        /// Segment and the leader's epoch.
         at: SegmentAt,
-        /// The leader's committed tail.
+        /// The high watermark, as an index into the segment.
         committed: u64,
-        /// Whole batches.
         batches: Bytes,
     },
-    /// How far the segment is committed.
-    Commit {
-        /// Segment and the leader's epoch.
+    /// Leader to follower: a new high watermark, when no batch carries it.
+    Commit { at: SegmentAt, committed: u64 },
+    /// Leader to follower: a suspect replica with `length` records holds all that it could have acknowledged.
+    ClearSuspect {
         at: SegmentAt,
-        /// The leader's committed tail.
-        committed: u64,
-    },
-    /// Everything that was ever assigned has been sent; a copy that holds it is no longer in doubt.
-    Whole {
-        /// Segment and the leader's epoch.
-        at: SegmentAt,
-        /// Everything that was assigned.
         length: u64,
-        /// As in the `Position` that told of the doubt.
+        /// The token from the follower's `Position`.
         token: u64,
     },
-    /// Stored in the segment's tier, from the first record on.
+    /// Follower to leader: a cumulative acknowledgement of records stored with the segment's durability.
     Stored {
-        /// Segment and the leader's epoch.
         at: SegmentAt,
-        /// First index that is not stored.
+        /// The follower's local end.
         stored: u64,
     },
-    /// Where the replica is.
+    /// Follower to leader: where to resume sending.
     Position {
-        /// Segment and the leader's epoch.
         at: SegmentAt,
-        /// The index that is to be sent next; everything before it is stored.
+        /// Index of the first record that the follower has not received.
         next: u64,
-        /// Not 0: the copy is in doubt, in this run of the replica.
+        /// The follower's incarnation id if its replica is suspect, or 0.
         token: u64,
     },
-    /// Is the stream alive? The same comes back.
+    /// A keepalive, which the follower echoes.
     Ping,
-    /// The replica takes nothing of this epoch (any more).
-    Refused {
-        /// Segment and the leader's epoch.
+    /// Follower to leader: no further batches of this epoch are accepted.
+    Rejected {
         at: SegmentAt,
-        /// What it has promised, 0 if it refuses for another reason.
-        promised: u64,
+        /// The follower's fence epoch, or 0 if the rejection has another cause.
+        fence_epoch: u64,
     },
-    /// The replica cannot open its copy now. It may be able to soon.
-    Later {
-        /// Segment and the leader's epoch.
-        at: SegmentAt,
-    },
+    /// Follower to leader: the replica is temporarily unavailable, so retry later.
+    Later { at: SegmentAt },
 }
 
 const OPEN: u8 = 1;
 const APPEND: u8 = 2;
 const COMMIT: u8 = 3;
-const WHOLE: u8 = 4;
+const CLEAR_SUSPECT: u8 = 4;
 const STORED: u8 = 5;
 const POSITION: u8 = 6;
-const REFUSED: u8 = 7;
+const REJECTED: u8 = 7;
 const PING: u8 = 9;
 const LATER: u8 = 10;
 
@@ -170,7 +153,7 @@ impl Message {
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Message::Open(open) => {
-                // Plain data with string keys: it always has a JSON form.
+                // Serializing plain data with string keys cannot fail.
                 let json = serde_json::to_vec(open).unwrap_or_default();
                 out.put_u32_le(1 + json.len() as u32);
                 out.put_u8(OPEN);
@@ -185,10 +168,10 @@ impl Message {
                 out.put_u8(PING);
             }
             Message::Commit { at, committed } => put_numbers(out, COMMIT, *at, &[*committed]),
-            Message::Whole { at, length, token } => put_numbers(out, WHOLE, *at, &[*length, *token]),
+            Message::ClearSuspect { at, length, token } => put_numbers(out, CLEAR_SUSPECT, *at, &[*length, *token]),
             Message::Stored { at, stored } => put_numbers(out, STORED, *at, &[*stored]),
             Message::Position { at, next, token } => put_numbers(out, POSITION, *at, &[*next, *token]),
-            Message::Refused { at, promised } => put_numbers(out, REFUSED, *at, &[*promised]),
+            Message::Rejected { at, fence_epoch } => put_numbers(out, REJECTED, *at, &[*fence_epoch]),
             Message::Later { at } => put_numbers(out, LATER, *at, &[0]),
         }
     }
@@ -205,17 +188,17 @@ impl Message {
         Ok(match kind {
             APPEND => Message::Append { at, committed: first, batches: body },
             COMMIT => Message::Commit { at, committed: first },
-            WHOLE => Message::Whole { at, length: first, token: number(&mut body)? },
+            CLEAR_SUSPECT => Message::ClearSuspect { at, length: first, token: number(&mut body)? },
             STORED => Message::Stored { at, stored: first },
             POSITION => Message::Position { at, next: first, token: number(&mut body)? },
-            REFUSED => Message::Refused { at, promised: first },
+            REJECTED => Message::Rejected { at, fence_epoch: first },
             LATER => Message::Later { at },
             _ => return Err(BadMessage),
         })
     }
 }
 
-/// Head of an `Append` with `batches_bytes` of batches behind it.
+/// Encodes the header of an `Append` that is followed by `batches_bytes` of batches.
 pub fn append_head(at: SegmentAt, committed: u64, batches_bytes: usize) -> [u8; APPEND_HEAD_BYTES] {
     let mut head = [0; APPEND_HEAD_BYTES];
     let mut out = &mut head[..];
@@ -226,14 +209,14 @@ pub fn append_head(at: SegmentAt, committed: u64, batches_bytes: usize) -> [u8; 
     head
 }
 
-/// Writes what a message is about: segment and epoch.
+/// Encodes a segment id and epoch.
 pub fn put_at(out: &mut impl BufMut, at: SegmentAt) {
     out.put_u64_le(at.uid.partition_id);
     out.put_u64_le(at.uid.number);
     out.put_u64_le(at.epoch);
 }
 
-/// What [`put_at`] wrote.
+/// Decodes what [`put_at`] wrote.
 pub fn take_at(body: &mut impl Buf) -> Option<SegmentAt> {
     let mut number = || body.try_get_u64_le().ok();
     let uid = SegmentUid { partition_id: number()?, number: number()? };
@@ -251,7 +234,7 @@ fn number(body: &mut Bytes) -> Result<u64, BadMessage> {
     body.try_get_u64_le().map_err(|_| BadMessage)
 }
 
-/// Cuts the next frame off the front of what was read. `None`: it is not complete yet.
+/// Splits the next frame off `input`, and returns its kind and body. Returns `None` if the frame is incomplete.
 pub fn next_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>, BadMessage> {
     let Some(prefix) = input.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     let length = u32::from_le_bytes(*prefix) as usize;
@@ -259,7 +242,7 @@ pub fn next_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>, BadMessag
         return Err(BadMessage);
     }
     if input.len() < PREFIX_BYTES + length {
-        // Room for all of it at once, so that a large frame is not moved again and again.
+        // Reserve the whole frame at once to avoid repeated reallocation.
         input.reserve(PREFIX_BYTES + length - input.len());
         return Ok(None);
     }
@@ -269,7 +252,7 @@ pub fn next_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>, BadMessag
     Ok(Some((kind, body)))
 }
 
-/// The next message of a replication stream.
+/// Decodes the next message from `input`. Returns `None` if it is incomplete.
 pub fn next_message(input: &mut BytesMut) -> Result<Option<Message>, BadMessage> {
     match next_frame(input)? {
         Some((kind, body)) => Message::decode(kind, body).map(Some),
@@ -289,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_survive_the_wire_however_they_are_cut(
+        fn messages_round_trip_however_the_stream_is_split(
             a: u64, b: u64, c: u64, d: u64, e: u64, batches in proptest::collection::vec(any::<u8>(), 0..50), step in 1usize..40,
         ) {
             let at = at(a, b, c);
@@ -300,17 +283,17 @@ mod tests {
                 Message::Append { at, committed: d, batches: batches.into() },
                 Message::Ping,
                 Message::Commit { at, committed: d },
-                Message::Whole { at, length: d, token: e },
+                Message::ClearSuspect { at, length: d, token: e },
                 Message::Stored { at, stored: d },
                 Message::Position { at, next: d, token: e },
-                Message::Refused { at, promised: d },
+                Message::Rejected { at, fence_epoch: d },
             ];
             let mut bytes = Vec::new();
             messages.iter().for_each(|message| message.encode(&mut bytes));
             let (mut input, mut found) = (BytesMut::new(), Vec::new());
             for piece in bytes.chunks(step) {
                 input.extend_from_slice(piece);
-                while let Some(message) = next_message(&mut input).expect("whole messages") {
+                while let Some(message) = next_message(&mut input).expect("valid messages") {
                     found.push(message);
                 }
             }

@@ -1,14 +1,16 @@
-//! Copies of open segments on other nodes.
+//! Replicates open segments from their leader to its followers.
 //!
 //! ```text
-//! store ──batch──▶ leader ──▶ queue ──▶ sender ──(other node)──▶ replica ──▶ copies ──▶ its store
-//!                    ▲                    │                         │
-//!                    └── stored up to ... ◀─────────────────────────┘
+//! store ──batch──▶ leader ──▶ queue ──▶ sender ──(network)──▶ follower ──▶ local_replicas ──▶ store
+//!                    ▲                    │                      │
+//!                    └── acknowledgements ◀──────────────────────┘
 //!                    │ quorum
 //!                    ▼
-//!                committed tail ──▶ acknowledgements, readers
+//!                high watermark ──▶ producer acknowledgements, consumers
 //! ```
+//! A follower that falls behind is served from the segment file by `catch_up`.
 
+mod catch_up;
 pub mod follower;
 pub mod leader;
 pub mod liveness;

@@ -1,13 +1,12 @@
-//! What waits to be sent to a node that keeps copies: the batches of every segment that this node leads and the other
-//! one has a copy of, in one order.
+//! The outgoing replication queue for one follower node, shared by all segments that this node replicates to it.
 //!
-//! The queue is bounded. A segment that does not fit is a *laggard*: it is fed from its file when there is room.
+//! The queue is bounded. A segment whose batch does not fit is marked as lagging, and catches up from its file later.
 //!
 //! ```text
-//!  batch for which somebody waits ──▶ queue ──▶ sent at once, by who brought it, with all that waits
-//!  batch that enough others get ────▶ queue ──▶ sent with the next one of these, or after 2 ms
+//!  batch needed for the quorum ──▶ queue ──▶ sent at once by the appending thread, with everything queued
+//!  any other batch ──────────────▶ queue ──▶ sent with the next urgent batch, or after 2 ms
 //! ```
-//! Each message wakes a process at the other end, which at everyday load costs more than storing the record.
+//! The delay saves messages. Each one wakes the follower, which at moderate load costs more than storing the record.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
@@ -26,27 +25,27 @@ use walrus_store::{Batch, Segment};
 use super::messages::Message;
 use super::send_buffer::Outgoing;
 
-/// Batches that wait for one node's socket, in bytes. They hold memory of the write buffers, of
-/// which all streams together must leave enough for the local writes.
+/// Maximum size of the queued batches. They pin write buffers, and all queues together must leave enough for local
+/// writes.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// The share of the write buffers that one stream may hold, at most.
+/// A queue may pin at most the write buffer memory divided by this number.
 const WAITING_SHARE: usize = 16;
 
-/// How long a batch for which nobody waits may stay in the queue.
+/// Maximum delay of a batch that is not needed for the quorum.
 const GATHER_TIME: Duration = Duration::from_millis(2);
-/// With so many bytes they are sent all the same.
+/// Queue size at which delayed batches are sent at once.
 const GATHER_BYTES: usize = 64 << 10;
 
-/// What waits to be sent to one node.
+/// The outgoing replication queue for one node.
 #[derive(Debug)]
 pub struct ReplicaQueue {
     node_id: u64,
     waiting_bytes_max: usize,
     pub(super) waiting: Mutex<Waiting>,
-    /// Who holds it sends for all. Locked before `waiting`.
+    /// The thread that holds this lock sends for all segments. Lock it before `waiting`.
     outgoing: Mutex<Option<Outgoing>>,
-    /// Since when there is no connection.
-    away_since: Mutex<Option<Instant>>,
+    /// When the connection was lost, or `None` while connected.
+    disconnected_since: Mutex<Option<Instant>>,
     pub(super) wake: Notify,
 }
 
@@ -56,11 +55,11 @@ pub(super) struct Waiting {
     items: VecDeque<Item>,
     /// Bytes of the batches in `items`.
     bytes: usize,
-    /// When `items` are to be sent at the latest.
+    /// The deadline for sending `items`.
     due: Option<Instant>,
-    pub(super) laggards: VecDeque<SegmentUid>,
+    pub(super) lagging: VecDeque<SegmentUid>,
     pub(super) commits: HashSet<SegmentAt>,
-    /// Segments whose copies are to be asked anew where they are.
+    /// Segments for which the follower's position must be requested again.
     pub(super) to_ask: HashSet<SegmentUid>,
 }
 
@@ -72,7 +71,7 @@ pub(super) enum Item {
         at: SegmentAt,
         batch: Arc<Batch>,
     },
-    /// Batches out of the file, for a laggard.
+    /// Batches read from the segment file for a lagging follower.
     Stored {
         segment: Segment,
         at: SegmentAt,
@@ -101,7 +100,7 @@ impl Waiting {
         Some(item)
     }
 
-    /// Adds an item that is to be sent within this time. Returns true if that is sooner than it was.
+    /// Adds an item that must be sent `within` this time. Returns true if that moved the deadline forward.
     fn push(&mut self, item: Item, within: Duration) -> bool {
         self.bytes += item.bytes();
         self.items.push_back(item);
@@ -116,7 +115,7 @@ impl Waiting {
 }
 
 impl ReplicaQueue {
-    /// An empty queue to a node that is not connected yet; `pool_bytes`: memory for write buffers of this node.
+    /// Creates an empty, disconnected queue. `pool_bytes` is the size of this node's write buffers.
     pub fn new(node_id: u64, pool_bytes: usize) -> Self {
         let waiting_bytes_max = WAITING_BYTES_MAX.min(pool_bytes / WAITING_SHARE);
         ReplicaQueue {
@@ -124,29 +123,29 @@ impl ReplicaQueue {
             waiting_bytes_max,
             waiting: Mutex::default(),
             outgoing: Mutex::new(None),
-            away_since: Mutex::new(Some(Instant::now())),
+            disconnected_since: Mutex::new(Some(Instant::now())),
             wake: Notify::new(),
         }
     }
 
-    /// The node at the other end.
+    /// Returns the follower's node id.
     pub fn node_id(&self) -> u64 {
         self.node_id
     }
 
-    /// How long the node could not be reached.
-    pub fn away_for(&self) -> Option<Duration> {
-        lock(&self.away_since).map(|since| since.elapsed())
+    /// Returns how long the follower has been disconnected, or `None` if it is connected.
+    pub fn disconnected_for(&self) -> Option<Duration> {
+        lock(&self.disconnected_since).map(|since| since.elapsed())
     }
 
-    /// Sends a message. False, and nothing is sent, while there is no connection.
+    /// Queues a message for immediate sending. Returns false, and drops the message, if there is no connection.
     pub fn push_message(&self, message: &Message) -> bool {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         self.push(Item::Message(bytes))
     }
 
-    /// As [`ReplicaQueue::push_message`], whatever it is.
+    /// Like [`ReplicaQueue::push_message`], for any item.
     pub(super) fn push(&self, item: Item) -> bool {
         let mut queue = lock(&self.waiting);
         let connected = queue.connected;
@@ -158,8 +157,8 @@ impl ReplicaQueue {
         connected
     }
 
-    /// Takes a batch, to be sent by [`ReplicaQueue::send_due`] if somebody waits for it, else with others. False, and it
-    /// is not taken, without a connection or room.
+    /// Queues a batch. If `is_awaited`, the next [`ReplicaQueue::send_due`] sends it; otherwise it may be delayed.
+    /// Returns false, without queuing it, if the queue is disconnected or full.
     pub fn push_batch(&self, segment: &Segment, at: SegmentAt, batch: &Arc<Batch>, is_awaited: bool) -> bool {
         let mut queue = lock(&self.waiting);
         let full = queue.bytes > 0 && queue.bytes + batch.total_bytes() > self.waiting_bytes_max;
@@ -170,13 +169,13 @@ impl ReplicaQueue {
         let is_sooner = queue.push(item, if is_awaited { Duration::ZERO } else { GATHER_TIME });
         drop(queue);
         if is_sooner && !is_awaited {
-            // The stream's task looks at the clock.
+            // The sender task must set a timer for the new deadline.
             self.wake();
         }
         true
     }
 
-    /// What waits is to be sent now.
+    /// Makes all queued items due now.
     pub fn hurry(&self) {
         let mut queue = lock(&self.waiting);
         if !queue.items.is_empty() {
@@ -186,12 +185,12 @@ impl ReplicaQueue {
         }
     }
 
-    /// When what waits is to be sent at the latest; `None`: nothing waits.
+    /// Returns the deadline for sending, or `None` if the queue is empty.
     pub(super) fn due(&self) -> Option<Instant> {
         lock(&self.waiting).due
     }
 
-    /// Bytes of the batches that wait.
+    /// Returns the size of the queued batches.
     pub(super) fn waiting_bytes(&self) -> usize {
         lock(&self.waiting).bytes
     }
@@ -200,8 +199,8 @@ impl ReplicaQueue {
         self.due().is_some_and(|due| due <= Instant::now())
     }
 
-    /// If something is due, sends what waits, here and now. The stream's task does the rest: what the socket does not take,
-    /// what comes meanwhile, and errors.
+    /// Sends the queued items on the calling thread if any are due. The sender task handles partial writes, errors and
+    /// items that arrive meanwhile.
     pub fn send_due(&self) {
         if !self.is_due() {
             return;
@@ -209,7 +208,7 @@ impl ReplicaQueue {
         let mut outgoing = match self.outgoing.try_lock() {
             Ok(outgoing) => outgoing,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            // Whoever has it looks again after letting go of it.
+            // The lock holder checks the deadline again after unlocking.
             Err(TryLockError::WouldBlock) => return,
         };
         let sent_all = self.send_through(&mut outgoing).unwrap_or(false);
@@ -219,8 +218,8 @@ impl ReplicaQueue {
         }
     }
 
-    /// As [`ReplicaQueue::send_due`], for the stream's task: true if nothing is left that the socket did not take. Others
-    /// may have left something to the task meanwhile, so it looks at [`ReplicaQueue::due`] next.
+    /// Like [`ReplicaQueue::send_due`], for the sender task. Returns false if the socket is full. The caller must check
+    /// [`ReplicaQueue::due`] afterwards, because other threads may have left items to it.
     pub(super) fn send(&self) -> io::Result<bool> {
         let mut outgoing = lock(&self.outgoing);
         let is_half_sent = outgoing.as_ref().is_some_and(|outgoing| !outgoing.is_empty());
@@ -233,27 +232,27 @@ impl ReplicaQueue {
         outgoing.send()
     }
 
-    /// From now on things are sent through this connection.
+    /// Starts sending on a new connection.
     pub(super) fn connect(&self, stream: &Arc<TcpStream>) {
         *lock(&self.outgoing) = Some(Outgoing::new(Arc::clone(stream)));
         lock(&self.waiting).connected = true;
-        *lock(&self.away_since) = None;
+        *lock(&self.disconnected_since) = None;
     }
 
-    /// The connection is gone, and what was to be sent through it is forgotten.
+    /// Drops the connection and everything that was queued for it.
     pub(super) fn disconnect(&self) {
         *lock(&self.outgoing) = None;
         *lock(&self.waiting) = Waiting::default();
-        lock(&self.away_since).get_or_insert_with(Instant::now);
+        lock(&self.disconnected_since).get_or_insert_with(Instant::now);
     }
 
-    /// A segment wants to be fed from its file.
-    pub fn push_laggard(&self, uid: SegmentUid) {
-        lock(&self.waiting).laggards.push_back(uid);
+    /// Schedules a segment for catch-up from its file.
+    pub fn push_lagging(&self, uid: SegmentUid) {
+        lock(&self.waiting).lagging.push_back(uid);
         self.wake();
     }
 
-    /// A commit is to be told soon, unless a batch carries it.
+    /// Schedules a `Commit` message, which is skipped if a batch carries the high watermark first.
     pub fn push_commit(&self, at: SegmentAt) {
         let mut queue = lock(&self.waiting);
         let first = queue.commits.is_empty();
@@ -264,7 +263,7 @@ impl ReplicaQueue {
         }
     }
 
-    /// Has the task look at the queue again.
+    /// Wakes the sender task.
     pub fn wake(&self) {
         self.wake.notify_one();
     }
@@ -291,7 +290,7 @@ mod tests {
         fn progressed(&self, _: &Segment) {}
     }
 
-    /// A segment and a batch of it.
+    /// Returns a segment and one of its batches.
     fn batch() -> (tempfile::TempDir, Store, Segment, Arc<Batch>) {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
@@ -305,14 +304,14 @@ mod tests {
         };
         let keep = Arc::new(Keep::default());
         let segment = store.create_observed(spec, Arc::<Keep>::clone(&keep));
-        segment.try_append(&[b"x"], SplitPolicy::AllOrNone).expect("there is room");
+        segment.try_append(&[b"x"], SplitPolicy::AllOrNone).expect("appended");
         segment.wait_local_end_blocking(1).expect("written");
         let batch = lock(&keep.0).take().expect("submitted");
         (dir, store, segment, batch)
     }
 
     #[tokio::test]
-    async fn a_batch_for_which_nobody_waits_goes_with_the_next_one_for_which_somebody_does() {
+    async fn a_delayed_batch_is_sent_with_the_next_urgent_one() {
         let (_dir, _store, segment, batch) = batch();
         let at = SegmentAt { uid: segment.spec().uid, epoch: 1 };
         let listener = bind("127.0.0.1:0").await.expect("a port");
@@ -325,7 +324,7 @@ mod tests {
         queue.connect(&Arc::new(stream.expect("connects")));
         assert!(queue.push_batch(&segment, at, &batch, false));
         queue.send_due();
-        assert!(queue.due().is_some(), "it waits for company");
+        assert!(queue.due().is_some(), "the batch is delayed");
         assert!(queue.push_batch(&segment, at, &batch, true));
         queue.send_due();
         assert_eq!(queue.due(), None, "both are sent");
@@ -334,7 +333,7 @@ mod tests {
 
         assert!(queue.push_batch(&segment, at, &batch, false));
         queue.hurry();
-        assert!(queue.send().expect("sent"), "by the stream's task");
-        other_end.read_exact(&mut vec![0; each]).await.expect("it comes");
+        assert!(queue.send().expect("sent"), "the sender task sends everything");
+        other_end.read_exact(&mut vec![0; each]).await.expect("the batch arrives");
     }
 }

@@ -1,10 +1,10 @@
-//! Counting copies: up to where records are committed, and where a lost segment ends. Pure.
+//! Pure quorum calculations: the high watermark of an open segment, and the end of a recovered one.
 
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_store::{Certainty, FencedReplica};
 
-/// First index that is not stored by `quorum` of the copies. The leader's copy is one like any other.
+/// Returns the number of records that at least `quorum` replicas have stored. The leader counts like any other replica.
 ///
 /// ```text
 ///   stored    a: 90   b: 70   c: 40        quorum 2  →  70
@@ -18,42 +18,41 @@ pub fn committed_tail(stored: impl IntoIterator<Item = u64>, quorum: usize) -> u
     stored[quorum - 1]
 }
 
-/// What a copy answered to a fence.
+/// A replica's response to a fence request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
-    /// The very disk that the set names, with what it holds.
+pub enum FenceResult {
+    /// The disk in the replica set responded with this state.
     Holds(FencedReplica),
-    /// Another disk, or one that cannot be read: it says nothing about what it once had.
+    /// The disk was replaced or is unreadable, so its former contents are unknown.
     Unknown,
 }
 
 /// Where a fenced segment ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
-    /// Its final number of records.
+    /// The final number of records.
     pub count: u64,
-    /// Acknowledged records may be missing past it.
+    /// Acknowledged records after `count` may have been lost.
     pub possible_loss: bool,
 }
 
-/// Decides where a segment ends, from the newest answer of each copy of its set (`None`: no answer
-/// yet). `None`: too few have answered.
+/// Decides where a segment ends, given each replica's latest fence response, if any. Returns `None` if too few have
+/// responded.
 ///
-/// Every acknowledged record is on `write_quorum` copies. `set − write_quorum + 1` copies that are
-/// certain to have lost nothing are one more than could all lack it, so the longest copy has it.
-/// When every disk has answered and still too few are certain, the longest one is all that is
-/// left, and whoever lost records is told.
-pub fn end(answers: &[Option<Answer>], write_quorum: usize) -> Option<End> {
+/// Every acknowledged record is on `write_quorum` replicas. Any `replicas − write_quorum + 1` intact replicas overlap
+/// that quorum, so the longest response includes the record. If all replicas have responded and too few are intact, the
+/// longest is the best that remains, and the result reports a possible loss.
+pub fn end(answers: &[Option<FenceResult>], write_quorum: usize) -> Option<End> {
     let needed =
         (answers.len() + 1).saturating_sub(write_quorum) - usize::from(injected_bugs::is_on(Bug::FewerWitnesses));
     let held = || {
         answers.iter().flatten().filter_map(|answer| match answer {
-            Answer::Holds(standing) => Some(standing),
-            Answer::Unknown => None,
+            FenceResult::Holds(fenced) => Some(fenced),
+            FenceResult::Unknown => None,
         })
     };
-    let count = held().map(|standing| standing.length).max().unwrap_or(0);
-    let certain = held().filter(|standing| standing.certainty == Certainty::Exact).count();
+    let count = held().map(|fenced| fenced.length).max().unwrap_or(0);
+    let certain = held().filter(|fenced| fenced.certainty == Certainty::Exact).count();
     if certain >= needed {
         return Some(End { count, possible_loss: false });
     }
@@ -66,31 +65,31 @@ mod tests {
 
     use super::*;
 
-    #[allow(clippy::unnecessary_wraps, reason = "an answer as it stands in the list")]
-    fn exact(length: u64) -> Option<Answer> {
-        Some(Answer::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }))
+    #[allow(clippy::unnecessary_wraps, reason = "matches the element type of the list")]
+    fn exact(length: u64) -> Option<FenceResult> {
+        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }))
     }
 
-    #[allow(clippy::unnecessary_wraps, reason = "an answer as it stands in the list")]
-    fn at_least(length: u64) -> Option<Answer> {
-        Some(Answer::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::AtLeast }))
+    #[allow(clippy::unnecessary_wraps, reason = "matches the element type of the list")]
+    fn at_least(length: u64) -> Option<FenceResult> {
+        Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::AtLeast }))
     }
 
     #[test]
-    fn two_of_three_must_be_certain_and_the_longest_counts() {
+    fn two_of_three_replicas_must_be_intact_and_the_longest_wins() {
         assert_eq!(end(&[None, exact(3), None], 2), None);
         assert_eq!(end(&[None, exact(3), exact(5)], 2), Some(End { count: 5, possible_loss: false }));
         assert_eq!(end(&[at_least(9), exact(3), exact(5)], 2), Some(End { count: 9, possible_loss: false }));
-        assert_eq!(end(&[None, at_least(3), exact(5)], 2), None, "who may have lost records is no witness");
-        let lost = [Some(Answer::Unknown), at_least(3), exact(5)];
+        assert_eq!(end(&[None, at_least(3), exact(5)], 2), None, "a suspect replica does not count as intact");
+        let lost = [Some(FenceResult::Unknown), at_least(3), exact(5)];
         assert_eq!(end(&lost, 2), Some(End { count: 5, possible_loss: true }));
     }
 
     #[test]
-    fn a_set_of_one_ends_where_its_copy_says() {
+    fn a_single_replica_determines_the_end() {
         assert_eq!(end(&[exact(7)], 1), Some(End { count: 7, possible_loss: false }));
         assert_eq!(end(&[at_least(7)], 1), Some(End { count: 7, possible_loss: true }));
-        assert_eq!(end(&[Some(Answer::Unknown)], 1), Some(End { count: 0, possible_loss: true }));
+        assert_eq!(end(&[Some(FenceResult::Unknown)], 1), Some(End { count: 0, possible_loss: true }));
         assert_eq!(end(&[None], 1), None);
     }
 
@@ -109,10 +108,9 @@ mod tests {
             }
         }
 
-        /// S1: whatever was committed lies below the end, as long as fewer than a quorum of the
-        /// copies are lost, whichever copies answer.
+        /// Property S1: whichever replicas respond, the end covers every committed record unless a loss is reported.
         #[test]
-        fn nothing_committed_is_cut_off(
+        fn committed_records_are_never_truncated_silently(
             stored in proptest::collection::vec(0u64..20, 1..6),
             answering in proptest::collection::vec(any::<bool>(), 6),
             doubtful in proptest::collection::vec(any::<bool>(), 6),
@@ -121,12 +119,12 @@ mod tests {
             let quorum = stored.len() / 2 + 1;
             let committed = committed_tail(stored.iter().copied(), quorum);
             let lost = doubtful.iter().take(stored.len()).filter(|lost| **lost).count();
-            let answers: Vec<Option<Answer>> = stored.iter().enumerate().map(|(at, length)| {
+            let answers: Vec<Option<FenceResult>> = stored.iter().enumerate().map(|(at, length)| {
                 if !answering[at] { None } else if doubtful[at] { at_least((*length).min(kept[at])) } else { exact(*length) }
             }).collect();
             if let Some(end) = end(&answers, quorum) {
                 prop_assert!(end.count >= committed || (end.possible_loss && lost >= 1));
-                // S11, no false alarm: it takes a quorum of lost copies.
+                // Property S11: a loss is reported only if a quorum of replicas is suspect.
                 prop_assert!(!end.possible_loss || lost >= quorum);
             }
         }

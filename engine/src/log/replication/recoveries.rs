@@ -1,4 +1,4 @@
-//! Which segments this node recovers.
+//! Ensures that this node runs at most one recovery per segment and epoch.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -8,27 +8,27 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::lock::lock;
 use walrus_metadata::state::SegmentAt;
 
-/// The segments that this node recovers now. In an epoch there is one recovery: a second one may hear other copies, decide on
-/// another end, and have the old leader acknowledge what the first one cuts off.
+/// The recoveries in progress. A second recovery in the same epoch could hear from different replicas and choose a
+/// different end. The old leader could then acknowledge records that the first recovery truncates.
 #[derive(Debug, Default)]
 pub struct Recoveries(Arc<Mutex<HashSet<SegmentAt>>>);
 
 impl Recoveries {
-    /// Claims a segment in an epoch. `None`: its recovery has begun already.
-    pub fn begin(&self, at: SegmentAt) -> Option<UnderWay> {
+    /// Claims a segment in an epoch. Returns `None` if its recovery is already running.
+    pub fn begin(&self, at: SegmentAt) -> Option<RecoveryGuard> {
         let is_new = lock(&self.0).insert(at) || injected_bugs::is_on(Bug::RecoveredTwice);
-        is_new.then(|| UnderWay { at, all: Arc::clone(&self.0) })
+        is_new.then(|| RecoveryGuard { at, all: Arc::clone(&self.0) })
     }
 }
 
-/// One of them, until it is dropped.
+/// The claim on one recovery, released on drop.
 #[derive(Debug)]
-pub struct UnderWay {
+pub struct RecoveryGuard {
     at: SegmentAt,
     all: Arc<Mutex<HashSet<SegmentAt>>>,
 }
 
-impl Drop for UnderWay {
+impl Drop for RecoveryGuard {
     fn drop(&mut self) {
         lock(&self.all).remove(&self.at);
     }

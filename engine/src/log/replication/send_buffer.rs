@@ -1,4 +1,4 @@
-//! What is on its way to a node: whoever has something urgent for it sends all that waits, through one connection.
+//! Writes queued replication messages to a socket with vectored I/O, and tracks partial writes.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -11,19 +11,19 @@ use walrus_store::Batch;
 use super::messages::{APPEND_HEAD_BYTES, append_head};
 use super::queue::{Item, Waiting};
 
-/// Bytes that are handed to the socket's buffers at once, about.
+/// Approximate number of bytes taken from the queue at a time.
 pub(super) const ROUND_BYTES: usize = 1 << 20;
-/// Pieces of one system call.
+/// Target number of slices per system call.
 const SLICES_MAX: usize = 64;
 
-/// A connection, and what was taken from the queue for it and is not sent.
+/// A connection and the data that has left the queue but is not sent yet.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     stream: Arc<TcpStream>,
     pieces: VecDeque<Piece>,
-    /// Bytes of the first piece that are sent.
+    /// Number of bytes of the first piece that have been sent.
     sent: usize,
-    /// Bytes that are not sent.
+    /// Total number of unsent bytes.
     bytes: usize,
 }
 
@@ -49,12 +49,12 @@ impl Outgoing {
         Outgoing { stream, pieces: VecDeque::new(), sent: 0, bytes: 0 }
     }
 
-    /// Nothing is half sent.
+    /// Returns true if no data is left to send.
     pub(super) fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// Takes what is to be sent next.
+    /// Moves items from the queue into this buffer, up to about [`ROUND_BYTES`].
     pub(super) fn collect(&mut self, waiting: &mut Waiting) {
         while self.bytes < ROUND_BYTES {
             match waiting.pop() {
@@ -79,7 +79,7 @@ impl Outgoing {
         }
     }
 
-    /// Sends as much as the socket takes; true if nothing is left.
+    /// Sends as much as the socket accepts. Returns true if nothing is left.
     pub(super) fn send(&mut self) -> io::Result<bool> {
         while !self.pieces.is_empty() {
             let written = match self.stream.try_write_vectored(&self.slices()) {
@@ -114,7 +114,8 @@ impl Outgoing {
                 Piece::Batch(batch) => {
                     for bytes in batch.pieces() {
                         let skipped = add(bytes);
-                        // One call takes so many slices, and a large batch has more: those that were sent must not fill it.
+                        // Omit slices that are already sent, or those of a large batch could use up the system call's
+                        // limit.
                         if skipped < bytes.len() {
                             slices.push(IoSlice::new(&bytes[skipped..]));
                         }

@@ -1,7 +1,7 @@
-//! What recoveries, repairs and readers ask of other nodes, and the replies. Between nodes of one version only.
+//! The requests and responses of recovery, repair and remote reads. Both nodes must run the same version.
 //!
 //! ```text
-//! frame      │ u32 length of the rest │ u8 kind │ u32 JSON bytes │ JSON: a request or a reply │ whole batches, or records ...
+//! frame │ u32 length of the rest │ u8 kind │ u32 JSON length │ JSON request or response │ batches or records ...
 //! ```
 
 use std::collections::BTreeSet;
@@ -14,57 +14,47 @@ use walrus_store::{Certainty, FencedReplica};
 
 use crate::log::partition::reader::Limits;
 use crate::log::replication::messages::{BadMessage, Spec, next_frame};
-use crate::log::replication::quorum::Answer;
+use crate::log::replication::quorum::FenceResult;
 
 const CALL: u8 = 8;
 
-/// What a recovery or a repair asks of another node.
+/// A request about another node's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaRequest {
-    /// Are you there?
+    /// Checks that the node is reachable and can store records.
     Ping,
-    /// Answer once your topics are in step with the metadata up to here.
-    Follow {
-        /// Index of the last entry that counts.
-        index: u64,
-    },
-    /// Promise to refuse older epochs, and tell the lengths.
+    /// Waits until the node's partitions reflect the metadata up to `index`.
+    Follow { index: u64 },
+    /// Makes the replicas reject older epochs, and returns their lengths.
     Fence {
-        /// Segments, each with the recovery's epoch and the disk that the set names.
+        /// Each segment with the recovery's epoch, and the disk id that its replica set lists.
         segments: Vec<(Spec, String)>,
     },
-    /// Whole batches from an index on.
+    /// Reads whole batches verbatim.
     Read {
-        /// The segment.
         spec: Spec,
-        /// Index of the first record that is wanted.
+        /// Index of the first record to read.
         from: u64,
-        /// About so many bytes.
+        /// Soft limit on the size of the response.
         max_bytes: usize,
     },
-    /// Store the batches that follow; the epoch of the spec is the recovery's.
+    /// Stores the attached batches. `spec` carries the recovery's epoch.
     #[serde(rename = "Copy")]
-    WriteBatches {
-        /// The segment.
-        spec: Spec,
-    },
-    /// Records of a sealed segment, for a node that has no sound copy of it.
+    WriteBatches { spec: Spec },
+    /// Reads records of a sealed segment for a node that has no intact replica.
     Records {
-        /// Id of the topic.
         #[serde(rename = "topic_id")]
         partition_id: u64,
-        /// Which records, and how many.
         limits: Limits,
-        /// Metadata index that the sender acts on: catch up with it first.
+        /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
     },
-    /// How much of a sealed segment is left in your file?
+    /// Asks how many records of a sealed segment the node's file still holds.
     Held {
-        /// The segment.
         spec: Spec,
-        /// Disk that the set names.
+        /// The disk id that the replica set lists.
         disk_id: String,
-        /// Records that it should have.
+        /// The segment's record count according to the metadata.
         count: u64,
     },
     /// Requests a [`NodeReport`].
@@ -74,7 +64,6 @@ pub enum ReplicaRequest {
 /// The state of one node's replicas: see [`crate::log::in_sync`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// The process that reports.
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
     /// Ids of the partitions in which the node lacks data.
@@ -94,107 +83,100 @@ pub struct LedPartition {
     pub lagging: Vec<u64>,
 }
 
-/// In the place of an epoch that was promised: this copy is still being read, and will be answered for.
+/// Sent instead of a fence epoch while the replica is still being opened. The caller should retry.
 pub const NOT_OPEN_YET: u64 = u64::MAX - 1;
 
-/// What came of a [`ReplicaRequest`].
+/// The response to a [`ReplicaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaResponse {
-    /// Yes.
+    /// Success, without a result.
     Pong,
-    /// One answer for each segment; `Err` names a newer epoch that was promised, 0, or [`NOT_OPEN_YET`].
+    /// One result per segment. `Err` holds a newer fence epoch, [`NOT_OPEN_YET`], or 0 for any other failure.
     Fenced(Vec<Result<FenceReply, u64>>),
-    /// The batches follow; the numbers are their first index and the one after the last.
+    /// The requested batches are attached.
     Batches {
         /// Index of the first record.
         base_index: u64,
-        /// Index after the last.
+        /// Index after the last record.
         end_index: u64,
     },
-    /// Stored up to here, in the segment's tier.
+    /// The replica's state after a write, stored with the segment's durability.
     Stored {
-        /// First index that is not stored.
+        /// The replica's local end.
         stored: u64,
-        /// Bytes of the file.
+        /// Size of the segment file.
         bytes: u64,
-        /// Disk on which it is.
         disk_id: String,
     },
-    /// The records follow.
+    /// The requested records are attached.
     Records {
-        /// Offset after the last one.
+        /// The offset after the last record.
         next_offset: Offset,
-        /// How many.
         count: u64,
     },
-    /// The records are larger than the reply may be.
+    /// The records exceed the response size limit.
     TooLarge {
-        /// Their bytes.
+        /// Size of the records.
         bytes: usize,
     },
-    /// So many records, from the first one on; none if it is another disk than the one that was meant.
+    /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
     /// The response to [`ReplicaRequest::Report`].
     Report(NodeReport),
-    /// It could not be done.
-    Failed {
-        /// Why.
-        reason: String,
-    },
+    /// The request failed.
+    Failed { reason: String },
 }
 
-/// An [`Answer`] as it is sent.
+/// The wire form of an [`FenceResult`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FenceReply {
-    /// It never acknowledged more than this.
+    /// The replica is intact: it never acknowledged more than `length` records.
     Exact {
-        /// Records.
         length: u64,
-        /// Bytes of the file.
+        /// Size of the segment file.
         bytes: u64,
     },
-    /// It has this much and may have had more.
+    /// The replica is suspect: it holds `length` records and may have lost more.
     AtLeast {
-        /// Records.
         length: u64,
-        /// Bytes of the file.
+        /// Size of the segment file.
         bytes: u64,
     },
-    /// Another disk than the one that was meant.
+    /// The disk was replaced or is unreadable.
     Unknown,
 }
 
-impl From<Answer> for FenceReply {
-    fn from(answer: Answer) -> Self {
+impl From<FenceResult> for FenceReply {
+    fn from(answer: FenceResult) -> Self {
         match answer {
-            Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact }) => {
+            FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact }) => {
                 FenceReply::Exact { length, bytes }
             }
-            Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast }) => {
+            FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast }) => {
                 FenceReply::AtLeast { length, bytes }
             }
-            Answer::Unknown => FenceReply::Unknown,
+            FenceResult::Unknown => FenceReply::Unknown,
         }
     }
 }
 
-impl From<FenceReply> for Answer {
+impl From<FenceReply> for FenceResult {
     fn from(reply: FenceReply) -> Self {
         match reply {
             FenceReply::Exact { length, bytes } => {
-                Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact })
+                FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::Exact })
             }
             FenceReply::AtLeast { length, bytes } => {
-                Answer::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast })
+                FenceResult::Holds(FencedReplica { length, bytes, certainty: Certainty::AtLeast })
             }
-            FenceReply::Unknown => Answer::Unknown,
+            FenceReply::Unknown => FenceResult::Unknown,
         }
     }
 }
 
-/// Writes a call, or the reply to one, with the batches behind it.
+/// Encodes a request or response, followed by its attached batches.
 pub fn encode_call(call: &impl Serialize, batches: &[u8]) -> Vec<u8> {
-    // Plain data with string keys: it always has a JSON form.
+    // Serializing plain data with string keys cannot fail.
     let json = serde_json::to_vec(call).unwrap_or_default();
     let mut out = Vec::with_capacity(PREFIX_BYTES + 5 + json.len() + batches.len());
     out.put_u32_le((5 + json.len() + batches.len()) as u32);
@@ -205,7 +187,7 @@ pub fn encode_call(call: &impl Serialize, batches: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The next call or reply, and the batches behind it. `None`: it is not complete yet.
+/// Decodes the next request or response and its attached batches. Returns `None` if the frame is incomplete.
 pub fn next_call<T: for<'a> Deserialize<'a>>(input: &mut BytesMut) -> Result<Option<(T, Bytes)>, BadMessage> {
     let Some((kind, mut body)) = next_frame(input)? else { return Ok(None) };
     let json_bytes = body.try_get_u32_le().map_err(|_| BadMessage)? as usize;
@@ -224,7 +206,7 @@ mod tests {
     fn calls_carry_their_batches() {
         let call = ReplicaResponse::Batches { base_index: 3, end_index: 9 };
         let mut input = BytesMut::from(&encode_call(&call, b"batches")[..]);
-        let (found, batches) = next_call::<ReplicaResponse>(&mut input).expect("sound").expect("whole");
+        let (found, batches) = next_call::<ReplicaResponse>(&mut input).expect("valid").expect("complete");
         assert_eq!((found, &batches[..]), (call, &b"batches"[..]));
     }
 }

@@ -1,7 +1,8 @@
-//! Requests between nodes that are not part of a stream: fences, reads and copies of recoveries
-//! and repairs. A connection carries one request at a time; idle ones are kept.
+//! Request-response calls between nodes, for fencing, write-back, repair and remote reads. A connection carries one
+//! request at a time, and idle connections are pooled.
 
 pub mod messages;
+mod report;
 
 use std::io;
 use std::sync::Arc;
@@ -21,29 +22,29 @@ use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, encode_call, next_call};
-use super::in_sync;
+pub use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
 use super::replication::messages::{Purpose, Spec};
-use super::replication::quorum::Answer;
+use super::replication::quorum::FenceResult;
 use crate::error::BrokerError;
 use crate::log::Log;
 
-/// Longest wait for a reply.
+/// Timeout for a response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest wait for records of another node: they may come from a slow disk.
+/// Timeout for a remote read, which may involve a slow disk.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(8);
-/// Idle connections kept for each node.
+/// Maximum number of idle connections per node.
 pub const IDLE_MAX: usize = 4;
-/// Longest wait until this node has caught up with the metadata, before it answers from what it knows.
+/// Timeout for catching up with the metadata. After it, a request is served from the local state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const _: () = assert!(CATCH_UP_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());
-/// How long a fence waits for copies that are not open yet.
-const OPEN_TIME: Duration = Duration::from_millis(200);
-/// Most bytes of batches in one reply.
+/// How long a fence request waits for replicas to be opened.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum size of the batches in one response.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// Asks a node, this one included, and waits for the reply.
+/// Sends a request to a node and waits for the response. A request to this node is handled directly.
 pub async fn call(
     log: &Arc<Log>,
     node_id: u64,
@@ -56,17 +57,18 @@ pub async fn call(
     let timeout = if matches!(call, ReplicaRequest::Records { .. }) { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
     let asked = tokio::time::timeout(timeout, ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    log.silence.note(node_id, answer.is_ok());
+    log.liveness.record(node_id, answer.is_ok());
     answer
 }
 
-/// Nodes whose disks are lost, as an operator says, and that have not answered for long either. Whatever only they hold is lost.
+/// Returns the nodes that an operator has declared dead and that have also been unreachable for a long time. Records
+/// that only they hold are lost.
 pub fn declared_dead(log: &Log) -> Vec<u64> {
-    let mut silent = log.silence.long();
-    if !silent.is_empty() {
-        log.metadata.view(|state| silent.retain(|node_id| state.declared_dead.contains(node_id)));
+    let mut unreachable = log.liveness.long_unreachable();
+    if !unreachable.is_empty() {
+        log.metadata.view(|state| unreachable.retain(|node_id| state.declared_dead.contains(node_id)));
     }
-    silent
+    unreachable
 }
 
 async fn ask(
@@ -77,7 +79,7 @@ async fn ask(
 ) -> io::Result<(ReplicaResponse, Bytes)> {
     let request = encode_call(call, batches);
     let generation = log.peers.generation(node_id);
-    // An older one may end at a process whose place was taken.
+    // A connection of an older generation may lead to a process that has been replaced.
     let kept = log.idle.take(node_id).filter(|connection| connection.generation >= generation);
     if let Some(mut connection) = kept
         && let Ok(reply) = exchange(&mut connection.stream, &request).await
@@ -85,10 +87,10 @@ async fn ask(
         log.idle.keep(connection);
         return Ok(reply);
     }
-    // Every call may be repeated: the kept connection may have been dead for long.
+    // The pooled connection may have been dead. All requests are idempotent, so retry on a new one.
     let mut connection = log.peers.connect_data(node_id).await.map_err(io::Error::other)?;
-    // Whoever says hello is there, however long its answer takes.
-    log.silence.note(node_id, true);
+    // A completed handshake shows that the node is reachable, even if its response is slow.
+    log.liveness.record(node_id, true);
     connection.stream.set_nodelay(true)?;
     connection.stream.write_u8(Purpose::Call as u8).await?;
     let reply = exchange(&mut connection.stream, &request).await?;
@@ -132,11 +134,11 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { .. } => return records(log, &call).await,
-        ReplicaRequest::Report => return (ReplicaResponse::Report(in_sync::report(log)), Bytes::new()),
-        // So that it can tell what is yet to come. If it cannot, what it promises and holds counts all the same.
+        ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
+        // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
-            let _ = tokio::time::timeout(OPEN_TIME, open_replicas(log, segments)).await;
+            let _ = tokio::time::timeout(OPEN_TIMEOUT, open_replicas(log, segments)).await;
         }
         _ => {}
     }
@@ -145,16 +147,18 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::Follow { .. } | ReplicaRequest::Records { .. } | ReplicaRequest::Report => {
             Ok((ReplicaResponse::Pong, Bytes::new()))
         }
-        // The caller is looking for a node that can store records. The Raft leader names none without a lease.
+        // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
         ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
-        ReplicaRequest::Ping => {
-            log.store.health().refusal().map_or(Ok((ReplicaResponse::Pong, Bytes::new())), |error| Err(error.into()))
-        }
+        ReplicaRequest::Ping => log
+            .store
+            .health()
+            .write_error()
+            .map_or(Ok((ReplicaResponse::Pong, Bytes::new())), |error| Err(error.into())),
         ReplicaRequest::Fence { segments } => fence(&log, &segments)
             .map(|answers| (ReplicaResponse::Fenced(answers), Bytes::new()))
             .map_err(BatchError::from),
         ReplicaRequest::Read { spec, from, max_bytes } => read(&log, spec, from, max_bytes).map_err(BatchError::from),
-        ReplicaRequest::WriteBatches { spec } => copy(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
+        ReplicaRequest::WriteBatches { spec } => write_batches(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
         ReplicaRequest::Held { spec, disk_id, count } => {
             let held = if disk_id == log.disk_id() {
                 log.store.held(spec.into(), count)
@@ -169,12 +173,12 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match answered.await {
         Ok(Ok(reply)) => reply,
         Ok(Err(error)) => failed(error.to_string()),
-        Err(_) => failed("the call was given up"),
+        Err(_) => failed("the request was cancelled"),
     }
 }
 
-/// May this node say that another disk, which its id had once, is gone? It may itself be the one that was replaced, and come
-/// back with what it had. Then it never gets a lease.
+/// Returns true if this node may report that another disk with its node id is gone. Without a lease, this node could
+/// itself be the replaced one, restarted with its old disk.
 fn is_current(log: &Log) -> bool {
     log.lease.is_valid()
 }
@@ -183,17 +187,21 @@ fn failed(reason: impl Into<String>) -> (ReplicaResponse, Bytes) {
     (ReplicaResponse::Failed { reason: reason.into() }, Bytes::new())
 }
 
-/// Reads records for a node that has no sound copy of them.
+/// Reads records for a node that has no intact replica of them.
 async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
     let ReplicaRequest::Records { partition_id, limits, index } = *call else {
-        return failed("not a request for records");
+        return failed("expected a request for records");
     };
-    // After a timeout this node answers from what it knows.
+    // After a timeout, serve the read from the local state.
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
-    let Some(topic) = log.partitions.by_id(partition_id) else { return failed("there is no such topic here") };
+    let Some(partition) = log.partitions.by_id(partition_id) else { return failed("unknown partition") };
     let reply_bytes_max = limits.reply_bytes_max;
-    match reader::read(&log.read_budget, &topic, Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits })
-        .await
+    match reader::read(
+        &log.read_budget,
+        &partition,
+        Limits { max_bytes: limits.max_bytes.min(reply_bytes_max), ..limits },
+    )
+    .await
     {
         Ok(read) if read.bytes() > reply_bytes_max => (ReplicaResponse::TooLarge { bytes: read.bytes() }, Bytes::new()),
         Ok(read) => {
@@ -205,17 +213,17 @@ async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
     }
 }
 
-/// A recovery goes on without this node's copy. It may be readable again once somebody has looked at the disk, and hold more
-/// than any other; by then it may have been removed here.
-fn keep_for_people(log: &Log, uid: SegmentUid) {
+/// Preserves the file of an unreadable replica that a recovery proceeds without. An operator may later restore the disk
+/// and find records that no other replica has, after the replica itself has been removed.
+fn preserve_file(log: &Log, uid: SegmentUid) {
     match log.store.keep_aside(uid) {
-        Ok(path) => tracing::error!(segment = %uid, path = %path.display(), "its file stays under this name, too"),
-        Err(error) => tracing::error!(segment = %uid, %error, "its file cannot be kept"),
+        Ok(path) => tracing::error!(segment = %uid, path = %path.display(), "preserved the unreadable replica's file"),
+        Err(error) => tracing::error!(segment = %uid, %error, "failed to preserve the unreadable replica's file"),
     }
 }
 
-/// Opens the copies that a fence is about, one after the other. Reading what a crash has left of one may take minutes: the
-/// others are answered for meanwhile.
+/// Opens the replicas of a fence request one by one. Recovering a file after a crash can take minutes, so this
+/// continues in the background while the request responds for the other replicas.
 async fn open_replicas(log: &Arc<Log>, segments: &[(Spec, String)]) {
     let disk_id = log.disk_id();
     let here = segments.iter().filter(|(_, disk)| *disk == disk_id).map(|(spec, _)| SegmentSpec::from(*spec));
@@ -225,27 +233,27 @@ async fn open_replicas(log: &Arc<Log>, segments: &[(Spec, String)]) {
     }
     let log = Arc::clone(log);
     let opened = exec::spawn_blocking(move || {
-        // The caller asks again and again, and one thread is enough.
-        let Ok(_alone) = log.copies.opener.try_lock() else { return };
+        // The caller keeps retrying, and one thread is enough.
+        let Ok(_alone) = log.replicas.opener.try_lock() else { return };
         for spec in unopened {
             if !log.metadata.view(|state| is_closed(state, spec.uid)) {
-                // What cannot be read was reported, and is tried again.
-                let _ = log.copies.open_in_chain(spec);
+                // A failure has been logged, and the next request retries.
+                let _ = log.replicas.open_in_chain(spec);
             }
         }
     });
     let _ = opened.await;
 }
 
-/// Is the copy not open, without being lost?
+/// Returns true if the replica is neither open nor considered lost.
 fn is_unopened(log: &Log, uid: SegmentUid) -> bool {
-    log.copies.get(uid).is_none() && !log.copies.is_lost(uid) && !injected_bugs::is_on(Bug::PassingErrorIsLoss)
+    log.replicas.get(uid).is_none() && !log.replicas.is_lost(uid) && !injected_bugs::is_on(Bug::TransientErrorIsLoss)
 }
 
-/// Fences the copies here. Blocks: the promises are on the device when this returns.
+/// Fences the local replicas. Blocks until the fence epochs are fsynced.
 fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply, u64>>, StoreError> {
     let disk_id = log.disk_id();
-    // Before the looks at the metadata.
+    // Obtain the proof first, so that it covers the metadata reads below.
     let caught_up = log.metadata.caught_up();
     let mut answers: Vec<Result<FenceReply, u64>> = Vec::with_capacity(segments.len());
     let mut to_fence: Vec<(Segment, u64)> = Vec::new();
@@ -257,22 +265,22 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
             // The caller acts on outdated metadata.
             answers.push(Err(0));
         } else if is_unopened(log, spec.uid) {
-            // What cannot be read may never be, and others can stand in for it.
-            answers.push(Err(if log.copies.is_unreadable(spec.uid) { 0 } else { NOT_OPEN_YET }));
+            // An unreadable replica may never open, so the recovery should not wait for it.
+            answers.push(Err(if log.replicas.is_unreadable(spec.uid) { 0 } else { NOT_OPEN_YET }));
         } else {
-            match log.copies.open_in_chain(spec) {
-                Ok(copy) => {
-                    to_fence.push((copy.segment, spec.epoch));
+            match log.replicas.open_in_chain(spec) {
+                Ok(replica) => {
+                    to_fence.push((replica.segment, spec.epoch));
                     // Filled in below.
                     answers.push(Err(u64::MAX));
                 }
-                // A disk that can never be read again says nothing about what it once held.
-                Err(error) if log.copies.is_lost(spec.uid) || injected_bugs::is_on(Bug::PassingErrorIsLoss) => {
-                    tracing::error!(segment = %spec.uid, %error, "this node's copy counts as lost");
-                    keep_for_people(log, spec.uid);
+                // The contents of a permanently unreadable replica are unknown.
+                Err(error) if log.replicas.is_lost(spec.uid) || injected_bugs::is_on(Bug::TransientErrorIsLoss) => {
+                    tracing::error!(segment = %spec.uid, %error, "the local replica is considered lost");
+                    preserve_file(log, spec.uid);
                     answers.push(Ok(FenceReply::Unknown));
                 }
-                // The copy may be readable in a moment: without an answer the caller asks again.
+                // The error may be transient, and the caller retries.
                 Err(_) => answers.push(Err(0)),
             }
         }
@@ -283,60 +291,60 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
     let mut fenced = log.store.fence(&to_fence)?.into_iter();
     for answer in answers.iter_mut().filter(|answer| **answer == Err(u64::MAX)) {
         *answer = match fenced.next() {
-            Some(Ok(standing)) => Ok(Answer::Holds(standing).into()),
-            Some(Err(BatchError::Promised { promised })) => Err(promised),
+            Some(Ok(standing)) => Ok(FenceResult::Holds(standing).into()),
+            Some(Err(BatchError::Fenced { fence_epoch })) => Err(fence_epoch),
             _ => Err(0),
         };
     }
     #[cfg(feature = "sim")]
-    told(log, segments, &answers);
+    trace_fence(log, segments, &answers);
     Ok(answers)
 }
 
-/// These are the last segments of their topics, and being recovered. What was put on record for the next ones is older
-/// than they will be: after a crash of the machine it would call them short before they have had a record.
+/// Withdraws the replica entries that were recorded in advance for the successors of these recovering segments. After a
+/// power failure, such a stale entry would make the successor suspect before it ever held a record.
 fn withdraw_next(log: &Log, last: &[(Segment, u64)], _proof: CaughtUp) -> Result<(), StoreError> {
     let last = last.iter().map(|(segment, _)| segment.spec()).filter(|spec| spec.durability == Durability::PageCache);
     log.store.withdraw(&last.map(|spec| spec.uid.next()).collect::<Vec<_>>())
 }
 
-/// For the specification: this is what the recovery will hear.
+/// Reports the fence responses to the simulation's trace checker.
 #[cfg(feature = "sim")]
-fn told(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceReply, u64>]) {
+fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceReply, u64>]) {
     use walrus_common::sim::steps::{Step, segment};
     for ((spec, _), answer) in segments.iter().zip(answers) {
         let SegmentSpec { uid, epoch, .. } = (*spec).into();
-        let (length, exact) = match answer.as_ref().map(|reply| Answer::from(*reply)) {
-            Ok(Answer::Holds(standing)) => (Some(standing.length), standing.certainty == Certainty::Exact),
-            Ok(Answer::Unknown) => (None, false),
+        let (length, exact) = match answer.as_ref().map(|reply| FenceResult::from(*reply)) {
+            Ok(FenceResult::Holds(standing)) => (Some(standing.length), standing.certainty == Certainty::Exact),
+            Ok(FenceResult::Unknown) => (None, false),
             Err(_) => continue,
         };
         segment(log.config.node_id, uid, Step::Fence { epoch, length, exact });
     }
 }
 
-/// Do the metadata show the segment sealed, or gone?
+/// Returns true if the metadata shows the segment as sealed or deleted.
 fn is_closed(state: &State, uid: SegmentUid) -> bool {
     match state.partition_by_id(uid.partition_id) {
         None => uid.partition_id <= state.commands,
-        Some((_, topic)) => uid.number < topic.last().number,
+        Some((_, partition)) => uid.number < partition.last().number,
     }
 }
 
-/// The copy of a segment, sealed or not.
+/// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
     let is_sealed = log.metadata.view(|state| {
-        let segments = state.partition_by_id(spec.uid.partition_id).map(|(_, topic)| topic.segments.as_slice());
+        let segments = state.partition_by_id(spec.uid.partition_id).map(|(_, partition)| partition.segments.as_slice());
         let segment = segments.unwrap_or_default().iter().find(|segment| segment.number == spec.uid.number);
         segment.is_some_and(|segment| matches!(segment.phase, Phase::Sealed { .. }))
     });
     if is_sealed
         && let Some(segment) =
-            log.partitions.by_id(spec.uid.partition_id).and_then(|topic| topic.segment(spec.uid.number))
+            log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid.number))
     {
         return Ok(segment);
     }
-    log.copies.open_in_chain(spec).map(|copy| copy.segment)
+    log.replicas.open_in_chain(spec).map(|replica| replica.segment)
 }
 
 fn read(log: &Log, spec: Spec, from: u64, max_bytes: usize) -> Result<(ReplicaResponse, Bytes), StoreError> {
@@ -344,18 +352,18 @@ fn read(log: &Log, spec: Spec, from: u64, max_bytes: usize) -> Result<(ReplicaRe
     Ok((ReplicaResponse::Batches { base_index: raw.base_index, end_index: raw.end_index }, raw.bytes))
 }
 
-/// Stores batches of a recovery, whose epoch is promised first; returns how far this copy reaches
-/// in the segment's tier.
-fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
+/// Fences the replica with the recovery's epoch and stores the batches. Returns the local end once they are stored with
+/// the segment's durability.
+fn write_batches(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
     let spec = SegmentSpec::from(spec);
-    let mut segment = log.copies.open_in_chain(spec)?.segment;
-    if segment.failure().is_some() && log.store.health().refusal().is_none() {
-        // It takes nothing any more. With the promise on record, and nothing under way, another handle may.
+    let mut segment = log.replicas.open_in_chain(spec)?.segment;
+    if segment.failure().is_some() && log.store.health().write_error().is_none() {
+        // The handle has failed. Once the fence is persisted and no write is in flight, a new handle may work.
         log.store.fence(&[(segment, spec.epoch)])?.pop().transpose()?;
-        log.copies.close_failed(spec.uid);
-        segment = log.copies.open_in_chain(spec)?.segment;
+        log.replicas.close_failed(spec.uid);
+        segment = log.replicas.open_in_chain(spec)?.segment;
     }
-    if segment.promised() < spec.epoch {
+    if segment.fence_epoch() < spec.epoch {
         log.store.fence(&[(segment.clone(), spec.epoch)])?.pop().transpose()?;
     }
     #[cfg(feature = "sim")]
@@ -363,7 +371,7 @@ fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaResponse, Batch
     loop {
         match segment.append_batches(spec.epoch, batches) {
             Err(BatchError::Store(StoreError::PoolEmpty)) => std::thread::sleep(Duration::from_millis(1)),
-            // The sender learns where to go on.
+            // After a gap, the response tells the sender where to resume.
             Ok(()) | Err(BatchError::Gap { .. }) => break,
             Err(error) => return Err(error),
         }
@@ -372,7 +380,7 @@ fn copy(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaResponse, Batch
     segment.wait_local_end_blocking(segment.next_index())?;
     let stored = segment.local_end();
     #[cfg(feature = "sim")]
-    segment.took(walrus_common::sim::steps::Step::Copied { epoch: spec.epoch, from });
+    segment.trace_step(walrus_common::sim::steps::Step::Copied { epoch: spec.epoch, from });
     Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.disk_id() })
 }
 
@@ -384,9 +392,9 @@ mod tests {
     use super::*;
     use crate::node::test_nodes::{Running, eventually};
 
-    /// A machine that was replaced comes back with what it had. It has no lease, and never gets one.
+    /// A replaced node can come back with its old disk. It never obtains a lease.
     #[test]
-    fn who_may_have_been_replaced_does_not_speak_for_other_disks() {
+    fn a_node_without_a_lease_does_not_report_other_disks_as_lost() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
@@ -403,10 +411,10 @@ mod tests {
         assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Err(0)]));
     }
 
-    /// The power goes twice: at first while a topic is idle, and again when its next segment was opened, but before any
-    /// node has noted that this one is empty.
+    /// The power fails twice: first while a partition is idle, and again after its next segment was opened but before
+    /// any node has marked that segment as clean.
     #[test]
-    fn a_segment_that_follows_a_recovered_one_is_not_in_doubt_from_its_first_moment_on() {
+    fn the_successor_of_a_recovered_segment_does_not_start_out_suspect() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);
         let settings = TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
@@ -415,11 +423,11 @@ mod tests {
         let last = log.partitions.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
         let spec = SegmentSpec { epoch: last.spec().epoch + 1, ..*last.spec() };
         let fence = ReplicaRequest::Fence { segments: vec![(spec.into(), log.disk_id())] };
-        let (reply, _) = node.runtime.block_on(call(log, 1, fence, &Bytes::new())).expect("an answer");
+        let (reply, _) = node.runtime.block_on(call(log, 1, fence, &Bytes::new())).expect("a response");
         assert!(matches!(reply, ReplicaResponse::Fenced(answers) if answers[0].is_ok()));
         drop((last, node));
 
-        // What the machine leaves behind when it goes down while a node runs.
+        // Simulate a power failure: an unclean shutdown followed by a new boot id.
         let store = eventually("the directory is free", || Store::open(StoreConfig::new(dir.path())).ok());
         let identity = dir.path().join("store.json");
         let left = std::fs::read_to_string(&identity).expect("is there");

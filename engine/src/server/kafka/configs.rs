@@ -1,4 +1,5 @@
-//! Settings by Kafka's names: `DescribeConfigs`, `AlterConfigs`, `IncrementalAlterConfigs`.
+//! Maps Walrus settings to Kafka configs: `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`. Also rejects
+//! `DescribeAcls`.
 
 use std::sync::Arc;
 
@@ -8,31 +9,31 @@ use walrus_common::types::REPLICAS_DEFAULT;
 use walrus_metadata::state::{ConfigChange, TopicConfig};
 
 use super::connection::{Connection, Request};
-use super::errors::{Code, Refused, refused};
-use super::wire::{Encoding, Reader, begin_reply, end_reply, put_count, put_no_string, put_string};
+use super::errors::{ApiError, Code, api_error};
+use super::wire::{Encoding, Reader, begin_reply, end_reply, put_count, put_null_string, put_string};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
 
-/// A resource that has settings: a topic.
+/// The resource type of a topic.
 const TOPIC: i8 = 2;
-/// A resource that has settings: a node.
+/// The resource type of a broker.
 const NODE: i8 = 4;
-/// Where a value comes from: it belongs to the topic.
-const OF_TOPIC: i8 = 1;
-/// Where a value comes from: it belongs to the node, since its start.
-const OF_NODE: i8 = 4;
-/// Where a value comes from: nobody has chosen it.
-const DEFAULT: i8 = 5;
+/// The config source of a value that is set on the topic.
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
+/// The config source of a value that was set when the broker started.
+const STATIC_BROKER_CONFIG: i8 = 4;
+/// The config source of a default value.
+const DEFAULT_CONFIG: i8 = 5;
 
-/// What is to be done with a setting, in the words of `IncrementalAlterConfigs`.
+/// The operations of `IncrementalAlterConfigs`.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// Settings of Kafka's topics that change nothing here. Scripts set them, so they are taken; a name that is not Kafka's
-/// either is an error of whoever typed it.
-const WITHOUT_EFFECT: [&str; 36] = [
+/// Kafka topic configs that have no effect in Walrus. They are accepted because existing scripts set them. Names that
+/// Kafka does not know either are rejected as typos.
+const IGNORED_CONFIGS: [&str; 36] = [
     "compression.gzip.level",
     "compression.lz4.level",
     "compression.type",
@@ -75,20 +76,21 @@ struct Setting {
     name: &'static str,
     value: String,
     source: i8,
-    is_fixed: bool,
+    is_read_only: bool,
 }
 
-/// No limit is less than nothing.
+/// Formats a limit, with −1 for unlimited.
 fn limit(limit: Option<u64>) -> String {
     limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string())
 }
 
-fn of_topic(broker: &Broker, config: &TopicConfig) -> Vec<Setting> {
+fn topic_configs(broker: &Broker, config: &TopicConfig) -> Vec<Setting> {
     let changeable = |name, value: String, is_default| {
-        let source = if is_default { DEFAULT } else { OF_TOPIC };
-        Setting { name, value, source, is_fixed: false }
+        let source = if is_default { DEFAULT_CONFIG } else { DYNAMIC_TOPIC_CONFIG };
+        Setting { name, value, source, is_read_only: false }
     };
-    let fixed = |name, value: &str| Setting { name, value: value.to_owned(), source: DEFAULT, is_fixed: true };
+    let fixed =
+        |name, value: &str| Setting { name, value: value.to_owned(), source: DEFAULT_CONFIG, is_read_only: true };
     let own = &broker.log.config;
     vec![
         changeable("cleanup.policy", if config.compact { "compact" } else { "delete" }.to_owned(), !config.compact),
@@ -103,29 +105,31 @@ fn of_topic(broker: &Broker, config: &TopicConfig) -> Vec<Setting> {
     ]
 }
 
-fn of_node(broker: &Broker) -> Vec<Setting> {
+fn broker_configs(broker: &Broker) -> Vec<Setting> {
     let own = &broker.log.config;
-    let fixed = |name, value: String| Setting { name, value, source: OF_NODE, is_fixed: true };
+    let fixed = |name, value: String| Setting { name, value, source: STATIC_BROKER_CONFIG, is_read_only: true };
     vec![
         fixed("node.id", own.node_id.to_string()),
         fixed("num.partitions", own.kafka_partitions.to_string()),
         fixed("auto.create.topics.enable", own.kafka_auto_create.to_string()),
         fixed("message.max.bytes", own.max_frame_bytes.to_string()),
         fixed("log.segment.bytes", own.segment_bytes.to_string()),
-        // Debezium makes its topic with so many copies.
+        // Debezium uses this as the replication factor of its topic.
         fixed("default.replication.factor", REPLICAS_DEFAULT.to_string()),
-        // Kafka UI goes by it. From 2.6 on it would ask for documentation, which is not served.
+        // Kafka UI chooses features by this version. From 2.6 on it would request config documentation, which is not
+        // supported.
         fixed("inter.broker.protocol.version", "2.4".to_owned()),
     ]
 }
 
-/// The change that a setting by Kafka's name means. `None`: it means nothing here. `value`: none stands for the default.
-pub(super) fn change(broker: &Broker, name: &str, value: Option<&str>) -> Result<Option<ConfigChange>, Refused> {
+/// Translates a Kafka topic config into a change. A `value` of `None` restores the default. Returns `None` for a config
+/// that has no effect.
+pub(super) fn change(broker: &Broker, name: &str, value: Option<&str>) -> Result<Option<ConfigChange>, ApiError> {
     let invalid = |text: String| (Code::InvalidConfig, text);
-    // Less than nothing stands for no limit.
+    // A negative value means unlimited.
     let limit = || match value.map(str::parse::<i64>).transpose() {
         Ok(number) => Ok(number.and_then(|number| u64::try_from(number).ok())),
-        Err(_) => Err(invalid(format!("{name} is a number"))),
+        Err(_) => Err(invalid(format!("{name} must be a number"))),
     };
     Ok(Some(match name {
         "retention.ms" => ConfigChange::RetentionMs(limit()?),
@@ -133,46 +137,47 @@ pub(super) fn change(broker: &Broker, name: &str, value: Option<&str>) -> Result
         "segment.bytes" => ConfigChange::SegmentBytes(limit()?.unwrap_or(broker.log.config.segment_bytes).max(1)),
         "cleanup.policy" => match value.map_or(Some(false), is_only_compacted) {
             Some(compact) => ConfigChange::Compact(compact),
-            None => return Err(invalid(format!("{name} is compact, delete, or both"))),
+            None => return Err(invalid(format!("{name} must be compact, delete, or both"))),
         },
-        _ if WITHOUT_EFFECT.contains(&name) || value.is_none() => return Ok(None),
-        _ => return Err(invalid(format!("there is no setting {name}"))),
+        _ if IGNORED_CONFIGS.contains(&name) || value.is_none() => return Ok(None),
+        _ => return Err(invalid(format!("unknown topic config {name}"))),
     }))
 }
 
-/// Does a `cleanup.policy` keep records however old and many they are? `None`: it is none.
+/// Returns true if a `cleanup.policy` lacks `delete`, so that retention does not apply. Returns `None` if it is
+/// invalid.
 fn is_only_compacted(policy: &str) -> Option<bool> {
     let parts: Vec<&str> = policy.split(',').map(str::trim).collect();
     let is_known = parts.iter().all(|part| matches!(*part, "compact" | "delete"));
     is_known.then(|| !parts.contains(&"delete"))
 }
 
-/// A resource, and what is to be changed: the name of each setting, what to do, its value.
+/// A resource type, a resource name and its changes, each as (config name, operation, value).
 type Altered<'a> = (i8, &'a str, Vec<(&'a str, i8, Option<&'a str>)>);
 
 impl Connection {
     pub(super) async fn describe_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
         let Request { version, correlation_id, mut body, .. } = request;
-        let asked = body.list(|body| Ok((body.i8()?, body.string()?, body.nullable_list(Reader::string)?)))?;
+        let requested = body.list(|body| Ok((body.i8()?, body.string()?, body.nullable_list(Reader::string)?)))?;
         let broker = Arc::clone(&self.channel.broker);
-        let mut all = Vec::with_capacity(asked.len());
-        for (kind, name, _) in &asked {
+        let mut all = Vec::with_capacity(requested.len());
+        for (kind, name, _) in &requested {
             all.push(match *kind {
                 TOPIC => {
-                    let topic = self.channel.settling(Box::pin(broker.log.partition(name))).await?;
-                    topic.ok().map(|topic| of_topic(&broker, &topic.config()))
+                    let topic = self.channel.send_while(Box::pin(broker.log.partition(name))).await?;
+                    topic.ok().map(|topic| topic_configs(&broker, &topic.config()))
                 }
-                NODE => Some(of_node(&broker)),
+                NODE => Some(broker_configs(&broker)),
                 _ => None,
             });
         }
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, correlation_id);
         out.put_i32(0);
-        put_count(out, asked.len());
-        for ((kind, name, wanted), found) in asked.iter().zip(all) {
+        put_count(out, requested.len());
+        for ((kind, name, wanted), found) in requested.iter().zip(all) {
             out.put_i16(if found.is_some() { Code::None } else { Code::UnknownTopicOrPartition } as i16);
-            put_no_string(out);
+            put_null_string(out);
             out.put_i8(*kind);
             put_string(out, name);
             let mut found = found.unwrap_or_default();
@@ -184,7 +189,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Each setting that is not named gets its default.
+    /// Replaces the configs of each topic: those that the request omits are reset to their defaults.
     pub(super) async fn alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
         let mut body = request.body;
         let mut all: Vec<Altered<'_>> = body.list(|body| {
@@ -198,8 +203,8 @@ impl Connection {
                 }
             }
         }
-        let only_check = body.bool()?;
-        self.alter(request.correlation_id, all, only_check).await
+        let validate_only = body.bool()?;
+        self.alter(request.correlation_id, all, validate_only).await
     }
 
     pub(super) async fn incremental_alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
@@ -208,15 +213,15 @@ impl Connection {
             let (kind, name) = (body.i8()?, body.string()?);
             Ok((kind, name, body.list(|body| Ok((body.string()?, body.i8()?, body.nullable_string()?)))?))
         })?;
-        let only_check = body.bool()?;
-        self.alter(request.correlation_id, all, only_check).await
+        let validate_only = body.bool()?;
+        self.alter(request.correlation_id, all, validate_only).await
     }
 
-    async fn alter(&mut self, correlation_id: i32, all: Vec<Altered<'_>>, only_check: bool) -> Result<(), Close> {
+    async fn alter(&mut self, correlation_id: i32, all: Vec<Altered<'_>>, validate_only: bool) -> Result<(), Close> {
         let broker = Arc::clone(&self.channel.broker);
         let mut done = Vec::with_capacity(all.len());
         for altered in &all {
-            done.push(self.channel.settling(Box::pin(alter_one(&broker, altered, only_check))).await?);
+            done.push(self.channel.send_while(Box::pin(alter_one(&broker, altered, validate_only))).await?);
         }
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, correlation_id);
@@ -234,34 +239,35 @@ impl Connection {
     }
 }
 
-async fn alter_one(broker: &Broker, (kind, name, changes): &Altered<'_>, only_check: bool) -> Result<(), Refused> {
+async fn alter_one(broker: &Broker, (kind, name, changes): &Altered<'_>, validate_only: bool) -> Result<(), ApiError> {
     if *kind != TOPIC {
         return Err((
             Code::InvalidRequest,
-            "only topics have settings that can be changed; a node has its command line".into(),
+            "only topic configs can be altered; configure a broker with its command line flags".into(),
         ));
     }
-    let mut meant = Vec::new();
-    for (setting, what, value) in changes {
-        let value = match (*what, *value) {
+    let mut config_changes = Vec::new();
+    for (setting, operation, value) in changes {
+        let value = match (*operation, *value) {
             (SET, value) => value,
             (DELETE, _) => None,
-            // The only list. With `delete` in it, `compact` makes no difference; without, everything is kept.
+            // `cleanup.policy` is the only list. With `delete` in it, `compact` has no effect; without, all records are
+            // kept.
             (SUBTRACT, Some("delete")) if *setting == "cleanup.policy" => Some("compact"),
             (APPEND, Some("delete")) | (SUBTRACT, Some("compact")) if *setting == "cleanup.policy" => None,
             (APPEND, Some("compact")) if *setting == "cleanup.policy" => continue,
-            _ => return Err((Code::InvalidConfig, format!("{setting} is no list, or has no such member"))),
+            _ => return Err((Code::InvalidConfig, format!("{setting} is not a list, or does not allow this value"))),
         };
-        meant.extend(change(broker, setting, value)?);
+        config_changes.extend(change(broker, setting, value)?);
     }
-    if only_check {
-        return broker.log.partition(name).await.map(drop).map_err(|rejection| refused(&rejection));
+    if validate_only {
+        return broker.log.partition(name).await.map(drop).map_err(|rejection| api_error(&rejection));
     }
-    topics::configure(broker, name, meant).await.map_err(|rejection| refused(&rejection))
+    topics::configure(broker, name, config_changes).await.map_err(|rejection| api_error(&rejection))
 }
 
 impl Connection {
-    /// There are none, and this is how a Kafka without them says so. Tools that copy them ask once then.
+    /// Responds as Kafka does without an authorizer, so that tools that mirror ACLs do not retry.
     pub(super) fn describe_acls(&mut self, correlation_id: i32) {
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, correlation_id);
@@ -273,16 +279,16 @@ impl Connection {
     }
 }
 
-/// The settings of a topic in a reply to `CreateTopics`: the same that `DescribeConfigs` tells.
+/// Writes a topic's configs in a `CreateTopics` response. They match those of `DescribeConfigs`.
 pub(super) fn put_settings(out: &mut Vec<u8>, broker: &Broker, config: &TopicConfig, encoding: Encoding) {
-    let settings = of_topic(broker, config);
+    let settings = topic_configs(broker, config);
     encoding.put_count(out, settings.len());
     for setting in &settings {
         encoding.put_string(out, setting.name);
         encoding.put_string(out, &setting.value);
-        out.put_u8(u8::from(setting.is_fixed));
+        out.put_u8(u8::from(setting.is_read_only));
         out.put_i8(setting.source);
-        // None is a secret.
+        // `is_sensitive`
         out.put_u8(0);
         encoding.put_end(out);
     }
@@ -291,16 +297,16 @@ pub(super) fn put_settings(out: &mut Vec<u8>, broker: &Broker, config: &TopicCon
 fn put_setting(out: &mut Vec<u8>, setting: &Setting, version: i16) {
     put_string(out, setting.name);
     put_string(out, &setting.value);
-    out.put_u8(u8::from(setting.is_fixed));
+    out.put_u8(u8::from(setting.is_read_only));
     if version == 0 {
-        out.put_u8(u8::from(setting.source == DEFAULT));
+        out.put_u8(u8::from(setting.source == DEFAULT_CONFIG));
     } else {
         out.put_i8(setting.source);
     }
-    // None is a secret.
+    // `is_sensitive`
     out.put_u8(0);
     if version >= 1 {
-        // Other names for the same.
+        // No synonyms.
         put_count(out, 0);
     }
 }

@@ -1,14 +1,15 @@
-//! Reads requests, and answers them in their order.
+//! The request loop of a Kafka connection: parses requests, dispatches them and responds in request order.
 //!
-//! `Produce` requests are taken without waiting for one another. Any other request runs once everything before it is
-//! settled, as with Kafka's own broker.
+//! `Produce` requests are pipelined: they do not wait for one another. Any other request runs after all earlier ones
+//! have completed, as in Apache Kafka.
 
 use std::sync::Arc;
 
 use walrus_common::records::PREFIX_BYTES;
 
 use super::leader_wait::ProducedPartitions;
-use super::produce::{Awaited, Patience, Produced};
+use super::produce::PendingProduces;
+use super::produce_order::{LeaderDeadline, PendingRetries};
 use super::validation::Validator;
 use super::versions::{Api, put_versions};
 use super::wire::{Malformed, Reader};
@@ -18,18 +19,17 @@ use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::gate;
 use crate::server::input::Input;
 
-/// Bytes of a request that brings no records. Lists take several times their bytes once they are read, so this is far less
-/// than records may have; the positions of 10,000 partitions have a fifth of it.
-const PLAIN_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of any request other than `Produce`. It is low because parsed arrays take several times their encoded
+/// size. Committing the offsets of 10,000 partitions needs about a fifth of it.
+const NON_PRODUCE_BYTES_MAX: usize = 1 << 20;
 
-/// A request: what its header says, and what follows it.
+/// A parsed request header and the unparsed body.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request<'a> {
     pub(super) api: Api,
     pub(super) version: i16,
-    /// The reply bears it, too.
+    /// Echoed in the response.
     pub(super) correlation_id: i32,
-    /// What the client calls itself.
     pub(super) client_id: Option<&'a str>,
     pub(super) body: Reader<'a>,
 }
@@ -39,14 +39,14 @@ impl<'a> Request<'a> {
         let mut body = Reader::new(bytes);
         let (key, version, correlation_id) = (body.i16()?, body.i16()?, body.i32()?);
         let (api, encoding) = Api::find(key, version).ok_or_else(|| {
-            Close::Refused(BrokerError::new(
+            Close::Rejected(BrokerError::new(
                 ErrorKind::BadRequest,
-                format!("request {key} is not served in version {version}"),
+                format!("unsupported request: API key {key}, version {version}"),
             ))
         })?;
-        if api != Api::Produce && bytes.len() > PLAIN_BYTES_MAX {
-            let text = format!("a request without records has at most {PLAIN_BYTES_MAX} bytes");
-            return Err(Close::Refused(BrokerError::new(ErrorKind::FrameTooLarge, text)));
+        if api != Api::Produce && bytes.len() > NON_PRODUCE_BYTES_MAX {
+            let text = format!("requests other than Produce are limited to {NON_PRODUCE_BYTES_MAX} bytes");
+            return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));
         }
         let client_id = body.nullable_string()?;
         body.encoding = encoding;
@@ -57,35 +57,33 @@ impl<'a> Request<'a> {
 
 impl From<Malformed> for Close {
     fn from(malformed: Malformed) -> Self {
-        Close::Refused(BrokerError::new(ErrorKind::BadRequest, malformed.to_string()))
+        Close::Rejected(BrokerError::new(ErrorKind::BadRequest, malformed.to_string()))
     }
 }
 
-/// One connection. Its task is the only one that touches it.
+/// A Kafka connection, owned by its task.
 pub(in crate::server) struct Connection {
-    pub(super) channel: Channel<Produced>,
-    /// How long its batches still wait for leaders.
-    pub(super) patience: Patience,
-    /// Numbered batches that have to come again.
-    pub(super) awaited: Awaited,
+    pub(super) channel: Channel<PendingProduces>,
+    pub(super) leader_deadline: LeaderDeadline,
+    pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
     pub(super) validator: Validator,
 }
 
 impl Connection {
-    pub(in crate::server) fn new(mut channel: Channel<Produced>) -> Self {
-        // Consumers ask ahead, and take the reply when their application wants more.
-        channel.is_patient = true;
+    pub(in crate::server) fn new(mut channel: Channel<PendingProduces>) -> Self {
+        // Consumers prefetch, and read the response only when the application polls again.
+        channel.allows_slow_reader = true;
         Connection {
             channel,
-            patience: Patience::default(),
-            awaited: Awaited::default(),
+            leader_deadline: LeaderDeadline::default(),
+            pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
             validator: Validator::default(),
         }
     }
 
-    /// Serves the client until it leaves, misbehaves, or the broker stops.
+    /// Serves the client until it disconnects, violates the protocol or times out, or the broker shuts down.
     pub(in crate::server) async fn run(mut self) -> Result<(), Close> {
         let lease = self.channel.broker.log.lease.clone();
         let served = tokio::select! {
@@ -100,10 +98,10 @@ impl Connection {
                 self.channel.reset();
                 Err(Close::Isolated)
             }
-            Err(Close::Refused(rejection)) => {
-                // The protocol has no reply for it: as with Kafka's broker, the end must do.
-                tracing::info!(%rejection, "a Kafka client is cut off");
-                self.channel.farewell().await
+            Err(Close::Rejected(rejection)) => {
+                // The protocol has no response for an invalid request, so close the connection as Apache Kafka does.
+                tracing::info!(%rejection, "closing a Kafka connection after an invalid request");
+                self.channel.close_after_error().await
             }
             Err(close) => Err(close),
         }
@@ -124,11 +122,11 @@ impl Connection {
     async fn handle_input(&mut self) -> Result<(), Close> {
         let mut input = self.channel.take_input();
         let handled = self.handle_frames(&mut input).await;
-        self.channel.handled(input, matches!(handled, Ok(true)));
+        self.channel.restore_input(input, matches!(handled, Ok(true)));
         handled.map(drop)
     }
 
-    /// Handles every whole request; says whether there was one.
+    /// Handles all complete requests. Returns true if there was at least one.
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
         while let Some(end) = self.frame_end(input.bytes())? {
@@ -142,19 +140,19 @@ impl Connection {
                 self.produce(request).await?;
                 input.consume(end);
             } else {
-                // It may wait long, and must not hold memory that others need meanwhile.
+                // The request may wait a long time, so copy it and release the read buffer.
                 let bytes = bytes.to_vec();
                 input.consume(end);
-                input.park();
-                self.channel.settle().await?;
-                Box::pin(self.answer(Request::parse(&bytes)?)).await?;
+                input.release_memory();
+                self.channel.drain().await?;
+                Box::pin(self.dispatch(Request::parse(&bytes)?)).await?;
             }
-            self.channel.make_room().await?;
+            self.channel.wait_for_capacity().await?;
         }
         Ok(any)
     }
 
-    /// Where the first frame ends, if it is whole.
+    /// Returns the end of the first frame, or `None` if it is incomplete.
     fn frame_end(&mut self, bytes: &[u8]) -> Result<Option<usize>, Close> {
         let Some(prefix) = bytes.first_chunk::<PREFIX_BYTES>() else {
             self.channel.missing = PREFIX_BYTES - bytes.len();
@@ -164,8 +162,9 @@ impl Connection {
         let bytes_announced = u32::from_be_bytes(*prefix);
         let end = PREFIX_BYTES
             + frame_bytes(*prefix, most).ok_or_else(|| {
-                let text = format!("a request of {bytes_announced} bytes; --connection-bytes allows {most}");
-                Close::Refused(BrokerError::new(ErrorKind::BadRequest, text))
+                let text =
+                    format!("invalid request size of {bytes_announced} bytes; --request-memory-bytes allows {most}");
+                Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text))
             })?;
         self.channel.missing = end.saturating_sub(bytes.len());
         Ok((end <= bytes.len()).then_some(end))
@@ -177,12 +176,12 @@ impl Connection {
             return Ok(());
         }
         let log = Arc::clone(&self.channel.broker.log);
-        let has_lease = self.channel.settling(Box::pin(gate::wait_for_lease(&log))).await?;
+        let has_lease = self.channel.send_while(Box::pin(gate::wait_for_lease(&log))).await?;
         self.channel.pending_responses.restart_failure_window();
         if has_lease { Ok(()) } else { Err(Close::Isolated) }
     }
 
-    async fn answer(&mut self, request: Request<'_>) -> Result<(), Close> {
+    async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
         if request.api != Api::Versions {
             self.pass_gate().await?;
         }
@@ -222,7 +221,7 @@ impl Connection {
             Api::CreatePartitions => self.create_partitions(request).await,
             Api::DescribeLogDirs => self.describe_log_dirs(request),
             Api::Fetch => self.fetch(request).await,
-            // It was taken before this is called.
+            // `handle_frames` has already handled it.
             Api::Produce => Ok(()),
         }
     }

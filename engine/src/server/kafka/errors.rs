@@ -1,11 +1,11 @@
-//! Kafka's numbers for what can happen. Clients act on them: most are tried again, some after a look for the new leader.
+//! Maps errors to Kafka error codes. The code decides whether a client retries, refreshes its metadata or gives up.
 
 use walrus_common::records::kafka::BadBatch;
 
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::GroupError;
 
-/// An error code of Kafka's protocol.
+/// A Kafka error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i16)]
 pub(super) enum Code {
@@ -52,17 +52,17 @@ pub(super) enum Code {
     InvalidRecord = 87,
 }
 
-/// Why something is refused: a code, and a text for people.
-pub(super) type Refused = (Code, String);
+/// An error code with its human-readable message.
+pub(super) type ApiError = (Code, String);
 
-/// Why topics or settings stay as they are.
-pub(super) fn refused(rejection: &BrokerError) -> Refused {
-    (of_change(rejection.kind), rejection.text.to_string())
+/// Converts the error of a request that changes topics or configs. See [`admin_code`].
+pub(super) fn api_error(rejection: &BrokerError) -> ApiError {
+    (admin_code(rejection.kind), rejection.text.to_string())
 }
 
-/// The same without a text. While nobody leads the metadata, admin clients are to look for the controller and try again:
-/// to them a lost leader of a partition is an error for good.
-pub(super) fn of_change(kind: ErrorKind) -> Code {
+/// Returns the code for a failed admin request. `NotReady` becomes `NOT_CONTROLLER`, which makes admin clients find the
+/// controller and retry. They treat `NOT_LEADER_OR_FOLLOWER` as fatal.
+pub(super) fn admin_code(kind: ErrorKind) -> Code {
     if kind == ErrorKind::NotReady { Code::NotController } else { kind.into() }
 }
 
@@ -79,7 +79,7 @@ impl From<ErrorKind> for Code {
             ErrorKind::DuplicateSequence => Code::DuplicateSequenceNumber,
             ErrorKind::InvalidProducerEpoch => Code::InvalidProducerEpoch,
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
-            // Mostly a disk that cannot be read or written. Clients try again, while an unknown error ends a producer.
+            // These are usually disk errors. Clients retry this code, whereas an unknown error is fatal to a producer.
             ErrorKind::DiskFull | ErrorKind::Corrupt | ErrorKind::Internal => Code::StorageError,
         }
     }
@@ -113,7 +113,7 @@ impl From<BadBatch> for Code {
             BadBatch::TooLarge => Code::MessageTooLarge,
             BadBatch::OldFormat
             | BadBatch::NotOne
-            | BadBatch::NotNumbered
+            | BadBatch::MissingSequence
             | BadBatch::WrongRecords
             | BadBatch::Control
             | BadBatch::Transactional => Code::InvalidRecord,

@@ -1,4 +1,4 @@
-//! Groups: `FindCoordinator`, and what members and administrators say to a coordinator.
+//! The consumer group APIs: `FindCoordinator`, group membership, and listing, describing and deleting groups.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::errors::Code;
 use super::init_producer_id::NO_TRANSACTIONS;
 use super::metadata::address_of;
 use super::wire::{
-    Encoding, Malformed, Reader, begin_reply, end_reply, put_bytes, put_count, put_no_string, put_string,
+    Encoding, Malformed, Reader, begin_reply, end_reply, put_bytes, put_count, put_null_string, put_string,
 };
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
@@ -20,12 +20,12 @@ use crate::groups::kafka::{Description, GroupError, JoinRequest, Joined};
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
-/// An assignment of nothing, as consumers write it: some cannot read one that has no bytes.
+/// An empty assignment in the consumer protocol. Some clients cannot parse a zero-length one.
 const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
-/// What a coordinator is asked for: groups.
+/// The `FindCoordinator` key type for consumer groups.
 const GROUP_KEY: i8 = 0;
 
-/// Id, instance id and generation of a member.
+/// A member's id, instance id and generation.
 type Member<'a> = (&'a str, Option<&'a str>, i32);
 
 fn member<'a>(body: &mut Reader<'a>, has_instance: bool) -> Result<Member<'a>, Malformed> {
@@ -44,7 +44,7 @@ impl Connection {
         let is_group = version == 0 || body.i8()? == GROUP_KEY;
         let broker = Arc::clone(&self.channel.broker);
         let found = if is_group {
-            self.channel.settling(Box::pin(coordinator_of(&broker, group))).await?
+            self.channel.send_while(Box::pin(coordinator_of(&broker, group))).await?
         } else {
             Err(NO_TRANSACTIONS)
         };
@@ -84,7 +84,7 @@ impl Connection {
         };
         let coordinator = self.channel.broker.consumers.of(group);
         let joined = match coordinator {
-            Ok(coordinator) => self.channel.settling(Box::pin(coordinator.join(group, &joining))).await?,
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.join(group, &joining))).await?,
             Err(error) => Err(error),
         };
         let out = &mut self.channel.output.small;
@@ -119,10 +119,12 @@ impl Connection {
     pub(super) async fn sync_group(&mut self, request: Request<'_>) -> Result<(), Close> {
         let Request { version, correlation_id, mut body, .. } = request;
         let (group, member) = (body.string()?, member(&mut body, version >= 3)?);
-        let given = body.list(|body| Ok((body.string()?.to_owned(), body.bytes()?.to_vec())))?;
-        let given: HashMap<String, Vec<u8>> = given.into_iter().collect();
-        let shared = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.settling(Box::pin(coordinator.share(group, member, &given))).await?,
+        let assignments = body.list(|body| Ok((body.string()?.to_owned(), body.bytes()?.to_vec())))?;
+        let assignments: HashMap<String, Vec<u8>> = assignments.into_iter().collect();
+        let synced = match self.channel.broker.consumers.of(group) {
+            Ok(coordinator) => {
+                self.channel.send_while(Box::pin(coordinator.sync_group(group, member, &assignments))).await?
+            }
             Err(error) => Err(error),
         };
         let out = &mut self.channel.output.small;
@@ -130,8 +132,8 @@ impl Connection {
         if version >= 1 {
             out.put_i32(0);
         }
-        out.put_i16(code(&shared));
-        let partitions = shared.ok().filter(|partitions| !partitions.is_empty());
+        out.put_i16(code(&synced));
+        let partitions = synced.ok().filter(|partitions| !partitions.is_empty());
         put_bytes(out, partitions.as_deref().unwrap_or(NO_PARTITIONS));
         end_reply(out, start, 0);
         Ok(())
@@ -141,7 +143,7 @@ impl Connection {
         let Request { version, correlation_id, mut body, .. } = request;
         let (group, member) = (body.string()?, member(&mut body, version >= 3)?);
         let alive = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.settling(Box::pin(coordinator.heartbeat(group, member))).await?,
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.heartbeat(group, member))).await?,
             Err(error) => Err(error),
         };
         let out = &mut self.channel.output.small;
@@ -163,7 +165,7 @@ impl Connection {
         out.put_i16(Code::UnsupportedVersion as i16);
         encoding.put_string(out, "Walrus does not support group.protocol=consumer; use group.protocol=classic");
         // No member id, member epoch, heartbeat interval or assignment.
-        encoding.put_no_string(out);
+        encoding.put_null_string(out);
         out.put_i32(0);
         out.put_i32(0);
         out.put_i8(-1);
@@ -180,10 +182,10 @@ impl Connection {
             vec![(body.string()?, None)]
         };
         let left = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.settling(Box::pin(coordinator.leave(group, &members))).await?,
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.leave(group, &members))).await?,
             Err(error) => Err(error),
         };
-        // Of a single member the reply as a whole says whether it was there.
+        // Before version 3 a request has one member, whose error is the error of the whole response.
         let left =
             left.and_then(|left| if version < 3 && !left[0] { Err(GroupError::UnknownMember) } else { Ok(left) });
         let out = &mut self.channel.output.small;
@@ -211,11 +213,13 @@ impl Connection {
         let states = if version >= 4 { body.list(Reader::string)? } else { Vec::new() };
         let broker = Arc::clone(&self.channel.broker);
         let mut all = Vec::new();
-        // Groups whose coordinator is just changing are missing: clients ask again then, rather than take a part for all.
-        let is_between = broker.consumers.partitions().iter().any(|partition| partition.chain().route() == Route::Wait);
-        let mut complete = if is_between { Code::CoordinatorNotAvailable } else { Code::None };
+        // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
+        // trusting a partial list.
+        let is_changing =
+            broker.consumers.partitions().iter().any(|partition| partition.chain().route() == Route::Wait);
+        let mut complete = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
         for coordinator in broker.consumers.here() {
-            match self.channel.settling(Box::pin(coordinator.list())).await? {
+            match self.channel.send_while(Box::pin(coordinator.list())).await? {
                 Ok(listed) => all.extend(listed),
                 Err(_) => complete = Code::CoordinatorNotAvailable,
             }
@@ -248,7 +252,7 @@ impl Connection {
         let mut all = Vec::with_capacity(names.len());
         for name in &names {
             all.push(match self.channel.broker.consumers.of(name) {
-                Ok(coordinator) => self.channel.settling(Box::pin(coordinator.describe(name))).await?,
+                Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.describe(name))).await?,
                 Err(error) => Err(error),
             });
         }
@@ -271,7 +275,7 @@ impl Connection {
         let mut codes = Vec::with_capacity(names.len());
         for name in &names {
             let deleted = match self.channel.broker.consumers.of(name) {
-                Ok(coordinator) => self.channel.settling(Box::pin(coordinator.delete(name))).await?,
+                Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.delete(name))).await?,
                 Err(error) => Err(error),
             };
             if deleted.is_ok() {
@@ -295,12 +299,12 @@ impl Connection {
 fn put_instance(out: &mut Vec<u8>, instance_id: Option<&str>) {
     match instance_id {
         Some(id) => put_string(out, id),
-        None => put_no_string(out),
+        None => put_null_string(out),
     }
 }
 
 fn put_group(out: &mut Vec<u8>, name: &str, described: &Result<Description, GroupError>, version: i16) {
-    // Of a group that nobody knows clients want to hear that it is dead, and no error.
+    // Clients expect an unknown group to be reported as `Dead`, without an error.
     let is_unknown = matches!(described, Err(GroupError::UnknownMember));
     out.put_i16(if is_unknown { Code::None as i16 } else { code(described) });
     put_string(out, name);
@@ -317,18 +321,18 @@ fn put_group(out: &mut Vec<u8>, name: &str, described: &Result<Description, Grou
             put_instance(out, member.instance_id.as_deref());
         }
         put_string(out, &member.client_id);
-        // As Java writes an address without a name.
+        // Formatted like a Java `InetAddress` without a host name.
         put_string(out, &member.address.map(|address| format!("/{address}")).unwrap_or_default());
         put_bytes(out, &member.metadata);
         put_bytes(out, &member.partitions);
     }
     if version >= 3 {
-        // Nobody was asked which operations the client may do.
+        // `authorized_operations`: not reported.
         out.put_i32(i32::MIN);
     }
 }
 
-/// Node id, host and port of a group's coordinator. The first group has the internal topic made.
+/// Returns the node id, host and port of a group's coordinator. Creates `__consumer_offsets` on first use.
 async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
     if broker.consumers.partition_of(group).is_err() {
         let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings()).await;
@@ -342,8 +346,8 @@ async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, Strin
         Route::Node(node_id) => node_id,
         Route::Wait | Route::Deleted => return Err(Code::CoordinatorNotAvailable),
     };
-    // Whoever connects to a node that has vanished may wait for ten seconds.
-    if node_id != broker.log.config.node_id && broker.silent.look(&broker.log).await.contains(&node_id) {
+    // Do not send the client to an unreachable node: its connection attempt could take ten seconds to fail.
+    if node_id != broker.log.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
         return Err(Code::CoordinatorNotAvailable);
     }
     let address = broker.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.client_address.clone()));

@@ -1,4 +1,4 @@
-//! `InitProducerId`: a producer that will number its batches gets an id.
+//! `InitProducerId`: assigns an id to an idempotent producer.
 
 use bytes::BufMut;
 use walrus_common::platform::random::random_u64;
@@ -8,11 +8,12 @@ use super::errors::Code;
 use super::wire::{begin_reply, end_reply};
 use crate::server::connection::Close;
 
-/// Transactions are not offered. The native client takes other codes for something that passes, and asks for ever.
+/// The error for transactional requests, which are not supported. With other codes the native client retries forever.
 pub(super) const NO_TRANSACTIONS: Code = Code::TransactionalIdAuthorizationFailed;
 
 impl Connection {
-    /// Ids are drawn, not counted: of a million producers at work, two have the same once in twenty million times.
+    /// Assigns a random 63-bit id, which needs no coordination. Among a million active producers, the probability of
+    /// any collision is about 1 in 20 million.
     pub(super) fn init_producer_id(&mut self, request: Request<'_>) -> Result<(), Close> {
         let Request { correlation_id, mut body, .. } = request;
         let encoding = body.encoding;

@@ -25,8 +25,8 @@ impl LeaderWait {
     }
 
     /// Returns true if the request must not wait for this partition any longer.
-    pub(super) fn is_over(self, log: &Log, topic: &Partition) -> bool {
-        Instant::now() >= self.deadline || self.has_other_partitions && log.is_recovering(topic)
+    pub(super) fn is_over(self, log: &Log, partition: &Partition) -> bool {
+        Instant::now() >= self.deadline || self.has_other_partitions && log.is_recovering(partition)
     }
 }
 

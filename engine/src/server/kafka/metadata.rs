@@ -1,4 +1,4 @@
-//! `Metadata`: the nodes, the topics, and who leads what.
+//! `Metadata`: describes the brokers, the topics, and the leader and replicas of each partition.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,22 +18,21 @@ use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
-/// Nobody was asked which operations the client may do.
+/// The value of `authorized_operations` that means "not reported".
 const NO_OPERATIONS: i32 = i32::MIN;
-/// From this version on, topics have an id beside their name.
+/// The first version that has topic ids.
 const TOPIC_ID_VERSION: i16 = 10;
 
-/// A topic as a client sees it.
-struct Described {
+/// One topic of the response.
+struct TopicMetadata {
     name: String,
     code: Code,
     partitions: Vec<PartitionMetadata>,
 }
 
 struct PartitionMetadata {
-    /// Node id of its leader; 0 if there is none now.
+    /// The leader's node id, or 0 if there is no reachable leader.
     leader: i32,
-    /// Nodes with copies.
     replicas: Vec<i32>,
     /// The ISR: see [`crate::log::in_sync`].
     in_sync: Vec<i32>,
@@ -53,14 +52,15 @@ impl Connection {
             body.end()?;
             Ok(name)
         })?;
-        // In the first version an empty list means all.
+        // In version 0, an empty list requests all topics.
         let names = names.filter(|names| version > 0 || !names.is_empty());
         let may_create = if version >= 4 { body.bool()? } else { true };
         let broker = Arc::clone(&self.channel.broker);
-        let silent = self.channel.settling(Box::pin(broker.silent.look(&broker.log))).await?;
-        let described = self.channel.settling(Box::pin(describe_all(&broker, names, may_create, &silent))).await?;
-        // Clients would ask the others in vain.
-        let nodes = broker.log.metadata.view(|state| nodes(state, &silent));
+        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
+        let described =
+            self.channel.send_while(Box::pin(describe_all(&broker, names, may_create, &unreachable))).await?;
+        // Omit unreachable nodes, so that clients do not try to connect to them.
+        let nodes = broker.log.metadata.view(|state| nodes(state, &unreachable));
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, correlation_id);
         encoding.put_end(out);
@@ -74,7 +74,7 @@ impl Connection {
             out.put_i32(*port);
             if version >= 1 {
                 // No rack.
-                encoding.put_no_string(out);
+                encoding.put_null_string(out);
             }
             encoding.put_end(out);
         }
@@ -95,36 +95,38 @@ impl Connection {
     }
 }
 
-/// Host and port.
+/// Splits `host:port`, and removes the brackets of an IPv6 address.
 pub(super) fn address_of(address: &str) -> (String, i32) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
 }
 
-/// Ids of the nodes that answer, with host and port for clients.
-fn nodes(state: &State, silent: &BTreeSet<u64>) -> Vec<(i32, String, i32)> {
-    let answering = state.nodes.iter().filter(|(node_id, _)| !silent.contains(node_id));
+/// Returns the id, client host and client port of each reachable node.
+fn nodes(state: &State, unreachable: &BTreeSet<u64>) -> Vec<(i32, String, i32)> {
+    let answering = state.nodes.iter().filter(|(node_id, _)| !unreachable.contains(node_id));
     let nodes = answering.map(|(node_id, node)| (*node_id as i32, address_of(&node.client_address)));
     nodes.map(|(node_id, (host, port))| (node_id, host, port)).collect()
 }
 
-/// All topics, or those with these names, which are made if they are missing.
+/// Describes the named topics, or all topics if `names` is `None`. Creates missing topics if auto-creation is allowed.
 async fn describe_all(
     broker: &Arc<Broker>,
     names: Option<Vec<&str>>,
     may_create: bool,
-    silent: &BTreeSet<u64>,
-) -> Vec<Described> {
+    unreachable: &BTreeSet<u64>,
+) -> Vec<TopicMetadata> {
     let states = broker.recent_replica_states().await;
     let Some(names) = names else {
-        let all: Vec<String> =
-            broker.log.metadata.view(|state| state.topics.keys().filter(|name| !name.contains('/')).cloned().collect());
-        return all.iter().map(|name| describe(broker, name, silent, &states)).collect();
+        let all: Vec<String> = broker
+            .log
+            .metadata
+            .view(|state| state.partitions.keys().filter(|name| !name.contains('/')).cloned().collect());
+        return all.iter().map(|name| describe(broker, name, unreachable, &states)).collect();
     };
     let mut described = Vec::with_capacity(names.len());
     for name in names {
         if check_name(name).is_err() {
-            described.push(Described { name: name.to_owned(), code: Code::InvalidTopic, partitions: Vec::new() });
+            described.push(TopicMetadata { name: name.to_owned(), code: Code::InvalidTopic, partitions: Vec::new() });
             continue;
         }
         let found = match broker.log.partition(name).await {
@@ -136,8 +138,8 @@ async fn describe_all(
             found => found.map(drop).map_err(|rejection| code_of(rejection.kind)),
         };
         described.push(match found {
-            Ok(()) => describe(broker, name, silent, &states),
-            Err(code) => Described { name: name.to_owned(), code, partitions: Vec::new() },
+            Ok(()) => describe(broker, name, unreachable, &states),
+            Err(code) => TopicMetadata { name: name.to_owned(), code, partitions: Vec::new() },
         });
     }
     described
@@ -148,14 +150,14 @@ async fn create(broker: &Broker, name: &str) -> Result<(), Code> {
     let (partitions, rotation) = (Some(broker.log.config.kafka_partitions), Some(Rotation::Balance));
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
     match topics::register(broker, name, settings).await {
-        // Somebody else was first, with other settings.
+        // Another client has just created the topic with different settings.
         Err(rejection) if rejection.kind == ErrorKind::TopicExists => Ok(()),
         created => created.map_err(|rejection| code_of(rejection.kind)),
     }
 }
 
-/// Why a topic has no partitions to show. librdkafka takes any code that it does not know to pass for one that lasts, and fails
-/// all messages that wait for the topic.
+/// Returns the code for a topic that cannot be described. Transient errors become `LEADER_NOT_AVAILABLE`, because
+/// librdkafka treats other codes as permanent and fails all messages queued for the topic.
 fn code_of(kind: ErrorKind) -> Code {
     match kind.into() {
         code @ (Code::UnknownTopicOrPartition | Code::InvalidTopic | Code::InvalidRequest) => code,
@@ -163,44 +165,44 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-fn describe(broker: &Broker, name: &str, silent: &BTreeSet<u64>, states: &ReplicaStates) -> Described {
+fn describe(broker: &Broker, name: &str, unreachable: &BTreeSet<u64>, states: &ReplicaStates) -> TopicMetadata {
     let mut partitions: Vec<PartitionMetadata> = broker.log.metadata.view(|state| {
         let describe = |(_, info): (String, &PartitionInfo)| {
             let last = info.last();
             let mut replicas: Vec<i32> = last.replicas.iter().map(|replica| replica.node_id as i32).collect();
-            // Copies that are lacking until a node is back are told as not in sync.
-            let lacking = state.wanted_copies(&info.config).saturating_sub(replicas.len());
+            // If the segment has too few replicas, pad the list with other nodes, which appear as out of sync.
+            let lacking = state.target_replicas(&info.config).saturating_sub(replicas.len());
             let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).map(|id| *id as i32);
             let others: Vec<i32> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
             replicas.extend(others);
-            let reachable = states.in_sync(state, info).into_iter().filter(|id| !silent.contains(id));
+            let reachable = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
             let in_sync = reachable.map(|id| id as i32).collect();
-            let offline = replicas.iter().copied().filter(|id| silent.contains(&(*id as u64))).collect();
+            let offline = replicas.iter().copied().filter(|id| unreachable.contains(&(*id as u64))).collect();
             PartitionMetadata { leader: last.leader as i32, replicas, in_sync, offline }
         };
-        state.partitions(name).map(describe).collect()
+        state.partitions_of(name).map(describe).collect()
     });
     for (number, partition) in partitions.iter_mut().enumerate() {
         let route = broker.log.partitions.get(&partition_name(name, number as u32)).map(|topic| topic.chain().route());
         match route {
             Some(Route::Here) => partition.leader = broker.log.config.node_id as i32,
             Some(Route::Node(node_id)) => partition.leader = node_id as i32,
-            // The one that led it last will know who comes next.
+            // Keep the last leader, which will redirect the client once there is a new one.
             Some(Route::Wait | Route::Deleted) | None => {}
         }
-        if silent.contains(&(partition.leader as u64)) {
+        if unreachable.contains(&(partition.leader as u64)) {
             partition.leader = 0;
         }
     }
     let code = if partitions.is_empty() { Code::UnknownTopicOrPartition } else { Code::None };
-    Described { name: name.to_owned(), code, partitions }
+    TopicMetadata { name: name.to_owned(), code, partitions }
 }
 
-fn put_topic(out: &mut Vec<u8>, topic: &Described, version: i16, encoding: Encoding) {
+fn put_topic(out: &mut Vec<u8>, topic: &TopicMetadata, version: i16, encoding: Encoding) {
     out.put_i16(topic.code as i16);
     encoding.put_string(out, &topic.name);
     if version >= TOPIC_ID_VERSION {
-        // Topics have no ids that clients know of.
+        // Topic ids are not exposed to clients.
         out.put_u128(0);
     }
     if version >= 1 {
@@ -227,7 +229,7 @@ fn put_partition(out: &mut Vec<u8>, index: i32, partition: &PartitionMetadata, v
     out.put_i32(index);
     out.put_i32(if has_leader { partition.leader } else { -1 });
     if version >= 7 {
-        // Leaders have no epochs that clients know of.
+        // Leader epochs are not exposed to clients.
         out.put_i32(-1);
     }
     put_nodes(out, &partition.replicas, encoding);
@@ -243,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_passes_is_told_with_a_code_after_which_producers_keep_their_messages() {
+    fn transient_errors_map_to_codes_that_producers_retry() {
         for kind in [ErrorKind::NotReady, ErrorKind::Timeout, ErrorKind::DiskFull, ErrorKind::Internal] {
             assert_eq!(code_of(kind), Code::LeaderNotAvailable);
         }

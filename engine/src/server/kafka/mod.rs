@@ -1,13 +1,13 @@
-//! Kafka's protocol, as far as `docs/kafka.md` says.
+//! The Kafka protocol. `docs/kafka.md` describes what is supported.
 //!
 //! ```text
-//! frames ──▶ connection ─┬─▶ produce (taken without waiting for one another) ──▶ log
-//!    ▲                   └─▶ all others, once earlier records are settled: versions · metadata · topics · offsets · fetch
-//!                                 producers · groups · commits · configs · records
-//!    └──── replies, in the order of the requests ◀── produce::Produced ◀── committed tails
+//! frames ──▶ connection ─┬─▶ produce (pipelined) ──▶ log
+//!    ▲                   └─▶ all other APIs, once earlier `Produce` requests have completed ──▶ broker, groups
+//!    └──── responses, in request order ◀── produce::PendingProduces ◀── high watermarks
 //! ```
-//! `wire` reads and writes the primitives. The messages are few, small, and mostly in their oldest versions that today's
-//! clients speak, so each is read where it is answered.
+//! `wire` encodes and decodes the primitive types. There is no generated message layer: the messages are few and small,
+//! and mostly served in the oldest versions that current clients support, so each handler parses its own request.
+//! Walrus has no quotas, so the `throttle_time_ms` field at the start or end of most responses is always 0.
 
 mod configs;
 mod connection;
@@ -21,6 +21,7 @@ mod metadata;
 mod offset_commit;
 mod partition_admin;
 mod produce;
+mod produce_order;
 mod topics;
 mod validation;
 mod versions;
@@ -31,22 +32,22 @@ use walrus_common::types::partition_name;
 pub(super) use self::connection::Connection;
 use crate::config::Config;
 
-/// The name of a partition within the broker. `None`: there can be none.
-fn partition(topic: &str, index: i32) -> Option<String> {
+/// Returns the broker's name for a Kafka topic and partition index, or `None` if no such partition can exist.
+fn internal_name(topic: &str, index: i32) -> Option<String> {
     let number = u32::try_from(index).ok().filter(|_| !topic.contains('/'))?;
     Some(partition_name(topic, number))
 }
 
-/// The shortest request: its key, its version, its number.
+/// Size of the smallest request: API key, API version and correlation id.
 const FRAME_BYTES_MIN: usize = 8;
 
-/// The largest request. Some clients (franz-go, Sarama) send up to 100 MiB where nothing is configured, if they write to
-/// many partitions at once; cut off, franz-go would send the same again for ever.
+/// Returns the size limit of a request. It is generous because franz-go and Sarama send up to 100 MiB by default when
+/// they write to many partitions, and franz-go would retry a rejected request forever.
 pub(super) fn frame_bytes_max(config: &Config) -> usize {
-    config.connection_bytes
+    config.request_memory_bytes
 }
 
-/// The length that stands before a request, if it can be one.
+/// Decodes the length prefix of a request. Returns `None` if the length is out of range.
 pub(super) fn frame_bytes(prefix: [u8; 4], bytes_max: usize) -> Option<usize> {
     let bytes = u32::from_be_bytes(prefix) as usize;
     (FRAME_BYTES_MIN..=bytes_max).contains(&bytes).then_some(bytes)

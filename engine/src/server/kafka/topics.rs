@@ -9,29 +9,29 @@ use walrus_metadata::state::{ConfigChange, TopicConfig};
 
 use super::configs::{change, put_settings};
 use super::connection::{Connection, Request};
-use super::errors::{Code, Refused, of_change, refused};
+use super::errors::{ApiError, Code, admin_code, api_error};
 use super::wire::{Encoding, Malformed, Reader, begin_reply, end_reply, put_count, put_string};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
 
-/// From this version on, `CreateTopics` tells how a topic was made.
+/// The first version of `CreateTopics` whose response includes the topic's configs.
 const CONFIG_VERSION: i16 = 5;
-/// From this version on, it tells the topic's id, too.
+/// The first version of `CreateTopics` whose response includes the topic id.
 const TOPIC_ID_VERSION: i16 = 7;
 
-/// A topic that is to be made.
-struct Wanted<'a> {
+/// One topic of a `CreateTopics` request.
+struct NewTopic<'a> {
     name: &'a str,
     partitions: i32,
     replicas: i16,
-    /// Settings by Kafka's names.
+    /// Kafka config names and values.
     configs: Vec<(&'a str, Option<&'a str>)>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> NewTopic<'a> {
     fn parse(body: &mut Reader<'a>) -> Result<Self, Malformed> {
         let (name, partitions, replicas) = (body.string()?, body.i32()?, body.i16()?);
-        // Which nodes hold what is for the cluster to say; how many partitions are meant can be told from it.
+        // The cluster places replicas itself, so manual assignments only determine the number of partitions.
         let assigned = body.list(|body| {
             let assigned = (body.i32()?, body.list(Reader::i32)?);
             body.end()?;
@@ -44,21 +44,21 @@ impl<'a> Wanted<'a> {
             Ok(config)
         })?;
         body.end()?;
-        Ok(Wanted { name, partitions, replicas, configs })
+        Ok(NewTopic { name, partitions, replicas, configs })
     }
 
-    fn settings(&self, broker: &Broker) -> Result<TopicSettings, Refused> {
+    fn settings(&self, broker: &Broker) -> Result<TopicSettings, ApiError> {
         let partitions = match self.partitions {
             -1 => broker.log.config.kafka_partitions,
             number => u32::try_from(number).unwrap_or(0),
         };
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
-            return Err((Code::InvalidPartitions, format!("a topic has 1 to {PARTITIONS_MAX} partitions")));
+            return Err((Code::InvalidPartitions, format!("a topic must have 1 to {PARTITIONS_MAX} partitions")));
         }
         let replicas = match self.replicas {
             -1 => None,
             1.. => Some(self.replicas as u32),
-            _ => return Err((Code::InvalidReplicationFactor, "there is at least one copy".into())),
+            _ => return Err((Code::InvalidReplicationFactor, "the replication factor must be at least 1".into())),
         };
         let rotation = Some(Rotation::Balance);
         let mut settings =
@@ -80,13 +80,13 @@ impl Connection {
     pub(super) async fn create_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
         let Request { version, correlation_id, mut body, .. } = request;
         let encoding = body.encoding;
-        let all = body.list(Wanted::parse)?;
-        let (_timeout_ms, only_check) = (body.i32()?, version >= 1 && body.bool()?);
+        let all = body.list(NewTopic::parse)?;
+        let (_timeout_ms, validate_only) = (body.i32()?, version >= 1 && body.bool()?);
         let broker = Arc::clone(&self.channel.broker);
         let mut created = Vec::with_capacity(all.len());
         for wanted in &all {
-            let creating = Box::pin(create(&broker, wanted, only_check));
-            created.push(self.channel.settling(creating).await?);
+            let creating = Box::pin(create(&broker, wanted, validate_only));
+            created.push(self.channel.send_while(creating).await?);
         }
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, correlation_id);
@@ -110,7 +110,7 @@ impl Connection {
         let broker = Arc::clone(&self.channel.broker);
         let mut codes = Vec::with_capacity(names.len());
         for name in &names {
-            let deleted = self.channel.settling(Box::pin(delete(&broker, name))).await?;
+            let deleted = self.channel.send_while(Box::pin(delete(&broker, name))).await?;
             codes.push(deleted.err().unwrap_or(Code::None));
         }
         let out = &mut self.channel.output.small;
@@ -128,16 +128,16 @@ impl Connection {
     }
 }
 
-/// What has become of a topic, behind its name.
+/// Writes the fields that follow a topic's name in a `CreateTopics` response.
 fn put_created(
     out: &mut Vec<u8>,
     broker: &Broker,
-    created: &Result<TopicConfig, Refused>,
+    created: &Result<TopicConfig, ApiError>,
     version: i16,
     encoding: Encoding,
 ) {
     if version >= TOPIC_ID_VERSION {
-        // Topics have no ids that clients know of.
+        // Topic ids are not exposed to clients.
         out.put_u128(0);
     }
     let (code, text) = created.as_ref().err().map_or((Code::None, ""), |(code, text)| (*code, text.as_str()));
@@ -151,7 +151,7 @@ fn put_created(
     encoding.put_end(out);
 }
 
-/// Partitions, copies and settings of a topic, if there is one.
+/// Writes a topic's partition count, replication factor and configs, or placeholders if it was not created.
 fn put_config(out: &mut Vec<u8>, broker: &Broker, config: Option<&TopicConfig>, encoding: Encoding) {
     let Some(config) = config else {
         out.put_i32(-1);
@@ -159,40 +159,41 @@ fn put_config(out: &mut Vec<u8>, broker: &Broker, config: Option<&TopicConfig>, 
         return encoding.put_count(out, 0);
     };
     out.put_i32(config.partitions as i32);
-    // As many as `Metadata` tells: not more than there are nodes.
-    out.put_i16(broker.log.metadata.view(|state| state.wanted_copies(config)) as i16);
+    // As in `Metadata`, the replication factor is capped at the number of nodes.
+    out.put_i16(broker.log.metadata.view(|state| state.target_replicas(config)) as i16);
     put_settings(out, broker, config, encoding);
 }
 
-/// Makes a topic, or only checks whether it can be made. Returns what it has, or would have.
-async fn create(broker: &Broker, wanted: &Wanted<'_>, only_check: bool) -> Result<TopicConfig, Refused> {
+/// Creates a topic, or only validates the request. Returns the config that the topic has or would have.
+async fn create(broker: &Broker, wanted: &NewTopic<'_>, validate_only: bool) -> Result<TopicConfig, ApiError> {
     check_name(wanted.name)?;
     let settings = wanted.settings(broker)?;
-    // Unlike `REGISTER`, this is refused if the topic exists, whatever its settings.
-    broker.log.catch_up().await.map_err(|rejection| refused(&rejection))?;
+    // Unlike `REGISTER`, this fails if the topic exists, even with the same settings.
+    broker.log.catch_up().await.map_err(|rejection| api_error(&rejection))?;
     if broker.log.partitions.get(wanted.name).is_some() {
-        return Err((Code::TopicAlreadyExists, format!("the topic {} exists", wanted.name)));
+        return Err((Code::TopicAlreadyExists, format!("topic {} already exists", wanted.name)));
     }
     let config = topics::config_of(broker, settings);
-    if only_check {
+    if validate_only {
         let checked = topics::check_partition_limit(broker, wanted.name, config.partitions).await;
-        checked.map_err(|rejection| refused(&rejection))?;
+        checked.map_err(|rejection| api_error(&rejection))?;
         return Ok(config);
     }
-    topics::register(broker, wanted.name, settings).await.map_err(|rejection| refused(&rejection))?;
-    // The groups' topic has settings of its own, whatever was asked for. Another one may be deleted again by now.
+    topics::register(broker, wanted.name, settings).await.map_err(|rejection| api_error(&rejection))?;
+    // Return the actual config, because `__consumer_offsets` ignores the requested one. Fall back to the requested
+    // config if the topic has already been deleted again.
     Ok(broker.log.partitions.get(wanted.name).map_or(config, |topic| Arc::unwrap_or_clone(topic.config())))
 }
 
-/// Refuses what can be no topic.
-pub(super) fn check_name(name: &str) -> Result<(), Refused> {
+/// Rejects invalid topic names.
+pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
     if valid_name(name.as_bytes()) && !matches!(name, "." | "..") {
         return Ok(());
     }
-    Err((Code::InvalidTopic, "a topic has 1 to 249 of the characters A-Z a-z 0-9 . _ -".into()))
+    Err((Code::InvalidTopic, "a topic name must have 1 to 249 of the characters A-Z a-z 0-9 . _ -".into()))
 }
 
 async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), Code> {
     check_name(name).map_err(|_| Code::UnknownTopicOrPartition)?;
-    topics::delete(broker, name).await.map_err(|rejection| of_change(rejection.kind))
+    topics::delete(broker, name).await.map_err(|rejection| admin_code(rejection.kind))
 }

@@ -1,14 +1,15 @@
-//! Which requests are served, in which versions.
+//! The supported APIs and versions, and the `ApiVersions` response.
 //!
-//! The table is one with which today's clients do everything: the oldest versions that all of them speak, since these
-//! differ least. Some clients do not look at the lower ends, so no version is left out for its age.
+//! Walrus advertises the oldest versions with which current clients can use all supported features, because old
+//! versions differ least from one another. Some clients ignore the minimum version, so none is dropped merely for its
+//! age.
 
 use bytes::BufMut;
 
 use super::errors::Code;
 use super::wire::{Encoding, begin_reply, end_reply, put_count};
 
-/// A request of Kafka's protocol.
+/// A Kafka API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Api {
     Produce,
@@ -42,8 +43,8 @@ pub(super) enum Api {
     Versions,
 }
 
-/// Each with its key, its oldest and its newest version. `Produce` is refused below 3, and named from 0 on all the same:
-/// some clients send compressed batches uncompressed otherwise.
+/// The advertised APIs, as (API, key, minimum version, maximum version). `Produce` is advertised from version 0
+/// although versions below 3 are rejected, because some clients otherwise disable compression.
 const SERVED: [(Api, i16, i16, i16); 27] = [
     (Api::Produce, 0, 0, 8),
     (Api::Fetch, 1, 4, 11),
@@ -74,24 +75,24 @@ const SERVED: [(Api, i16, i16, i16); 27] = [
     (Api::ConsumerGroupHeartbeat, 68, 0, 1),
 ];
 
-/// Newer versions that tools need, all in the compact encoding, each request with the newest. `ListGroups` tells the states
-/// of groups then, and `CreateTopics` how a topic was made.
+/// Higher maximum versions that admin tools need, all in the compact encoding. They add group states to `ListGroups`
+/// and the resulting configs to `CreateTopics`.
 const NEWER: [(Api, i16); 2] = [(Api::ListGroups, 4), (Api::CreateTopics, 7)];
 
-/// The same, but served without being named. Some clients do not ask what is served, but go by the release of Kafka that
-/// they are set to: Sarama did until 1.46.
-const UNNAMED: [(Api, i16); 3] = [(Api::Metadata, 10), (Api::OffsetFetch, 7), (Api::InitProducerId, 4)];
+/// Higher maximum versions that are served but not advertised. Some clients, such as Sarama before 1.46, choose
+/// versions from their configured Kafka release instead of `ApiVersions`.
+const UNADVERTISED: [(Api, i16); 3] = [(Api::Metadata, 10), (Api::OffsetFetch, 7), (Api::InitProducerId, 4)];
 
-/// Older versions, likewise: Sarama stored positions with this one until 1.41, and kafka-go made and deleted topics with these
-/// until 0.4.48.
+/// Lower minimum versions that are served but not advertised. Sarama used this `OffsetCommit` until 1.41, and kafka-go
+/// used this `CreateTopics` and `DeleteTopics` until 0.4.48.
 const OLDER: [(Api, i16); 3] = [(Api::OffsetCommit, 1), (Api::CreateTopics, 0), (Api::DeleteTopics, 0)];
 
-/// From this version on, `ApiVersions` has the newer encoding of lists.
+/// The first version of `ApiVersions` that uses the compact encoding.
 const COMPACT: i16 = 3;
 
 impl Api {
-    /// The request with this key, if it is served in this version, and how that is encoded. `ApiVersions` is served in each:
-    /// see [`put_versions`].
+    /// Returns the API and encoding for a key and version, or `None` if they are not supported. Every version of
+    /// `ApiVersions` is accepted; see [`put_versions`].
     pub(super) fn find(key: i16, version: i16) -> Option<(Self, Encoding)> {
         let (api, _, oldest, newest) = SERVED.iter().copied().find(|(_, served, ..)| *served == key)?;
         let oldest = OLDER.iter().find(|(older, _)| *older == api).map_or(oldest, |(_, first)| *first);
@@ -100,12 +101,12 @@ impl Api {
             return Some((api, if is_compact { Encoding::Compact } else { Encoding::Plain }));
         }
         let is_served = |(newer, last): &(Api, i16)| *newer == api && (newest..=*last).contains(&version);
-        NEWER.iter().chain(&UNNAMED).any(is_served).then_some((api, Encoding::Compact))
+        NEWER.iter().chain(&UNADVERTISED).any(is_served).then_some((api, Encoding::Compact))
     }
 }
 
-/// Answers `ApiVersions`. A version that is too new gets the oldest form, an error, and the same list: the client asks
-/// again then.
+/// Writes the `ApiVersions` response. A request that is too new gets a version 0 response with `UNSUPPORTED_VERSION`
+/// and the same list, so that the client can retry with a supported version.
 pub(super) fn put_versions(out: &mut Vec<u8>, correlation_id: i32, version: i16) {
     let start = begin_reply(out, correlation_id);
     let is_known = SERVED.iter().any(|(api, _, _, newest)| *api == Api::Versions && version <= *newest);
@@ -127,7 +128,7 @@ pub(super) fn put_versions(out: &mut Vec<u8>, correlation_id: i32, version: i16)
         }
     }
     if version >= 1 {
-        // Nobody is throttled.
+        // `throttle_time_ms`
         out.put_i32(0);
     }
     if version >= COMPACT {

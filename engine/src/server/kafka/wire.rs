@@ -1,15 +1,14 @@
-//! The primitives of Kafka's protocol. Integers are big-endian; a string has an `i16` before it, bytes and arrays an
-//! `i32`, and −1 stands for none. The newest versions of a few requests are [compact](Encoding).
+//! Encodes and decodes the primitive types of the Kafka protocol. Integers are big-endian.
 
 use bytes::BufMut;
 
-/// How strings, arrays and structures are written.
+/// The encoding of strings, arrays and structures, which depends on the API version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Encoding {
-    /// As above.
+    /// Strings have an `i16` length prefix, bytes and arrays an `i32` prefix. A length of −1 means null.
     Plain,
-    /// Lengths are varints, one larger than what they stand for, and 0 stands for none. Each structure ends with tagged
-    /// fields, which all may be passed over. Kafka calls such versions flexible.
+    /// The encoding of Kafka's "flexible" versions. A length is a varint of the length plus one, and 0 means null. Each
+    /// structure ends with tagged fields, which are all optional.
     Compact,
 }
 
@@ -24,14 +23,14 @@ impl Encoding {
         }
     }
 
-    pub(super) fn put_no_string(self, out: &mut Vec<u8>) {
+    pub(super) fn put_null_string(self, out: &mut Vec<u8>) {
         match self {
-            Encoding::Plain => put_no_string(out),
+            Encoding::Plain => put_null_string(out),
             Encoding::Compact => out.put_u8(0),
         }
     }
 
-    /// Number of elements that follow.
+    /// Writes the length of an array.
     pub(super) fn put_count(self, out: &mut Vec<u8>, count: usize) {
         if self == Encoding::Plain {
             return put_count(out, count);
@@ -44,7 +43,7 @@ impl Encoding {
         out.put_u8(rest as u8);
     }
 
-    /// A structure ends, without tagged fields.
+    /// Ends a structure with an empty set of tagged fields.
     pub(super) fn put_end(self, out: &mut Vec<u8>) {
         if self == Encoding::Compact {
             out.put_u8(0);
@@ -52,12 +51,12 @@ impl Encoding {
     }
 }
 
-/// A request that ends before it should, or says something that cannot be.
+/// The error for a request that is truncated or contains an invalid value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the request is malformed")]
 pub(super) struct Malformed;
 
-/// What is left of a request.
+/// A cursor over the unparsed rest of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
@@ -117,7 +116,7 @@ impl<'a> Reader<'a> {
         Err(Malformed)
     }
 
-    /// A structure ends: its tagged fields are passed over.
+    /// Skips the tagged fields at the end of a structure.
     pub(super) fn end(&mut self) -> Result<(), Malformed> {
         if self.encoding == Encoding::Compact {
             for _ in 0..self.varint()? {
@@ -128,7 +127,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The length that stands before something; `None`: there is nothing. `plain` reads that of the plain encoding.
+    /// Reads a length prefix, using `plain` in the plain encoding. Returns `None` for null.
     fn length(&mut self, plain: impl FnOnce(&mut Self) -> Result<i32, Malformed>) -> Result<Option<usize>, Malformed> {
         if self.encoding == Encoding::Compact {
             return Ok(self.varint()?.checked_sub(1));
@@ -157,7 +156,7 @@ impl<'a> Reader<'a> {
         self.nullable_bytes()?.ok_or(Malformed)
     }
 
-    /// The elements of an array; memory is taken as they come, whatever number is announced.
+    /// Reads an array. It allocates as elements are parsed, because the declared length cannot be trusted.
     pub(super) fn nullable_list<T>(
         &mut self,
         mut element: impl FnMut(&mut Self) -> Result<T, Malformed>,
@@ -183,7 +182,7 @@ pub(super) fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-pub(super) fn put_no_string(out: &mut Vec<u8>) {
+pub(super) fn put_null_string(out: &mut Vec<u8>) {
     out.put_i16(-1);
 }
 
@@ -192,12 +191,12 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Number of elements, or of bytes, that follow.
+/// Writes the length of an array or byte string.
 pub(super) fn put_count(out: &mut Vec<u8>, count: usize) {
     out.put_i32(count as i32);
 }
 
-/// Begins a reply; its length is filled in by [`end_reply`]. Returns where it begins.
+/// Writes a response header with a placeholder for the length. Returns its position, for [`end_reply`].
 pub(super) fn begin_reply(out: &mut Vec<u8>, correlation_id: i32) -> usize {
     let start = out.len();
     out.put_i32(0);
@@ -205,7 +204,8 @@ pub(super) fn begin_reply(out: &mut Vec<u8>, correlation_id: i32) -> usize {
     start
 }
 
-/// The reply that began at `start` ends here, and `more` bytes are sent behind it.
+/// Fills in the length of the response at `start`. `more` is the number of bytes that will be sent separately after
+/// `out`.
 pub(super) fn end_reply(out: &mut [u8], start: usize, more: usize) {
     let length = (out.len() - start - 4 + more) as i32;
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());

@@ -16,13 +16,13 @@ use crate::log::replication::follower;
 use crate::log::replication::messages::Purpose;
 use crate::log::rpc;
 
-/// Longest wait for the byte that says what a connection is for.
+/// Timeout for the first byte, which identifies the connection's purpose.
 const PURPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long requests of other nodes that are under way may take when this one stops.
-const FAREWELL_TIME: Duration = Duration::from_millis(200);
+/// How long in-flight requests from other nodes may take to finish during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Accepts until the broker stops. Requests that are under way then are brought to an end, if that takes a moment.
+/// Accepts connections until the last shutdown stage, then gives in-flight requests `DRAIN_TIMEOUT` to finish.
 pub async fn run(mut listener: PeerListener, broker: Arc<Broker>) {
     let (mut connections, mut accepted_so_far) = (JoinSet::new(), 0);
     let stopped = broker.log.shutdown.stopped();
@@ -36,14 +36,14 @@ pub async fn run(mut listener: PeerListener, broker: Arc<Broker>) {
                 }
                 None => break stopped.await,
             },
-            // Finished tasks are taken out as they finish, so that the set stays as small as it is.
+            // Reap finished tasks, so that the set does not grow.
             Some(_) = connections.join_next() => {}
             () = &mut stopped => break,
         }
     }
     let ended = async { while connections.join_next().await.is_some() {} };
-    // Whoever is cut off finds another leader.
-    let _ = tokio::time::timeout(FAREWELL_TIME, ended).await;
+    // A peer whose request is interrupted will find the new leader.
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, ended).await;
 }
 
 async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64) {
@@ -63,17 +63,17 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
         None => Ok(()),
     };
     if let Err(error) = ended {
-        tracing::info!(node, %error, "a connection of another node ended");
+        tracing::info!(node, %error, "a peer connection failed");
     }
 }
 
-/// Serves what concerns segments, not topics.
+/// Serves a replication stream or replica requests, which operate on segments and bypass the broker.
 async fn serve_log(broker: &Arc<Broker>, purpose: Purpose, stream: TcpStream, number: u64) -> io::Result<()> {
     if purpose == Purpose::Call {
         return rpc::serve(&broker.log, stream).await;
     }
-    // This run has forgotten its promises for segments of which nothing is left here. The
-    // metadata show these as ended, but an earlier run's metadata may not yet.
+    // This incarnation has dropped the fence entries of segments that it no longer stores. Current metadata shows those
+    // segments as ended, but the metadata loaded at start-up may not, so wait until it has caught up once.
     broker.log.metadata.was_ready().await;
-    follower::serve(&broker.log.copies, &broker.log.metadata, stream, number).await
+    follower::serve(&broker.log.replicas, &broker.log.metadata, stream, number).await
 }

@@ -1,5 +1,4 @@
-//! The writing half of a connection: its `PUT`s and `APPEND`s go to the open segments here, or on to
-//! the nodes that lead their topics.
+//! Handles `PUT` and `APPEND`: appends the records locally, or forwards them to the partition's leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +14,16 @@ use crate::log::append::{Blocked, try_append, try_append_list};
 use crate::log::partition::Partition;
 use crate::server::connection::Close;
 
-/// Where the records of a group went.
+/// The result of appending one group of `PUT`s locally.
 enum Stored {
-    /// All of them were stored, or refused, here.
+    /// This node accepted or rejected every record.
     Here,
-    /// Another node leads the topic; the first `taken` are stored here.
+    /// Another node leads the partition. This node accepted only the first `taken` records.
     Elsewhere { taken: usize },
 }
 
 impl Connection {
-    /// Appends the collected `PUT`s, topic by topic. Those for topics that another node leads are
-    /// passed on.
+    /// Appends the collected `PUT`s group by group, and forwards those for partitions that other nodes lead.
     pub(super) async fn store_writes(&mut self, bytes: &[u8]) -> Result<(), Close> {
         let records = self.writes.len();
         let slices = self.writes.slices(bytes);
@@ -50,28 +48,28 @@ impl Connection {
     async fn store_group(&mut self, group: usize, records: &[&[u8]], batch: &mut Batch) -> Result<Stored, Close> {
         let mut rest = records;
         while !rest.is_empty() {
-            let topic = match self.writes.topic(group) {
-                Ok(topic) => Arc::clone(topic),
+            let partition = match self.writes.partition(group) {
+                Ok(partition) => Arc::clone(partition),
                 Err(name) => {
                     let found = Box::pin(find_or_create(&self.channel.broker, name)).await;
                     if let Err(rejection) = found {
-                        batch.refused(rest.len() as u32, rejection);
+                        batch.rejected(rest.len() as u32, rejection);
                         return Ok(Stored::Here);
                     }
                     self.writes.look_up_again(&self.channel.broker.log.partitions, group);
                     continue;
                 }
             };
-            match try_append(&self.channel.broker.log, &topic, rest, SplitPolicy::UpToLimit) {
+            match try_append(&self.channel.broker.log, &partition, rest, SplitPolicy::UpToLimit) {
                 Ok(accepted) => {
                     rest = &rest[accepted.count as usize..];
-                    batch.accepted(&topic, accepted);
+                    batch.accepted(&partition, accepted);
                 }
                 Err(Blocked::Deleted) => self.writes.look_up_again(&self.channel.broker.log.partitions, group),
                 Err(Blocked::Elsewhere(_)) => return Ok(Stored::Elsewhere { taken: records.len() - rest.len() }),
                 Err(blocked) => {
-                    if let Err(rejection) = self.channel.unblock(&topic, blocked).await? {
-                        batch.refused(rest.len() as u32, rejection);
+                    if let Err(rejection) = self.channel.unblock(&partition, blocked).await? {
+                        batch.rejected(rest.len() as u32, rejection);
                         return Ok(Stored::Here);
                     }
                 }
@@ -80,8 +78,8 @@ impl Connection {
         Ok(Stored::Here)
     }
 
-    /// From `group` on (of which the first `taken` records are stored here), some groups want
-    /// another node. What this node leads goes first; the rest is passed on, all nodes at once.
+    /// Routes the groups from `group` on, skipping the first `taken` records, which were already accepted. Local groups
+    /// are appended first, and the others are then forwarded to all their leaders concurrently.
     async fn store_elsewhere(
         &mut self,
         group: usize,
@@ -89,23 +87,23 @@ impl Connection {
         slices: &[&[u8]],
         batch: &mut Batch,
     ) -> Result<(), Close> {
-        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.write_wait_ms));
+        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.request_timeout_ms));
         for index in group..self.writes.groups() {
             let records = &slices[self.writes.range(index)];
             let records = if index == group { &records[taken..] } else { records };
-            router.add(self.writes.topic(index).map(Arc::clone).map_err(str::to_owned), records);
+            router.add(self.writes.partition(index).map(Arc::clone).map_err(str::to_owned), records);
         }
         let broker = Arc::clone(&self.channel.broker);
-        self.channel.settling(Box::pin(router.store(&broker))).await?;
+        self.channel.send_while(Box::pin(router.store(&broker))).await?;
         batch.add_parts(router.into_parts());
         Ok(())
     }
 
-    /// `APPEND`: one batch, all or none.
+    /// Handles `APPEND`, which stores its records atomically as one batch.
     pub(super) async fn append(&mut self, name: &str, records: Records<'_>) -> Result<(), Close> {
         self.gathered.appends += 1;
         loop {
-            let Some(topic) = self.writes.pick(&self.channel.broker.log.partitions, name) else {
+            let Some(partition) = self.writes.pick(&self.channel.broker.log.partitions, name) else {
                 match find_or_create(&self.channel.broker, name).await {
                     Ok(()) => continue,
                     Err(rejection) => {
@@ -114,15 +112,15 @@ impl Connection {
                     }
                 }
             };
-            match try_append_list(&self.channel.broker.log, &topic, records) {
+            match try_append_list(&self.channel.broker.log, &partition, records) {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
-                    self.channel.pending_responses.push_append(&topic, accepted);
+                    self.channel.pending_responses.push_append(&partition, accepted);
                     return Ok(());
                 }
-                Err(Blocked::Elsewhere(_)) => return Box::pin(self.append_elsewhere(&topic, records)).await,
+                Err(Blocked::Elsewhere(_)) => return Box::pin(self.append_elsewhere(&partition, records)).await,
                 Err(blocked) => {
-                    if let Err(rejection) = self.channel.unblock(&topic, blocked).await? {
+                    if let Err(rejection) = self.channel.unblock(&partition, blocked).await? {
                         self.channel.pending_responses.push_rejection(rejection);
                         return Ok(());
                     }
@@ -131,15 +129,15 @@ impl Connection {
         }
     }
 
-    /// An `APPEND` that another node stores, all or none.
-    async fn append_elsewhere(&mut self, topic: &Arc<Partition>, records: Records<'_>) -> Result<(), Close> {
+    /// Forwards an `APPEND` to the partition's leader.
+    async fn append_elsewhere(&mut self, partition: &Arc<Partition>, records: Records<'_>) -> Result<(), Close> {
         let slices: Vec<&[u8]> = records.iter().collect();
-        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.write_wait_ms));
-        router.add_whole(topic, &slices);
+        let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.request_timeout_ms));
+        router.add_atomic(partition, &slices);
         let broker = Arc::clone(&self.channel.broker);
-        self.channel.settling(Box::pin(router.store(&broker))).await?;
+        self.channel.send_while(Box::pin(router.store(&broker))).await?;
         self.channel.broker.counters.add_records(router.stored_here());
-        self.channel.pending_responses.push_settled_append(router.into_parts().next());
+        self.channel.pending_responses.push_routed_append(router.into_parts().next());
         Ok(())
     }
 }

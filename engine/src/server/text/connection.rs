@@ -1,22 +1,21 @@
-//! Reads frames, hands writes on (see [`crate::server::text::appends`]), answers in the order of the requests.
+//! The request loop of a text connection: parses frames, dispatches them and replies in request order.
 //!
-//! `PUT`s, `APPEND`s and `PING`s are taken without waiting for one another. Any other verb is a
-//! barrier: it runs once everything before it is settled, and nothing after it is looked at before
-//! it is answered.
+//! `PUT`, `APPEND` and `PING` are pipelined: they do not wait for one another. Any other request is a barrier. It runs
+//! after all earlier requests have completed, and no later request starts before it has its reply.
 
 use walrus_client::protocol::{FrameError, Frames, Request, reply};
 
-use super::pending_acks::Acks;
-use super::put_batch::{Gathered, Writes};
+use super::pending_acks::PendingAcks;
+use super::put_batch::{Gathered, PutBatch};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::input::Input;
 use crate::server::reply_memory::SMALL_BYTES;
 
-/// What comes after the writes at the front of the input.
+/// What follows the `PUT`s at the front of the input.
 enum Next<'a> {
-    /// No whole frame; so many bytes are missing to one.
+    /// A partial frame that needs `missing` more bytes.
     Incomplete {
         missing: usize,
     },
@@ -25,26 +24,26 @@ enum Next<'a> {
     BadFrame(BrokerError),
 }
 
-/// One connection. Its task is the only one that touches it.
+/// A text protocol connection, owned by its task.
 pub(in crate::server) struct Connection {
-    pub(super) channel: Channel<Acks>,
-    pub(super) writes: Writes,
+    pub(super) channel: Channel<PendingAcks>,
+    pub(super) writes: PutBatch,
     pub(super) gathered: Gathered,
 }
 
 impl Connection {
-    pub(in crate::server) fn new(channel: Channel<Acks>) -> Self {
-        let writes = Writes::new(channel.broker.next_turn());
+    pub(in crate::server) fn new(channel: Channel<PendingAcks>) -> Self {
+        let writes = PutBatch::new(channel.broker.next_turn());
         Connection { channel, writes, gathered: Gathered::default() }
     }
 
-    /// Serves the client until it leaves, misbehaves, or the broker stops.
+    /// Serves the client until it disconnects, violates the protocol or times out, or the broker shuts down.
     pub(in crate::server) async fn run(mut self) -> Result<(), Close> {
         match self.serve().await {
             Ok(end) => self.channel.end(end).await,
-            Err(Close::Refused(rejection)) => {
+            Err(Close::Rejected(rejection)) => {
                 self.channel.pending_responses.push_rejection(rejection);
-                Box::pin(self.channel.farewell()).await
+                Box::pin(self.channel.close_after_error()).await
             }
             Err(close) => Err(close),
         }
@@ -54,9 +53,9 @@ impl Connection {
         let mut stopping = Box::pin(self.channel.broker.log.shutdown.stopping());
         self.handle_input().await?;
         loop {
-            let mut hurry = self.gathered.wants_more();
-            let event = self.channel.next(stopping.as_mut(), &mut hurry).await?;
-            if !hurry {
+            let mut read_first = self.gathered.wants_more();
+            let event = self.channel.next(stopping.as_mut(), &mut read_first).await?;
+            if !read_first {
                 self.gathered = Gathered::default();
             }
             match event {
@@ -64,7 +63,7 @@ impl Connection {
                     self.gathered.bytes += bytes;
                     self.handle_input().await?;
                 }
-                Event::Idle => self.writes.park(),
+                Event::Idle => self.writes.release_memory(),
                 Event::End(end) => return Ok(end),
             }
         }
@@ -73,11 +72,11 @@ impl Connection {
     async fn handle_input(&mut self) -> Result<(), Close> {
         let mut input = self.channel.take_input();
         let handled = self.handle_frames(&mut input).await;
-        self.channel.handled(input, matches!(handled, Ok(true)));
+        self.channel.restore_input(input, matches!(handled, Ok(true)));
         handled.map(drop)
     }
 
-    /// Handles every whole frame; says whether there was one.
+    /// Handles all complete frames. Returns true if there was at least one.
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
         loop {
@@ -96,11 +95,11 @@ impl Connection {
                 Next::Request(request @ Request::Fetch { .. }) => {
                     let body = request.to_string();
                     input.consume(consumed);
-                    self.wait_parked(body.as_bytes(), input).await?;
+                    self.execute_without_buffer(body.as_bytes(), input).await?;
                     continue;
                 }
                 Next::Request(request @ Request::Get { topic, group }) => {
-                    self.channel.settle().await?;
+                    self.channel.drain().await?;
                     if let Some(record) =
                         self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
                     {
@@ -108,20 +107,20 @@ impl Connection {
                     } else {
                         let body = request.to_string();
                         input.consume(consumed);
-                        self.wait_parked(body.as_bytes(), input).await?;
+                        self.execute_without_buffer(body.as_bytes(), input).await?;
                         continue;
                     }
                 }
                 Next::Request(request) => self.handle_request(request).await?,
                 Next::BadRequest(rejection) => self.channel.pending_responses.push_rejection(rejection),
-                Next::BadFrame(rejection) => return Err(Close::Refused(rejection)),
+                Next::BadFrame(rejection) => return Err(Close::Rejected(rejection)),
             }
             input.consume(consumed);
-            self.channel.make_room().await?;
+            self.channel.wait_for_capacity().await?;
         }
     }
 
-    /// Takes the `PUT`s at the front, up to the first other request.
+    /// Collects the `PUT`s at the front of `bytes`. Returns the bytes consumed, including the frame in [`Next`].
     fn collect_writes<'a>(&mut self, bytes: &'a [u8]) -> (usize, Next<'a>) {
         let mut frames = Frames::new(bytes, self.channel.broker.log.config.max_frame_bytes);
         while let Some(frame) = frames.next() {
@@ -156,20 +155,20 @@ impl Connection {
         }
     }
 
-    /// Carries out a request that may wait long, for records or for memory, and must not hold memory that
-    /// others need meanwhile. `body` is what it came as; it is taken from the input already.
-    async fn wait_parked(&mut self, body: &[u8], input: &mut Input) -> Result<(), Close> {
-        input.park();
-        // It was a request before, and is one still.
+    /// Releases the read buffer, then executes a request that may wait a long time for records or memory. `body` is a
+    /// copy of the request, which is already consumed from `input`.
+    async fn execute_without_buffer(&mut self, body: &[u8], input: &mut Input) -> Result<(), Close> {
+        input.release_memory();
+        // `body` was formatted from a valid request, so it parses.
         if let Ok(request) = Request::parse(body) {
             self.barrier(request).await?;
         }
-        self.channel.make_room().await
+        self.channel.wait_for_capacity().await
     }
 
-    /// Any other verb: after everything before it, and before everything after it.
+    /// Executes a request after all earlier ones have completed.
     async fn barrier(&mut self, request: Request<'_>) -> Result<(), Close> {
-        self.channel.settle().await?;
+        self.channel.drain().await?;
         Box::pin(self.execute(request)).await
     }
 }
@@ -180,4 +179,22 @@ fn bad_frame(error: &FrameError) -> BrokerError {
         FrameError::TooLarge { .. } => ErrorKind::FrameTooLarge,
     };
     BrokerError::new(code, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use walrus_common::types::{Durability, TopicSettings};
+
+    use super::*;
+
+    #[test]
+    fn register_accepts_durability_under_its_old_name_tier() {
+        let settings = TopicSettings { durability: Some(Durability::Synced), ..TopicSettings::default() };
+        for body in ["REGISTER t durability=synced", "REGISTER t tier=synced"] {
+            let request = Request::parse(body.as_bytes()).expect("is valid");
+            assert_eq!(request, Request::Register { topic: "t", settings }, "{body}");
+            assert_eq!(request.to_string(), "REGISTER t tier=synced", "older brokers know only the old name");
+        }
+        assert!(Request::parse(b"REGISTER t tier=synced durability=synced").is_err(), "one setting, given twice");
+    }
 }

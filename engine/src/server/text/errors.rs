@@ -1,17 +1,17 @@
-//! The protocol's codes for what can happen. Their names are stable: clients act on them.
+//! Maps broker errors to the text protocol's error codes. The codes are stable, because clients act on them.
 
 use walrus_client::protocol::{ErrorCode, reply};
 
 use crate::error::{BrokerError, ErrorKind};
 
-/// Writes the `ERR` reply for a refusal.
+/// Writes the `ERR` reply for an error.
 pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
     reply::put_err(out, code(rejection.kind), &rejection.text);
 }
 
 fn code(kind: ErrorKind) -> ErrorCode {
     match kind {
-        // Batches are numbered by Kafka's clients only.
+        // Only Kafka producers are idempotent, so text clients never cause the sequence and epoch errors.
         ErrorKind::BadRequest
         | ErrorKind::OutOfOrderSequence
         | ErrorKind::DuplicateSequence

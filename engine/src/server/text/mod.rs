@@ -1,9 +1,9 @@
-//! Walrus's own protocol, described in `docs/protocol.md`.
+//! The Walrus text protocol, described in `docs/protocol.md`.
 //!
 //! ```text
-//! frames ──▶ connection ─┬─▶ writes (the `PUT`s of a read, grouped by topic) ──▶ appends ──▶ log
-//!    ▲                   └─▶ requests (all others, once earlier writes are settled) ──▶ broker
-//!    └──── replies, in the order of the requests ◀── acks ◀── committed tails
+//! frames ──▶ connection ─┬─▶ put_batch (the `PUT`s of one read, grouped by topic) ──▶ appends ──▶ log
+//!    ▲                   └─▶ requests (all others, once earlier writes have completed) ──▶ broker
+//!    └──── replies, in request order ◀── pending_acks ◀── high watermarks
 //! ```
 
 mod appends;

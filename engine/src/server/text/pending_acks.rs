@@ -1,12 +1,11 @@
-//! Ordered acknowledgement: the replies that a connection still owes for its writes.
+//! The queue of a connection's unacknowledged writes.
 //!
-//! Writes of one read are stored per topic and become durable in any order, but their replies go
-//! out in the order of the requests. So a connection keeps one FIFO of batches; a batch is
-//! answered once every one of its parts is settled:
+//! The writes of one read are appended per partition and commit in any order, but their replies must be sent in request
+//! order. A connection therefore keeps a FIFO of batches, and replies to a batch once all its parts have completed:
 //!
 //! ```text
 //! requests   PUT a · PUT b · PUT a · PUT c          one read = one batch
-//! parts      a: segment 7, indices 40..42   b: segment 2, 9..10   c: refused
+//! parts      a: segment 7, indices 40..42   b: segment 2, 9..10   c: rejected
 //! order      0 1 0 2                                 (left empty when there is one part)
 //! replies    OK  OK  OK  ERR UnknownTopic            once a's and b's records are committed
 //! ```
@@ -26,13 +25,13 @@ use crate::log::append::Accepted;
 use crate::log::partition::Partition;
 use crate::server::connection::PendingResponses;
 
-/// Most batches that one connection may have unanswered.
+/// Maximum number of pending batches per connection.
 const BATCHES_MAX: usize = 1024;
-/// Most requests that one connection may have unanswered.
+/// Maximum number of pending requests per connection.
 const REQUESTS_MAX: u64 = 1 << 17;
-/// Finished batches kept for their memory.
+/// Maximum number of finished batches kept for reuse.
 const SPARE_MAX: usize = 16;
-/// `OK` frames that are written at once.
+/// Number of `OK` frames that are copied to the output at once.
 const OKS_AT_ONCE: usize = 256;
 
 static OK_FRAMES: [u8; 6 * OKS_AT_ONCE] = ok_frames();
@@ -48,22 +47,22 @@ const fn ok_frames() -> [u8; 6 * OKS_AT_ONCE] {
     frames
 }
 
-/// Consecutive records of one segment, or records that were refused together.
+/// Consecutive records of one segment, or records that were rejected together.
 struct Part {
-    /// Where this node has appended them.
+    /// The local append, or `None` if the records were forwarded or rejected.
     accepted: Option<(Arc<Partition>, Accepted)>,
-    /// Records in it.
+    /// Number of records.
     count: u32,
-    /// Of these, from the front, durable: known once it is settled.
+    /// Number of leading records that are committed. Valid once the part has completed.
     acked: u32,
-    /// What the others are told.
+    /// The error for the remaining records.
     rejection: Option<BrokerError>,
 }
 
-/// The form of a batch's replies.
+/// The kind of reply that a batch gets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
-    /// One `OK` a record.
+enum ReplyKind {
+    /// One `OK` per record.
     Puts,
     /// `OK <first offset> <count>` for all records together.
     Append {
@@ -74,34 +73,34 @@ enum Form {
     Ping,
 }
 
-/// The writes of one read (or one `APPEND`), to be answered together.
+/// The writes of one read, or a single other request, whose replies are written together.
 pub struct Batch {
     first_request: u64,
     requests: u64,
-    form: Form,
+    kind: ReplyKind,
     parts: Vec<Part>,
-    /// Part of each request; empty if there is only one part.
+    /// The index in `parts` for each request. Empty if there is only one part.
     order: Vec<u32>,
-    /// Parts before this one are settled.
-    settled: usize,
+    /// Number of leading parts that have completed.
+    completed: usize,
 }
 
 impl Batch {
-    /// Adds records that were taken.
-    pub fn accepted(&mut self, topic: &Arc<Partition>, accepted: Accepted) -> u32 {
+    /// Adds records that this node has accepted. Returns the index of the new part.
+    pub fn accepted(&mut self, partition: &Arc<Partition>, accepted: Accepted) -> u32 {
         self.add(Part {
             count: accepted.count as u32,
-            accepted: Some((Arc::clone(topic), accepted)),
+            accepted: Some((Arc::clone(partition), accepted)),
             acked: 0,
             rejection: None,
         })
     }
 
-    /// Adds what became of records that were stored here or on other nodes.
+    /// Adds the parts that an `AppendRouter` produced.
     pub fn add_parts(&mut self, parts: impl Iterator<Item = route_appends::Part>) {
         for part in parts {
             match part {
-                route_appends::Part::Here(topic, accepted) => self.accepted(&topic, accepted),
+                route_appends::Part::Here(partition, accepted) => self.accepted(&partition, accepted),
                 route_appends::Part::Elsewhere { count, stored, rejection, .. } => {
                     self.answered(count, stored, rejection)
                 }
@@ -109,31 +108,31 @@ impl Batch {
         }
     }
 
-    /// Adds records that another node has answered for: of `count`, the first `acked` are stored.
+    /// Adds `count` forwarded records, of which the leader has committed the first `acked`.
     pub fn answered(&mut self, count: u32, acked: u32, rejection: Option<BrokerError>) -> u32 {
         self.add(Part { accepted: None, count, acked, rejection })
     }
 
-    /// Adds records that were refused.
-    pub fn refused(&mut self, count: u32, rejection: BrokerError) -> u32 {
+    /// Adds `count` rejected records.
+    pub fn rejected(&mut self, count: u32, rejection: BrokerError) -> u32 {
         self.add(Part { accepted: None, count, acked: 0, rejection: Some(rejection) })
     }
 
-    /// Records in it that this node has taken.
+    /// Returns the number of records that this node has accepted.
     pub fn stored_here(&self) -> u64 {
         self.parts.iter().filter(|part| part.accepted.is_some()).map(|part| u64::from(part.count)).sum()
     }
 
-    /// More than one part was added.
+    /// Returns true if the batch has more than one part.
     pub fn is_split(&self) -> bool {
         self.parts.len() > 1
     }
 
-    /// Says for each request in turn to which group it belongs. The parts were added group by
-    /// group; `counts` says how many records each group has.
+    /// Maps each request to its part. `groups` yields the group of each request, and `counts` the number of records in
+    /// each group. The parts must have been added in group order.
     pub fn set_order(&mut self, groups: impl Iterator<Item = u32>, counts: impl ExactSizeIterator<Item = u32>) {
         if counts.len() == self.parts.len() {
-            // The usual case: a group went into one segment whole.
+            // The common case: each group became exactly one part.
             self.order.extend(groups);
         } else {
             self.set_split_order(groups, counts);
@@ -141,7 +140,7 @@ impl Batch {
         assert_eq!(self.order.len() as u64, self.requests, "one part for each request");
     }
 
-    /// A rollover split a group: its parts take its requests one after the other.
+    /// Handles groups that were split, for example by a rollover. A group's requests fill its parts in order.
     #[cold]
     fn set_split_order(&mut self, groups: impl Iterator<Item = u32>, counts: impl Iterator<Item = u32>) {
         let mut left: Vec<u32> = self.parts.iter().map(|part| part.count).collect();
@@ -164,9 +163,9 @@ impl Batch {
         }
     }
 
-    /// Parts are waited for one after the other, but what other nodes keep copies of is to be on its
-    /// way to all of them at once.
-    fn start_copying(&self) {
+    /// Starts replicating all parts at once. They are awaited one by one, which would otherwise serialize the round
+    /// trips.
+    fn start_replication(&self) {
         for (_, accepted) in self.parts.iter().filter_map(|part| part.accepted.as_ref()) {
             if accepted.segment.has_other_replicas() {
                 accepted.segment.start_writing();
@@ -179,29 +178,28 @@ impl Batch {
         (self.parts.len() - 1) as u32
     }
 
-    /// Ready once every part is settled. Parts are waited for one after the other: the last
-    /// watermark decides, whatever the order.
-    fn poll_settled(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
-        while let Some(part) = self.parts.get_mut(self.settled) {
-            if part.poll_settled(cx, log).is_pending() {
+    /// Ready once every part has completed. Polling them in order adds no latency, because the slowest part decides.
+    fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
+        while let Some(part) = self.parts.get_mut(self.completed) {
+            if part.poll_complete(cx, log).is_pending() {
                 return Poll::Pending;
             }
-            self.settled += 1;
+            self.completed += 1;
         }
         Poll::Ready(())
     }
 
-    fn answer(&mut self, out: &mut Vec<u8>) {
-        match self.form {
-            Form::Ping => put_oks(out, 1),
-            Form::Append { first_offset } => self.answer_append(first_offset, out),
-            Form::Puts if self.parts.iter().all(|part| part.rejection.is_none()) => put_oks(out, self.requests),
-            Form::Puts => self.answer_puts(out),
+    fn put_replies(&mut self, out: &mut Vec<u8>) {
+        match self.kind {
+            ReplyKind::Ping => put_oks(out, 1),
+            ReplyKind::Append { first_offset } => self.put_append_reply(first_offset, out),
+            ReplyKind::Puts if self.parts.iter().all(|part| part.rejection.is_none()) => put_oks(out, self.requests),
+            ReplyKind::Puts => self.put_individual_replies(out),
         }
     }
 
-    /// All or none: an `APPEND` is one batch, so its watermark passes all of it or nothing.
-    fn answer_append(&self, first_offset: Offset, out: &mut Vec<u8>) {
+    /// Writes the reply to an `APPEND`. Its records form one batch in the log, so they commit or fail together.
+    fn put_append_reply(&self, first_offset: Offset, out: &mut Vec<u8>) {
         let part = &self.parts[0];
         match &part.rejection {
             None => reply::put_appended(out, first_offset.0, u64::from(part.count)),
@@ -209,8 +207,8 @@ impl Batch {
         }
     }
 
-    /// Some were refused: one by one, in the order of the requests.
-    fn answer_puts(&mut self, out: &mut Vec<u8>) {
+    /// Writes one reply per `PUT` in request order, for a batch in which some records failed.
+    fn put_individual_replies(&mut self, out: &mut Vec<u8>) {
         let order = std::mem::take(&mut self.order);
         for request in 0..self.requests as usize {
             let part = &mut self.parts[order.get(request).map_or(0, |&part| part as usize)];
@@ -227,52 +225,52 @@ impl Batch {
 }
 
 impl Part {
-    fn poll_settled(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
-        let Some((topic, accepted)) = &self.accepted else { return Poll::Ready(()) };
-        accepted.poll_settled(cx, log, topic).map(|settled| {
-            self.acked = settled.stored as u32;
-            self.rejection = settled.rejection;
+    fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
+        let Some((partition, accepted)) = &self.accepted else { return Poll::Ready(()) };
+        accepted.poll_outcome(cx, log, partition).map(|outcome| {
+            self.acked = outcome.stored as u32;
+            self.rejection = outcome.rejection;
         })
     }
 }
 
-impl Drop for Acks {
-    /// The client is gone and no longer waits for its records; they are written all the same.
+impl Drop for PendingAcks {
+    /// Writes the accepted records even though the client no longer waits for them.
     fn drop(&mut self) {
-        let unsettled = self.queue.iter().flat_map(|batch| &batch.parts);
-        unsettled.filter_map(|part| part.accepted.as_ref()).for_each(|(_, accepted)| accepted.segment.write_pending());
+        let pending = self.queue.iter().flat_map(|batch| &batch.parts);
+        pending.filter_map(|part| part.accepted.as_ref()).for_each(|(_, accepted)| accepted.segment.write_pending());
     }
 }
 
-/// The FIFO of one connection.
+/// The FIFO of one connection's pending batches.
 #[derive(Default)]
-pub struct Acks {
+pub struct PendingAcks {
     queue: VecDeque<Batch>,
     spare: Vec<Batch>,
-    /// Requests that were given a place so far.
+    /// Total number of requests queued.
     pushed: u64,
-    /// Requests that were answered so far.
+    /// Total number of requests whose replies have been written.
     answered: u64,
 }
 
-impl Acks {
-    /// An empty batch for `requests` `PUT`s that follow everything pushed so far.
+impl PendingAcks {
+    /// Returns an empty batch for the next `requests` `PUT`s. The caller fills it and calls [`PendingAcks::push`].
     pub fn puts(&mut self, requests: u64) -> Batch {
-        self.batch(requests, Form::Puts)
+        self.batch(requests, ReplyKind::Puts)
     }
 
-    /// Owes the reply to one `APPEND`.
-    pub fn push_append(&mut self, topic: &Arc<Partition>, accepted: Accepted) {
+    /// Queues the reply to an `APPEND` that this node has accepted.
+    pub fn push_append(&mut self, partition: &Arc<Partition>, accepted: Accepted) {
         let first_offset = accepted.first_offset();
-        let mut batch = self.batch(1, Form::Append { first_offset });
-        batch.accepted(topic, accepted);
+        let mut batch = self.batch(1, ReplyKind::Append { first_offset });
+        batch.accepted(partition, accepted);
         self.push(batch);
     }
 
-    /// Owes the reply to an `APPEND` that was stored here or on another node, or refused.
-    pub fn push_settled_append(&mut self, part: Option<route_appends::Part>) {
+    /// Queues the reply to an `APPEND` that went through an `AppendRouter`.
+    pub fn push_routed_append(&mut self, part: Option<route_appends::Part>) {
         match part {
-            Some(route_appends::Part::Here(topic, accepted)) => self.push_append(&topic, accepted),
+            Some(route_appends::Part::Here(partition, accepted)) => self.push_append(&partition, accepted),
             Some(route_appends::Part::Elsewhere { rejection: Some(rejection), .. }) => self.push_rejection(rejection),
             Some(route_appends::Part::Elsewhere { first_offset, count, .. }) => {
                 self.push_answered_append(first_offset, u64::from(count));
@@ -282,44 +280,44 @@ impl Acks {
     }
 
     fn push_answered_append(&mut self, first_offset: Offset, count: u64) {
-        let mut batch = self.batch(1, Form::Append { first_offset });
+        let mut batch = self.batch(1, ReplyKind::Append { first_offset });
         batch.answered(count as u32, count as u32, None);
         self.push(batch);
     }
 
-    /// Owes a refusal, after everything before it.
+    /// Queues an error reply.
     pub fn push_rejection(&mut self, rejection: BrokerError) {
         let mut batch = self.puts(1);
-        batch.refused(1, rejection);
+        batch.rejected(1, rejection);
         self.push(batch);
     }
 
-    /// Owes one `OK`, after everything before it.
+    /// Queues an `OK` reply.
     pub fn push_ok(&mut self) {
-        let batch = self.batch(1, Form::Ping);
+        let batch = self.batch(1, ReplyKind::Ping);
         self.push(batch);
     }
 
-    /// Owes the replies of a batch.
+    /// Queues the replies of a batch.
     pub fn push(&mut self, batch: Batch) {
         assert_eq!(batch.first_request, self.pushed, "batches are pushed in the order of their requests");
         self.pushed += batch.requests;
-        batch.start_copying();
+        batch.start_replication();
         self.queue.push_back(batch);
     }
 
-    fn batch(&mut self, requests: u64, form: Form) -> Batch {
+    fn batch(&mut self, requests: u64, kind: ReplyKind) -> Batch {
         let mut batch = self.spare.pop().unwrap_or_else(|| Batch {
             first_request: 0,
             requests: 0,
-            form,
+            kind,
             parts: Vec::new(),
             order: Vec::new(),
-            settled: 0,
+            completed: 0,
         });
         batch.first_request = self.pushed;
         batch.requests = requests;
-        batch.form = form;
+        batch.kind = kind;
         batch
     }
 
@@ -327,13 +325,13 @@ impl Acks {
         if self.spare.len() < SPARE_MAX {
             batch.parts.clear();
             batch.order.clear();
-            batch.settled = 0;
+            batch.completed = 0;
             self.spare.push(batch);
         }
     }
 }
 
-impl PendingResponses for Acks {
+impl PendingResponses for PendingAcks {
     fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
@@ -342,13 +340,13 @@ impl PendingResponses for Acks {
         self.queue.len() >= BATCHES_MAX || self.pushed - self.answered >= REQUESTS_MAX
     }
 
-    fn poll_answer(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()> {
+    fn poll_responses(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()> {
         while let Some(batch) = self.queue.front_mut() {
-            if batch.poll_settled(cx, log).is_pending() {
+            if batch.poll_complete(cx, log).is_pending() {
                 return Poll::Pending;
             }
             assert_eq!(batch.first_request, self.answered, "replies go out in the order of the requests");
-            batch.answer(out);
+            batch.put_replies(out);
             self.answered += batch.requests;
             if let Some(batch) = self.queue.pop_front() {
                 self.recycle(batch);
@@ -357,14 +355,14 @@ impl PendingResponses for Acks {
         Poll::Ready(())
     }
 
-    fn park(&mut self) {
+    fn release_memory(&mut self) {
         if self.queue.is_empty() && self.spare.len() > 1 {
             self.spare = Vec::new();
         }
     }
 }
 
-/// Writes plain `OK`s, many at once.
+/// Writes `count` `OK` frames in bulk.
 fn put_oks(out: &mut Vec<u8>, count: u64) {
     let mut rest = count as usize;
     while rest > 0 {

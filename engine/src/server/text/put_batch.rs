@@ -1,11 +1,11 @@
-//! The `PUT`s of one read, grouped by topic, so that each topic gets one append.
+//! Groups the `PUT`s of one socket read by topic, so that each topic needs only one append.
 //!
 //! ```text
-//! requests   a1 b1 a2 c1 a3            as they came
+//! requests   a1 b1 a2 c1 a3            in arrival order
 //! groups     a: 3, b: 1, c: 1          counted while parsing
 //! slices     a1 a2 a3 │ b1 │ c1        one append each
 //! ```
-//! Everything here is reused from read to read; nothing is allocated for a record.
+//! All buffers are reused across reads, so there is no allocation per record.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,14 +15,14 @@ use crate::groups::kafka;
 use crate::log::partition::registry::PartitionRegistry;
 use crate::log::partition::{Partition, Route};
 
-/// Bytes that are read before replies are looked at again, if they are for many topics.
+/// Maximum input that is read before replies are processed again.
 const GATHER_BYTES_MAX: usize = 4 << 20;
-/// Appends that are larger than this on average gain little from waiting for more. (A write into the page
-/// cache costs some microseconds, whatever its size, and more for each page that it begins.)
+/// Average append size above which reading more input first gains little. A page-cache write costs a few microseconds
+/// regardless of its size, plus a cost for each new page.
 const APPEND_BYTES_SMALL: usize = 32 << 10;
 
-/// What was read since replies were last looked at. Looking at replies writes what is pending, with one system call for
-/// each topic, so small appends to many topics wait for more.
+/// The input that was read since replies were last processed. Processing replies writes the pending appends with one
+/// system call per partition, so it pays to gather more input first if the appends are small.
 #[derive(Default)]
 pub(super) struct Gathered {
     pub(super) bytes: usize,
@@ -30,97 +30,97 @@ pub(super) struct Gathered {
 }
 
 impl Gathered {
-    /// Would the appends so far be written in pieces too small?
+    /// Returns true if the appends so far are too small to be written efficiently.
     pub(super) fn wants_more(&self) -> bool {
         self.bytes < GATHER_BYTES_MAX && self.bytes < self.appends * APPEND_BYTES_SMALL
     }
 }
 
-/// Topics that a connection remembers; when there are more, it starts anew.
-const KNOWN_MAX: usize = 8192;
-/// With so many it looks for the first time whether some were deleted.
-const REVIEW_MIN: usize = 8;
-/// Records for which a connection keeps memory while it is idle.
-const KEPT_IDLE_MAX: usize = 8;
-/// Topics that it remembers while it is idle.
-const KNOWN_IDLE_MAX: usize = 1024;
+/// Maximum number of topics in a connection's cache. A larger cache is cleared.
+const CACHED_TOPICS_MAX: usize = 8192;
+/// Cache size at which the first sweep for deleted topics runs.
+const SWEEP_MIN: usize = 8;
+/// Maximum record capacity that an idle connection keeps.
+const IDLE_RECORDS_MAX: usize = 8;
+/// Maximum topic cache capacity that an idle connection keeps.
+const IDLE_CACHED_TOPICS_MAX: usize = 1024;
 
-/// A topic that this connection wrote to; or, for the time of a read, a name that nobody registered.
-struct Known {
+/// A topic that this connection has written to. An unknown topic has no partition and is cached only for one read.
+struct CachedTopic {
     name: Arc<str>,
-    topic: Option<Arc<Partition>>,
-    /// Its group in the current read, if `read` is the current read.
+    partition: Option<Arc<Partition>>,
+    /// Index of the topic's group. Valid only if `read` is the current read.
     group: u32,
     read: u64,
 }
 
 /// The records for one topic in one read.
-pub struct Group {
-    known: usize,
-    /// How many records.
+pub struct PutGroup {
+    cached: usize,
+    /// Number of records.
     pub count: u32,
-    /// End of its slices, while they are being placed; afterwards the end for good.
+    /// End of the group's range in the slice list. [`PutBatch::slices`] uses it as a cursor while it fills the list.
     end: u32,
 }
 
-/// One record: its group, and where it lies in the read buffer.
+/// One record: its group and its byte range in the read buffer.
 struct Entry {
     group: u32,
     start: u32,
     end: u32,
 }
 
-/// Collects and groups.
+/// The `PUT`s of the current read, and a cache that maps topic names to partitions.
 #[derive(Default)]
-pub struct Writes {
-    /// Whose turn this connection is, in topics with several partitions.
+pub struct PutBatch {
+    /// Selects this connection's partition in topics that have several.
     pub turn: usize,
-    /// In topics with several partitions, the one that this connection writes to.
+    /// The partition that this connection writes to in each topic.
     chosen: HashMap<Arc<str>, Weak<Partition>>,
-    known: Vec<Known>,
+    cached: Vec<CachedTopic>,
     by_name: HashMap<Arc<str>, usize>,
-    /// With so many known topics it is time to look for deleted ones.
-    review_at: usize,
+    /// Cache size at which the next sweep for deleted topics runs.
+    sweep_at: usize,
     last: usize,
     read: u64,
-    groups: Vec<Group>,
+    groups: Vec<PutGroup>,
     entries: Vec<Entry>,
     slices: Vec<&'static [u8]>,
 }
 
-impl Writes {
-    /// Of a connection whose `turn` it is, in topics with several partitions.
+impl PutBatch {
+    /// Creates an empty batch. `turn` selects the partition in topics that have several.
     pub fn new(turn: usize) -> Self {
-        Writes { turn, ..Writes::default() }
+        PutBatch { turn, ..PutBatch::default() }
     }
 
-    /// Nothing was collected.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// How many records were collected.
+    /// Returns the number of records.
     pub fn len(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// How many topics they are for.
+    /// Returns the number of groups, one per topic.
     pub fn groups(&self) -> usize {
         self.groups.len()
     }
 
-    /// The topic, or one of its partitions: always the same one, whoever leads it, so that the records of this connection
-    /// keep their order. Returns `None` for unknown and internal topics; `find_or_create` has the error for those.
-    pub fn pick(&mut self, topics: &PartitionRegistry, name: &str) -> Option<Arc<Partition>> {
+    /// Returns the partition that this connection writes to for `name`. The choice is sticky across leader changes, so
+    /// that the connection's records stay in order. Returns `None` for unknown and internal topics; `find_or_create`
+    /// returns the error for those.
+    pub fn pick(&mut self, partitions: &PartitionRegistry, name: &str) -> Option<Arc<Partition>> {
         if let Some(chosen) = self.chosen.get(name).and_then(Weak::upgrade)
             && chosen.chain().route() != Route::Deleted
         {
             return Some(chosen);
         }
-        let picked = topics.pick(name, self.turn).filter(|_| !kafka::is_internal(name))?;
-        // Also in a topic with one partition: it may get more.
+        let picked = partitions.pick(name, self.turn).filter(|_| !kafka::is_internal(name))?;
+        // Remember the choice even if there is only one partition, because more may be added.
         if !name.contains('/') {
-            if self.chosen.len() >= KNOWN_MAX {
+            if self.chosen.len() >= CACHED_TOPICS_MAX {
                 self.chosen.clear();
             }
             self.chosen.insert(name.into(), Arc::downgrade(&picked));
@@ -128,29 +128,29 @@ impl Writes {
         Some(picked)
     }
 
-    /// Adds one record, which lies at `payload` in the read buffer.
-    pub fn add(&mut self, topics: &PartitionRegistry, topic: &str, payload: Range<usize>) {
-        let known = self.find(topics, topic);
-        let group = self.group_of(known);
+    /// Adds one record, whose payload is at `payload` in the read buffer.
+    pub fn add(&mut self, partitions: &PartitionRegistry, name: &str, payload: Range<usize>) {
+        let cached = self.find(partitions, name);
+        let group = self.group_of(cached);
         self.groups[group as usize].count += 1;
         self.entries.push(Entry { group, start: payload.start as u32, end: payload.end as u32 });
     }
 
-    /// The topic of a group, or the name that nobody registered.
-    pub fn topic(&self, group: usize) -> Result<&Arc<Partition>, &str> {
-        let known = &self.known[self.groups[group].known];
-        known.topic.as_ref().ok_or(&known.name)
+    /// Returns a group's partition, or the topic name if the topic is unknown.
+    pub fn partition(&self, group: usize) -> Result<&Arc<Partition>, &str> {
+        let cached = &self.cached[self.groups[group].cached];
+        cached.partition.as_ref().ok_or(&cached.name)
     }
 
-    /// Looks a group's topic up again: it was deleted, or created just now.
-    pub fn look_up_again(&mut self, topics: &PartitionRegistry, group: usize) {
-        let known = self.groups[group].known;
-        let name = Arc::clone(&self.known[known].name);
-        self.known[known].topic = self.pick(topics, &name);
+    /// Resolves a group's partition again after its topic was deleted or created.
+    pub fn look_up_again(&mut self, partitions: &PartitionRegistry, group: usize) {
+        let cached = self.groups[group].cached;
+        let name = Arc::clone(&self.cached[cached].name);
+        self.cached[cached].partition = self.pick(partitions, &name);
     }
 
-    /// The records, those of one group side by side in the order of the requests.
-    /// Give the list back with [`Writes::finish`].
+    /// Returns the payloads ordered by group, and within a group by request. Pass the list to [`PutBatch::finish`]
+    /// afterwards, so that it is reused.
     pub fn slices<'a>(&mut self, buffer: &'a [u8]) -> Vec<&'a [u8]> {
         let mut slices = recycle(std::mem::take(&mut self.slices));
         if let [_] = self.groups.as_slice() {
@@ -160,7 +160,7 @@ impl Writes {
         }
         let mut end = 0;
         for group in &mut self.groups {
-            // For now where it begins; each record that is placed moves it on.
+            // Start at the group's first slot. Each record that is placed advances the cursor.
             group.end = end;
             end += group.count;
         }
@@ -173,100 +173,103 @@ impl Writes {
         slices
     }
 
-    /// Where a group's records lie in [`Writes::slices`].
+    /// Returns the range of a group's records in [`PutBatch::slices`].
     pub fn range(&self, group: usize) -> Range<usize> {
-        let Group { count, end, .. } = self.groups[group];
+        let PutGroup { count, end, .. } = self.groups[group];
         (end - count) as usize..end as usize
     }
 
-    /// The group of each record in the order of the requests.
+    /// Returns the group of each record, in request order.
     pub fn order(&self) -> impl Iterator<Item = u32> + '_ {
         self.entries.iter().map(|entry| entry.group)
     }
 
-    /// Forgets the records, keeps the memory.
+    /// Clears the batch for the next read and keeps its allocations.
     pub fn finish(&mut self, slices: Vec<&[u8]>) {
         self.slices = recycle(slices);
-        // A client may invent names without end.
-        let invented = self.groups.iter().any(|group| self.known[group.known].topic.is_none());
-        if self.known.len() > KNOWN_MAX || invented || self.knows_deleted() {
-            self.known.clear();
+        // Do not cache unknown topics: a client can send any number of names.
+        let has_unknown_topic = self.groups.iter().any(|group| self.cached[group.cached].partition.is_none());
+        if self.cached.len() > CACHED_TOPICS_MAX || has_unknown_topic || self.has_deleted_topic() {
+            self.cached.clear();
             self.by_name.clear();
-            self.review_at = 0;
+            self.sweep_at = 0;
         }
         self.groups.clear();
         self.entries.clear();
         self.read += 1;
     }
 
-    /// Is a deleted topic among the known ones? It would keep its segments in memory. Looks only each time that
-    /// their number has doubled, and so costs no write anything.
-    fn knows_deleted(&mut self) -> bool {
-        if self.known.len() < self.review_at.max(REVIEW_MIN) {
+    /// Returns true if the cache holds a deleted topic, which would keep its segments in memory. Checks only when the
+    /// cache has doubled in size, so the amortized cost is constant.
+    fn has_deleted_topic(&mut self) -> bool {
+        if self.cached.len() < self.sweep_at.max(SWEEP_MIN) {
             return false;
         }
-        self.review_at = 2 * self.known.len();
-        self.known.iter().filter_map(|known| known.topic.as_ref()).any(|topic| topic.chain().route() == Route::Deleted)
+        self.sweep_at = 2 * self.cached.len();
+        self.cached
+            .iter()
+            .filter_map(|cached| cached.partition.as_ref())
+            .any(|partition| partition.chain().route() == Route::Deleted)
     }
 
-    /// How many records each group has.
+    /// Returns the number of records in each group.
     pub fn counts(&self) -> impl ExactSizeIterator<Item = u32> + '_ {
         self.groups.iter().map(|group| group.count)
     }
 
-    /// Gives memory back while the connection is idle.
-    pub fn park(&mut self) {
+    /// Frees large buffers while the connection is idle.
+    pub fn release_memory(&mut self) {
         if self.entries.is_empty() {
-            // At everyday load a connection is idle after each record: what a few of them take is kept.
-            if self.entries.capacity() > KEPT_IDLE_MAX {
+            // Under light load a connection goes idle after every record, so keep small buffers.
+            if self.entries.capacity() > IDLE_RECORDS_MAX {
                 self.entries = Vec::new();
                 self.slices = Vec::new();
                 self.groups = Vec::new();
             }
-            if self.known.capacity() > KNOWN_IDLE_MAX {
-                self.known = Vec::new();
+            if self.cached.capacity() > IDLE_CACHED_TOPICS_MAX {
+                self.cached = Vec::new();
                 self.by_name = HashMap::new();
-                self.review_at = 0;
+                self.sweep_at = 0;
             }
         }
     }
 
-    fn find(&mut self, topics: &PartitionRegistry, name: &str) -> usize {
+    fn find(&mut self, partitions: &PartitionRegistry, name: &str) -> usize {
         // Producers tend to stay with one topic.
-        if self.known.get(self.last).is_some_and(|known| &*known.name == name && known.topic.is_some()) {
+        if self.cached.get(self.last).is_some_and(|cached| &*cached.name == name && cached.partition.is_some()) {
             return self.last;
         }
         self.last = match self.by_name.get(name) {
-            Some(&known) => known,
+            Some(&cached) => cached,
             None => self.remember(name),
         };
-        if self.known[self.last].topic.is_none() {
-            self.known[self.last].topic = self.pick(topics, name);
+        if self.cached[self.last].partition.is_none() {
+            self.cached[self.last].partition = self.pick(partitions, name);
         }
         self.last
     }
 
     fn remember(&mut self, name: &str) -> usize {
         let name: Arc<str> = name.into();
-        self.by_name.insert(Arc::clone(&name), self.known.len());
-        self.known.push(Known { name, topic: None, group: 0, read: u64::MAX });
-        self.known.len() - 1
+        self.by_name.insert(Arc::clone(&name), self.cached.len());
+        self.cached.push(CachedTopic { name, partition: None, group: 0, read: u64::MAX });
+        self.cached.len() - 1
     }
 
-    fn group_of(&mut self, known: usize) -> u32 {
+    fn group_of(&mut self, cached: usize) -> u32 {
         let next = self.groups.len() as u32;
-        let topic = &mut self.known[known];
-        if topic.read != self.read {
-            topic.read = self.read;
-            topic.group = next;
-            self.groups.push(Group { known, count: 0, end: 0 });
+        let entry = &mut self.cached[cached];
+        if entry.read != self.read {
+            entry.read = self.read;
+            entry.group = next;
+            self.groups.push(PutGroup { cached, count: 0, end: 0 });
         }
-        topic.group
+        entry.group
     }
 }
 
-/// The same memory for slices of another buffer. The list is emptied, so nothing is converted;
-/// collecting in place keeps the allocation.
+/// Empties the list and changes its lifetime, so that it can hold slices of another buffer. The in-place `collect`
+/// keeps the allocation.
 fn recycle<'b>(mut slices: Vec<&[u8]>) -> Vec<&'b [u8]> {
     slices.clear();
     let nothing: &'b [u8] = &[];
@@ -281,12 +284,12 @@ mod tests {
 
     #[test]
     fn records_are_grouped_by_topic_in_the_order_of_the_requests() {
-        let topics = PartitionRegistry::default();
-        let mut writes = Writes::default();
+        let partitions = PartitionRegistry::default();
+        let mut writes = PutBatch::default();
         let buffer = b"a1b1a2c1a3";
         for _ in 0..2 {
-            for (index, topic) in ["a", "b", "a", "c", "a"].into_iter().enumerate() {
-                writes.add(&topics, topic, 2 * index..2 * index + 2);
+            for (index, name) in ["a", "b", "a", "c", "a"].into_iter().enumerate() {
+                writes.add(&partitions, name, 2 * index..2 * index + 2);
             }
             let slices = writes.slices(buffer);
             let grouped: Vec<Vec<&[u8]>> =
@@ -297,35 +300,35 @@ mod tests {
                     .map(|group| group.into_iter().map(|r| &r[..]).collect::<Vec<_>>())
             );
             assert_eq!(writes.order().collect::<Vec<_>>(), [0, 1, 0, 2, 0]);
-            assert_eq!(writes.topic(1).err(), Some("b"));
+            assert_eq!(writes.partition(1).err(), Some("b"));
             writes.finish(slices);
         }
     }
 
     #[test]
-    fn names_that_nobody_registered_are_forgotten() {
-        let topics = PartitionRegistry::default();
-        let mut writes = Writes::default();
-        writes.add(&topics, "invented", 0..1);
+    fn unknown_topics_are_evicted_from_the_cache() {
+        let partitions = PartitionRegistry::default();
+        let mut writes = PutBatch::default();
+        writes.add(&partitions, "invented", 0..1);
         let slices = writes.slices(b"x");
-        assert_eq!(writes.topic(0).err(), Some("invented"));
+        assert_eq!(writes.partition(0).err(), Some("invented"));
         writes.finish(slices);
-        assert!(writes.known.is_empty() && writes.by_name.is_empty());
+        assert!(writes.cached.is_empty() && writes.by_name.is_empty());
     }
 
     #[test]
-    fn deleted_topics_are_forgotten() {
-        let topics = PartitionRegistry::default();
-        let mut writes = Writes::default();
+    fn deleted_topics_are_evicted_from_the_cache() {
+        let partitions = PartitionRegistry::default();
+        let mut writes = PutBatch::default();
         for number in 0..1000 {
-            let topic = partition_named(&format!("t{number}"));
-            topics.insert(&topic);
-            writes.add(&topics, &topic.name, 0..1);
+            let partition = partition_named(&format!("t{number}"));
+            partitions.insert(&partition);
+            writes.add(&partitions, &partition.name, 0..1);
             let slices = writes.slices(b"x");
             writes.finish(slices);
-            topics.remove(&topic);
-            topic.change(|chain| chain.writing = AppendState::Deleted);
-            assert!(writes.known.len() <= REVIEW_MIN, "{} are known", writes.known.len());
+            partitions.remove(&partition);
+            partition.change(|chain| chain.writing = AppendState::Deleted);
+            assert!(writes.cached.len() <= SWEEP_MIN, "{} topics are cached", writes.cached.len());
         }
     }
 
@@ -336,12 +339,12 @@ mod tests {
     }
 
     #[test]
-    fn only_small_appends_wait_for_more_and_not_for_ever() {
+    fn only_small_appends_wait_for_more_input_and_only_up_to_a_limit() {
         let gathered = |bytes, appends| Gathered { bytes, appends };
-        assert!(!gathered(0, 0).wants_more(), "nothing was read: replies come first");
+        assert!(!gathered(0, 0).wants_more(), "without input, replies come first");
         assert!(gathered(256 << 10, 1000).wants_more(), "a few records for each of many topics");
         assert!(gathered(256 << 10, 10).wants_more(), "a few dozen records for each of some topics");
         assert!(!gathered(256 << 10, 8).wants_more(), "each append is worth a write");
-        assert!(!gathered(GATHER_BYTES_MAX, 1_000_000).wants_more(), "replies may not wait for ever");
+        assert!(!gathered(GATHER_BYTES_MAX, 1_000_000).wants_more(), "the delay of replies is bounded");
     }
 }

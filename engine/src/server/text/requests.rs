@@ -1,4 +1,4 @@
-//! Requests other than `PUT`, `APPEND` and `PING`: what each one asks of the broker, and its reply.
+//! Handles all requests except `PUT`, `APPEND` and `PING`: calls the broker and encodes the reply.
 
 use std::sync::Arc;
 
@@ -18,21 +18,21 @@ use crate::server::gate;
 use crate::server::reply_memory::{ReplyMemory, SMALL_BYTES};
 use crate::server::stored_reply::{Part, Source};
 
-/// Carries out a request, behind the lease gate if its response depends on cluster metadata. See [`gate`].
-async fn carry_out_gated(
+/// Dispatches a request, behind the lease gate if its response depends on cluster metadata. See [`gate`].
+async fn dispatch_gated(
     broker: &Arc<Broker>,
     request: Request<'_>,
     context: RequestContext,
 ) -> Result<BrokerResponse, BrokerError> {
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
-        return carry_out(broker, request, context).await;
+        return dispatch(broker, request, context).await;
     }
     if !broker.log.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
         return Err(BrokerError::isolated());
     }
     tokio::select! {
         biased;
-        answer = carry_out(broker, request, context) => answer,
+        response = dispatch(broker, request, context) => response,
         () = broker.log.lease.isolated() => {
             let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
             Err(BrokerError::new(ErrorKind::Timeout, text))
@@ -40,13 +40,13 @@ async fn carry_out_gated(
     }
 }
 
-/// Has the broker carry out a request.
-async fn carry_out(
+/// Translates a text request into the corresponding broker call.
+async fn dispatch(
     broker: &Arc<Broker>,
     request: Request<'_>,
     context: RequestContext,
 ) -> Result<BrokerResponse, BrokerError> {
-    let ask = match request {
+    let broker_request = match request {
         Request::Register { topic, settings } => {
             return topics::register(broker, topic, settings).await.map(|()| BrokerResponse::Done);
         }
@@ -72,36 +72,35 @@ async fn carry_out(
         }
         Request::State { topic } => BrokerRequest::State { topic },
         Request::Groups { topic } => BrokerRequest::Groups { topic },
-        // The connection answers these itself.
+        // The connection handles these itself.
         Request::Put { .. } | Request::Append { .. } | Request::Ping => return Ok(BrokerResponse::Done),
     };
-    broker.ask(ask, context).await
+    broker.handle(broker_request, context).await
 }
 
-/// Returns the size limit of a `FETCH`. A reply is a frame, and no larger than a frame may be (a single record always
-/// fits).
+/// Returns the size limit of a `FETCH`, capped so that the reply fits in a frame. A single record always fits.
 fn fetch_bytes(broker: &Broker, max_bytes: Option<u64>) -> usize {
     (max_bytes.unwrap_or(DEFAULT_FETCH_BYTES) as usize).min(broker.log.config.max_frame_bytes / 2)
 }
 
 impl Connection {
-    /// Carries out a request once everything before it is settled, and owes its reply.
+    /// Executes a request and queues its reply. All earlier requests must have completed.
     pub(super) async fn execute(&mut self, request: Request<'_>) -> Result<(), Close> {
         let mut memory = ReplyMemory::default();
-        let answer = self.answer(request, &mut memory).await?;
-        if let Some(records) = self.put_answer(request, answer) {
+        let response = self.dispatch_with_memory(request, &mut memory).await?;
+        if let Some(records) = self.put_response(request, response) {
             return self.channel.send_parts(vec![records], memory).await;
         }
         if self.channel.output.is_full() {
             self.channel.output.hold(memory.into_reservation());
-            self.channel.settle_and_send().await?;
+            self.channel.drain_and_send().await?;
         }
         Ok(())
     }
 
-    /// Carries a request out. What the reply takes beyond a connection's own share is in `memory`, and was
-    /// found there before a cursor moved or another node sent it.
-    async fn answer(
+    /// Dispatches a request and ensures that `memory` covers the response, retrying once enough memory is available.
+    /// The memory is reserved before a cursor advances or another node sends the records.
+    async fn dispatch_with_memory(
         &mut self,
         request: Request<'_>,
         memory: &mut ReplyMemory,
@@ -119,22 +118,25 @@ impl Connection {
         }
         loop {
             let broker = Arc::clone(&self.channel.broker);
-            let context =
-                RequestContext { origin: Origin::Client, reply_bytes_max: memory.reply_bytes_max(), patience: None };
-            let answer = self.channel.settling(Box::pin(carry_out_gated(&broker, request, context))).await?;
-            let bytes = match &answer {
+            let context = RequestContext {
+                origin: Origin::Client,
+                reply_bytes_max: memory.reply_bytes_max(),
+                leader_deadline: None,
+            };
+            let response = self.channel.send_while(Box::pin(dispatch_gated(&broker, request, context))).await?;
+            let bytes = match &response {
                 Ok(BrokerResponse::TooLarge { bytes }) => announced_bytes.max(*bytes),
-                // These move nothing, so what was read for them here may be given up, and read again.
+                // These requests have no side effects, so the response can be dropped and read again.
                 Ok(BrokerResponse::Records(read)) => read.bytes(),
                 Ok(BrokerResponse::Json(json)) => json.len(),
-                _ => return Ok(answer),
+                _ => return Ok(response),
             };
-            if !matches!(answer, Ok(BrokerResponse::TooLarge { .. }))
+            if !matches!(response, Ok(BrokerResponse::TooLarge { .. }))
                 && memory.grow(&self.channel.broker, bytes).is_ok()
             {
-                return Ok(answer);
+                return Ok(response);
             }
-            drop(answer);
+            drop(response);
             if let Err(rejection) = self.channel.wait_for_memory(memory, bytes).await? {
                 return Ok(Err(rejection));
             }
@@ -142,9 +144,9 @@ impl Connection {
     }
 
     /// Writes the reply, except for records from the log, which it returns.
-    fn put_answer(&mut self, request: Request<'_>, answer: Result<BrokerResponse, BrokerError>) -> Option<Part> {
+    fn put_response(&mut self, request: Request<'_>, response: Result<BrokerResponse, BrokerError>) -> Option<Part> {
         let out = &mut self.channel.output.small;
-        match answer {
+        match response {
             Ok(BrokerResponse::Done) => reply::put_ok(out),
             Ok(BrokerResponse::NoRecord) => reply::put_empty(out),
             Ok(BrokerResponse::Record { partition, offset, payload }) if payload.len() > SMALL_BYTES => {
@@ -173,7 +175,7 @@ impl Connection {
                     Source { partition: topic.into(), offset, count: read.count, max_bytes, form: RecordFormat::Plain };
                 return (read.count > 0).then(|| Part::records(read.chunks, 0, source));
             }
-            // The broker answers so to other nodes only, or before another attempt.
+            // The broker returns `NotLeader` only to other nodes, and `TooLarge` has already been retried.
             Ok(BrokerResponse::NotLeader | BrokerResponse::TooLarge { .. }) => {
                 put_error(out, &BrokerError::no_leader())
             }

@@ -1,4 +1,4 @@
-//! Seed after seed, until the power was cut often enough.
+//! Runs consecutive seeds until the requested number of power cuts is reached.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
@@ -7,13 +7,13 @@ use walrus_common::types::Durability;
 use walrus_faults::long_runs::LongRun;
 
 use super::plan::Plan;
-use super::run::{self, Found};
-use crate::support::long_run::{from_env, text_of};
+use super::run::{self, Report};
+use crate::support::long_run::{from_env, panic_message};
 
-/// Lines of each kind that are shown of a run.
+/// Maximum number of lines of each kind that are printed per run.
 const SHOWN: usize = 5;
 
-/// What the command line asks for.
+/// Options from the environment variables `CUTS`, `SEED` and `TIER`.
 pub struct Options {
     cuts: u64,
     first_seed: u64,
@@ -30,50 +30,52 @@ impl Options {
     }
 }
 
-/// Runs, prints, records, and fails if a promise was broken.
+/// Runs the campaign and appends its result to `docs/long-runs.md`. Panics if a guarantee was violated.
 pub fn run(options: &Options) {
     let started = Instant::now();
-    let mut total = Found::default();
+    let mut total = Report::default();
     let mut failed = Vec::new();
     let mut last_seed = options.first_seed;
     let fits = |plan: &Plan| options.durability.is_none_or(|durability| durability == plan.durability);
     for plan in (options.first_seed..).map(Plan::draw).filter(fits) {
         last_seed = plan.seed;
         println!("\n{plan}");
-        // A node that never serves again, or an answer that no client can use, ends a run in a panic.
-        let found = match catch_unwind(AssertUnwindSafe(|| run::run(&plan))) {
-            Ok(Some(found)) => found,
+        // A run panics if a node never recovers or sends an invalid response. Count that as a violation.
+        let report = match catch_unwind(AssertUnwindSafe(|| run::run(&plan))) {
+            Ok(Some(report)) => report,
             Ok(None) => return,
-            Err(panic) => Found { cuts: plan.cuts.len() as u64, broken: vec![text_of(&*panic)], ..Found::default() },
+            Err(panic) => {
+                Report { cuts: plan.cuts.len() as u64, violations: vec![panic_message(&*panic)], ..Report::default() }
+            }
         };
-        let Found { cuts, acked, lost, false_reports, broken } = &found;
+        let Report { cuts, acked, lost, false_reports, violations } = &report;
         println!("  => cuts {cuts}, acknowledged {acked}, lost {lost}, false reports {}", false_reports.len());
-        show("BROKEN", broken);
+        show("VIOLATION", violations);
         show("FALSE REPORT", false_reports);
-        if !false_reports.is_empty() || !broken.is_empty() {
+        if !false_reports.is_empty() || !violations.is_empty() {
             failed.push(plan.seed);
         }
-        total.add(found);
+        total.add(report);
         if total.cuts >= options.cuts {
             break;
         }
     }
-    let Found { cuts, acked, lost, false_reports, .. } = total;
+    let Report { cuts, acked, lost, false_reports, .. } = total;
     let false_reports = false_reports.len();
     let mut result = format!("cuts {cuts}, acknowledged records {acked}, lost {lost}, false reports {false_reports}");
     if !failed.is_empty() {
-        result += &format!(", promises broken with seeds {failed:?}");
+        result += &format!(", violations with seeds {failed:?}");
     }
     println!("\n{result}");
-    let durability = options.durability.map_or(String::new(), |durability| format!(" TIER={durability}"));
+    let durability = options.durability.map_or(String::new(), |durability| format!(" DURABILITY={durability}"));
     let run = LongRun {
         command: format!("make power-cuts{durability}"),
         seeds: format!("{}-{last_seed}", options.first_seed),
         duration: started.elapsed(),
         result,
     };
-    println!("recorded in {}", run.record().expect("the record can be written").display());
-    assert!(failed.is_empty(), "promises were broken with the seeds {failed:?}");
+    println!("recorded in {}", run.record().expect("docs/long-runs.md is writable").display());
+    assert!(failed.is_empty(), "guarantees were violated with seeds {failed:?}");
 }
 
 fn show(what: &str, lines: &[String]) {

@@ -1,20 +1,20 @@
-//! The power goes, for real: what no disk had is lost. See [`walrus_faults::Machine`] for how.
+//! Power cuts on real file systems, which lose all data that was not fsynced. See [`walrus_faults::Machine`].
 //!
-//! `make power-cuts` draws clusters, topics and moments from seeds until the power was cut `CUTS` times.
-//! `SEED` names the first one, `TIER` leaves out the other tier. `make power-cuts-control` does it to a build that
-//! leaves out one flush.
+//! `make power-cuts` generates clusters, topics and cut times from seeds until it has cut the power `CUTS` times.
+//! `SEED` sets the first seed, and `DURABILITY` selects one durability level. `make power-cuts-control` tests a build
+//! that omits one fsync.
 
 mod campaign;
 mod plan;
 mod run;
 
-use plan::{Cut, Moment, Plan, Who};
+use plan::{Cut, Moment, Plan, Target};
 use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
 
-/// One node whose small synced batches share the journal, and two cuts.
+/// Returns a plan with two cuts of a single node whose small synced batches share the journal.
 fn two_cuts() -> Plan {
-    let cut = |cache| Cut { moment: Moment::UnderLoad { records: 500 }, who: Who::All, cache };
+    let cut = |cache| Cut { moment: Moment::UnderLoad { records: 500 }, target: Target::All, cache };
     Plan {
         seed: 0,
         nodes: 1,
@@ -29,28 +29,28 @@ fn two_cuts() -> Plan {
 #[test]
 #[cfg(not(feature = "lying-flush"))]
 fn a_synced_record_survives_a_power_cut() {
-    let Some(found) = run::run(&two_cuts()) else { return };
-    assert_eq!((found.lost, found.false_reports, found.broken), (0, Vec::new(), Vec::new()));
+    let Some(report) = run::run(&two_cuts()) else { return };
+    assert_eq!((report.lost, report.false_reports, report.violations), (0, Vec::new(), Vec::new()));
 }
 
-/// If nothing were lost here, the cuts would prove nothing anywhere.
+/// The negative control: if this build lost nothing, the other power-cut tests would prove nothing.
 #[test]
 #[cfg(feature = "lying-flush")]
-fn a_build_that_leaves_out_one_flush_loses_records() {
-    let Some(found) = run::run(&two_cuts()) else { return };
-    println!("of {} acknowledged records {} are lost: {:?}", found.acked, found.lost, found.broken.first());
-    assert!(found.lost > 0);
+fn a_build_that_omits_one_fsync_loses_records() {
+    let Some(report) = run::run(&two_cuts()) else { return };
+    println!("of {} acknowledged records {} are lost: {:?}", report.acked, report.lost, report.violations.first());
+    assert!(report.lost > 0);
 }
 
 #[test]
 #[ignore = "long: hundreds of power cuts; needs root"]
-fn again_and_again() {
+fn random_power_cuts_violate_no_guarantee() {
     campaign::run(&campaign::Options::from_env());
 }
 
-/// Again and again while the nodes start, so that segments are opened and never get a record.
+/// Returns a plan with repeated cuts during start-up, so that segments are opened but never receive a record.
 fn cuts_soon_after_starts(nodes: u64) -> Plan {
-    let cut = |moment| Cut { moment, who: Who::All, cache: DiskCache::Lost };
+    let cut = |moment| Cut { moment, target: Target::All, cache: DiskCache::Lost };
     let soon = (0..12).map(|number| cut(Moment::StartingUp { after_ms: 50 * number }));
     Plan {
         seed: 0,
@@ -65,9 +65,9 @@ fn cuts_soon_after_starts(nodes: u64) -> Plan {
 
 #[test]
 #[ignore = "long: dozens of power cuts; needs root"]
-fn who_had_flushed_everything_reports_no_loss_however_soon_the_power_goes_again() {
+fn power_cuts_during_start_up_cause_no_false_loss_reports() {
     for nodes in [1, 3, 3, 3] {
-        let Some(found) = run::run(&cuts_soon_after_starts(nodes)) else { return };
-        assert_eq!((found.false_reports, found.broken), (Vec::new(), Vec::new()), "{nodes} nodes");
+        let Some(report) = run::run(&cuts_soon_after_starts(nodes)) else { return };
+        assert_eq!((report.false_reports, report.violations), (Vec::new(), Vec::new()), "{nodes} nodes");
     }
 }

@@ -1,55 +1,55 @@
-//! Carries out a plan, and judges what is left.
+//! Executes a plan and verifies the result.
 
 use std::time::{Duration, Instant};
 
 use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 
-use super::plan::{Cut, Moment, Plan, Who};
+use super::plan::{Cut, Moment, Plan, Target};
 use crate::support::cluster::Cluster;
 use crate::support::history::History;
 use crate::support::load::Load;
 
-/// Room for the two journals of a node, 72 MiB, for what a run writes, and for the megabyte that each of a hundred topics reserves,
-/// twice when all begin a new segment.
+/// Holds a node's two journals (72 MiB), the records of a run, and the 1 MiB that each of a hundred topics
+/// preallocates, twice during a rollover.
 const DISK: DiskSize = DiskSize::bytes(768 << 20);
-/// The topic that is written and read all the time.
+/// The topic that is written and read throughout the run.
 const BUSY: &str = "busy";
-/// Written before everything else, then left alone.
+/// Written once at the start and then left idle.
 const IDLE: &str = "idle";
 /// Never written.
 const EMPTY: &str = "empty";
-/// What was written so long ago was surely flushed, if it is flushed several times a second.
+/// With an fsync interval below [`SHORT_FSYNC_INTERVAL_MS`], data of this age has certainly been fsynced.
 const SURELY_FLUSHED: Duration = Duration::from_secs(3);
-const OFTEN_MS: u64 = 1_000;
-/// Records that show that writes flow.
-const ENOUGH: u64 = 300;
+const SHORT_FSYNC_INTERVAL_MS: u64 = 1_000;
+/// Number of acknowledged records that counts as progress.
+const PROGRESS_RECORDS: u64 = 300;
 
-/// What came of a run.
+/// The result of one or more runs.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct Report {
     pub cuts: u64,
     pub acked: u64,
-    /// Acknowledged records that are gone. Allowed in the page-cache tier, if it is said.
+    /// Acknowledged records that are missing. Page-cache durability allows this if the loss is reported.
     pub lost: u64,
-    /// What topics report lost though all that they had was on the device.
+    /// Loss reports of topics whose records had all been fsynced.
     pub false_reports: Vec<String>,
-    /// Broken promises, in words.
-    pub broken: Vec<String>,
+    /// Descriptions of violated guarantees.
+    pub violations: Vec<String>,
 }
 
-impl Found {
-    pub fn add(&mut self, other: Found) {
+impl Report {
+    pub fn add(&mut self, other: Report) {
         self.cuts += other.cuts;
         self.acked += other.acked;
         self.lost += other.lost;
         self.false_reports.extend(other.false_reports);
-        self.broken.extend(other.broken);
+        self.violations.extend(other.violations);
     }
 }
 
-/// `None`: this process may not do it.
-pub fn run(plan: &Plan) -> Option<Found> {
+/// Executes `plan`. Returns `None` if the process lacks the required privileges.
+pub fn run(plan: &Plan) -> Option<Report> {
     let flush_interval = plan.flush_interval_ms.to_string();
     let mut cluster = Cluster::prepare_here(plan.nodes, &["--flush-interval-ms", &flush_interval]);
     for id in cluster.ids() {
@@ -68,30 +68,30 @@ pub fn run(plan: &Plan) -> Option<Found> {
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
-    let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < OFTEN_MS;
+    let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < SHORT_FSYNC_INTERVAL_MS;
     if flushed_often {
         std::thread::sleep(SURELY_FLUSHED.saturating_sub(idle_since.elapsed()));
     }
     for cut in &plan.cuts {
         wait_for(&mut cluster, cut.moment, &busy);
-        suffer(&mut cluster, *cut, &busy);
+        apply_cut(&mut cluster, *cut, &busy);
     }
     cluster.wait_healthy();
-    busy.wait_acked(ENOUGH);
+    busy.wait_acked(PROGRESS_RECORDS);
 
-    let mut found = Found { cuts: plan.cuts.len() as u64, ..Found::default() };
+    let mut report = Report { cuts: plan.cuts.len() as u64, ..Report::default() };
     let mut histories = vec![(BUSY.to_owned(), busy.finish()), (IDLE.to_owned(), idle)];
     histories.extend(others.into_iter().flat_map(Load::finish_each));
     for (topic, history) in histories {
-        judge(&cluster, &topic, history, &mut found);
+        verify(&cluster, &topic, history, &mut report);
         if plan.durability == Durability::Synced || (topic == IDLE && flushed_often) {
-            found.false_reports.extend(cluster.reported_loss(&topic));
+            report.false_reports.extend(cluster.reported_loss(&topic));
         }
     }
     if plan.durability == Durability::Synced || flushed_often {
-        found.false_reports.extend(cluster.reported_loss(EMPTY));
+        report.false_reports.extend(cluster.reported_loss(EMPTY));
     }
-    Some(found)
+    Some(report)
 }
 
 fn write_a_little(cluster: &Cluster) -> History {
@@ -108,40 +108,40 @@ fn wait_for(cluster: &mut Cluster, moment: Moment, busy: &Load) {
         }
         Moment::StartingUp { after_ms } => std::thread::sleep(Duration::from_millis(after_ms)),
         Moment::Repairing { node, after_ms } => {
-            busy.wait_acked(ENOUGH);
+            busy.wait_acked(PROGRESS_RECORDS);
             cluster.node_mut(node).kill();
             cluster.node_mut(node).wipe();
-            busy.wait_acked(ENOUGH);
+            busy.wait_acked(PROGRESS_RECORDS);
             cluster.start_node(node);
             std::thread::sleep(Duration::from_millis(after_ms));
         }
     }
 }
 
-/// The power goes and comes back, and the nodes are started again.
-fn suffer(cluster: &mut Cluster, cut: Cut, busy: &Load) {
-    let hit = match cut.who {
-        Who::All => cluster.ids(),
-        Who::One(id) => vec![id],
+/// Cuts and restores the power, then restarts the affected nodes.
+fn apply_cut(cluster: &mut Cluster, cut: Cut, busy: &Load) {
+    let hit = match cut.target {
+        Target::All => cluster.ids(),
+        Target::One(id) => vec![id],
     };
-    let others_go_on = matches!((cut.who, cut.moment), (Who::One(_), Moment::UnderLoad { .. }));
+    let others_go_on = matches!((cut.target, cut.moment), (Target::One(_), Moment::UnderLoad { .. }));
     if others_go_on {
-        // They could not if one of them had an empty disk that is still being filled.
-        cluster.wait_whole(cluster.running()[0]);
+        // The other nodes can continue only if neither is still repairing a replaced disk.
+        cluster.wait_fully_replicated(cluster.running()[0]);
     }
     cluster.cut_power(&hit, cut.cache);
     if others_go_on {
-        busy.wait_acked(ENOUGH);
+        busy.wait_acked(PROGRESS_RECORDS);
     }
     hit.iter().for_each(|id| cluster.start_node(*id));
 }
 
-fn judge(cluster: &Cluster, topic: &str, history: History, found: &mut Found) {
+fn verify(cluster: &Cluster, topic: &str, history: History, report: &mut Report) {
     let verdict = cluster.verdict(topic, history);
     if topic == BUSY {
         println!("  {}", verdict.summary);
     }
-    found.acked += verdict.acked as u64;
-    found.lost += verdict.missing as u64;
-    found.broken.extend(verdict.violations.iter().map(|violation| format!("{topic}: {violation}")));
+    report.acked += verdict.acked as u64;
+    report.lost += verdict.missing as u64;
+    report.violations.extend(verdict.violations.iter().map(|violation| format!("{topic}: {violation}")));
 }

@@ -1,17 +1,17 @@
-//! Bad days, one after the other, for as long as one likes: `make soak MINUTES=120 SEED=7 TIER=synced`.
+//! A soak test with random faults: `make soak MINUTES=120 SEED=7 DURABILITY=synced`.
 //!
-//! Real processes under mixed load, each on a machine and a network of its own, meet troubles that a seed
-//! decides: [`plan`] lists them. The load works on new topics every minute, since the checker needs the whole
-//! history of a topic; one more topic is as old as the run. Memory and descriptors of the nodes are watched.
+//! Each node runs on its own simulated machine and network namespace, under mixed load. A seed determines the sequence
+//! of faults; see [`plan`]. The load moves to new topics every minute, because the checker needs a topic's full history
+//! in memory. One further topic lives for the whole run. The nodes' memory and file descriptors are checked for leaks.
 
+mod incident;
 mod plan;
+mod resource_usage;
 mod run;
 mod topics;
-mod trouble;
-mod vitals;
 
 #[test]
 #[ignore = "long: twenty minutes of faults; needs root"]
-fn one_bad_day_after_the_other() {
+fn random_faults_violate_no_guarantee() {
     run::run(&run::Options::from_env());
 }

@@ -1,118 +1,118 @@
-//! What happens, in which order: everything is drawn from the seed.
+//! The sequence of incidents, derived entirely from the seed.
 
 use std::fmt;
 use std::time::Duration;
 
 use walrus_faults::DiskCache;
 
-use crate::support::dice::Dice;
+use crate::support::rng::Rng;
 
-/// So many troubles come with one fault each; then some overlap.
+/// The first incidents have one fault each. After this many, faults may overlap.
 const ONE_BY_ONE: u64 = 12;
-/// One trouble in so many changes who the members are.
+/// On average, one incident in this many is a membership change.
 const MEMBERS_CHANGE: u64 = 8;
 
-/// Seconds by which a clock may be wrong: about a minute, or far more than anything is kept for.
+/// Clock offsets in seconds: about a minute, or far more than any retention period.
 const WRONG_BY: [i64; 4] = [-30 * 86_400, -70, 70, 30 * 86_400];
 
-/// Something that the cluster has to get over before the next thing happens.
+/// An event from which the cluster must recover before the next one begins.
 #[derive(Debug, Clone)]
-pub enum Trouble {
-    /// Faults that begin one after the other and end together.
-    Faults { hits: Vec<Hit>, apart: Duration, hold: Duration },
-    /// A node with an empty disk becomes a member.
+pub enum Incident {
+    /// Faults that begin `apart` from each other, and end together `hold` after the last one has begun.
+    Faults { hits: Vec<NodeFault>, apart: Duration, hold: Duration },
+    /// A node with an empty disk joins the cluster.
     Join(u64),
-    /// A member leaves for good.
+    /// A node is decommissioned.
     Leave(u64),
 }
 
-/// A fault of one node.
+/// A fault on one node.
 #[derive(Debug, Clone, Copy)]
-pub struct Hit {
+pub struct NodeFault {
     pub node: u64,
     pub fault: Fault,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL; started again afterwards.
+    /// SIGKILL, followed by a restart.
     Killed,
-    /// SIGSTOP; it goes on afterwards.
+    /// SIGSTOP, followed by SIGCONT.
     Paused,
-    /// Nothing passes between it and the others.
+    /// All packets between the node and its peers are dropped.
     CutOff,
-    /// It hears the others, who do not hear it.
+    /// Only the node's packets to its peers are dropped.
     Mute,
     PowerCut(DiskCache),
     DiskFull,
-    DiskHangs,
-    /// Killed; it comes back with an empty disk.
+    DiskStalled,
+    /// SIGKILL, followed by a restart with an empty disk.
     DiskLost,
-    /// Its wall clock is so many seconds ahead, and is put right afterwards.
+    /// The wall clock is shifted by this many seconds and then corrected.
     ClockWrong(i64),
 }
 
-/// All troubles of a run, in order.
+/// Generates the incidents of a run.
 pub struct Plan {
-    dice: Dice,
+    rng: Rng,
     drawn: u64,
     members: Vec<u64>,
-    /// The node that is no member now, if there is one.
+    /// The node that is currently not a member, if any.
     outsider: Option<u64>,
 }
 
 impl Plan {
     pub fn new(seed: u64, members: Vec<u64>, outsider: u64) -> Self {
-        Plan { dice: Dice(seed), drawn: 0, members, outsider: Some(outsider) }
+        Plan { rng: Rng(seed), drawn: 0, members, outsider: Some(outsider) }
     }
 
-    /// The next trouble, and how long all is calm before it.
-    pub fn draw(&mut self) -> (Duration, Trouble) {
+    /// Returns a fault-free interval and the incident that follows it.
+    pub fn draw(&mut self) -> (Duration, Incident) {
         self.drawn += 1;
-        let calm = self.dice.ms(500, 3_000);
-        let trouble = if self.dice.below(MEMBERS_CHANGE) == 0 { self.change_members() } else { self.faults() };
-        (calm, trouble)
+        let delay = self.rng.ms(500, 3_000);
+        let incident = if self.rng.below(MEMBERS_CHANGE) == 0 { self.change_members() } else { self.faults() };
+        (delay, incident)
     }
 
-    fn change_members(&mut self) -> Trouble {
+    fn change_members(&mut self) -> Incident {
         if let Some(node) = self.outsider.take() {
             self.members.push(node);
-            return Trouble::Join(node);
+            return Incident::Join(node);
         }
-        let node = self.members.remove(self.dice.below(self.members.len() as u64) as usize);
+        let node = self.members.remove(self.rng.below(self.members.len() as u64) as usize);
         self.outsider = Some(node);
-        Trouble::Leave(node)
+        Incident::Leave(node)
     }
 
-    fn faults(&mut self) -> Trouble {
-        let overlap = if self.drawn > ONE_BY_ONE { self.dice.below(8) } else { u64::MAX };
-        let first = self.dice.one_of(&self.members);
+    fn faults(&mut self) -> Incident {
+        let overlap = if self.drawn > ONE_BY_ONE { self.rng.below(8) } else { u64::MAX };
+        let first = self.rng.one_of(&self.members);
         let hits = match overlap {
             0 => {
                 let cache = self.cache();
-                self.members.iter().map(|node| Hit { node: *node, fault: Fault::PowerCut(cache) }).collect()
+                self.members.iter().map(|node| NodeFault { node: *node, fault: Fault::PowerCut(cache) }).collect()
             }
             1 | 2 => {
                 let others: Vec<u64> = self.members.iter().copied().filter(|node| *node != first).collect();
-                let second = self.dice.one_of(&others);
+                let second = self.rng.one_of(&others);
                 let [one, mut other] = [self.hit(first), self.hit(second)];
                 if one.fault == Fault::DiskLost && other.fault == Fault::DiskLost {
-                    // Both together are more than a cluster with three copies promises to survive.
+                    // Three replicas are not guaranteed to survive the loss of two disks.
                     other.fault = Fault::Killed;
                 }
                 vec![one, other]
             }
             _ => vec![self.hit(first)],
         };
-        // Most are over before everybody has noticed; some last longer than any timeout of the cluster.
-        let hold = if self.dice.below(3) == 0 { self.dice.ms(3_000, 10_000) } else { self.dice.ms(200, 3_000) };
-        let apart = if self.dice.below(2) == 0 { Duration::ZERO } else { self.dice.ms(10, 500) };
-        Trouble::Faults { hits, apart, hold }
+        // Most faults end before every node has detected them, but some outlast every timeout.
+        let hold = if self.rng.below(3) == 0 { self.rng.ms(3_000, 10_000) } else { self.rng.ms(200, 3_000) };
+        let apart = if self.rng.below(2) == 0 { Duration::ZERO } else { self.rng.ms(10, 500) };
+        Incident::Faults { hits, apart, hold }
     }
 
-    fn hit(&mut self, node: u64) -> Hit {
+    fn hit(&mut self, node: u64) -> NodeFault {
         let power_cut = Fault::PowerCut(self.cache());
-        let clock_wrong = Fault::ClockWrong(self.dice.one_of(&WRONG_BY));
+        let clock_wrong = Fault::ClockWrong(self.rng.one_of(&WRONG_BY));
         let faults = [
             Fault::Killed,
             Fault::Paused,
@@ -120,38 +120,38 @@ impl Plan {
             Fault::Mute,
             power_cut,
             Fault::DiskFull,
-            Fault::DiskHangs,
+            Fault::DiskStalled,
             Fault::DiskLost,
             clock_wrong,
         ];
-        Hit { node, fault: self.dice.one_of(&faults) }
+        NodeFault { node, fault: self.rng.one_of(&faults) }
     }
 
     fn cache(&mut self) -> DiskCache {
-        let seed = self.dice.next();
+        let seed = self.rng.next();
         if seed & 1 == 0 { DiskCache::Lost } else { DiskCache::HalfWritten(seed) }
     }
 }
 
-impl Trouble {
-    /// Can the nodes that are well go on without the others?
+impl Incident {
+    /// Returns true if the unaffected nodes still form a quorum.
     pub fn leaves_quorum(&self) -> bool {
-        !matches!(self, Trouble::Faults { hits, .. } if hits.len() > 1)
+        !matches!(self, Incident::Faults { hits, .. } if hits.len() > 1)
     }
 
-    /// Nodes that lose what they have, or what no disk had yet.
+    /// Returns the number of nodes that lose their disk or their unsynced data.
     pub fn lossy(&self) -> usize {
-        let Trouble::Faults { hits, .. } = self else { return 0 };
+        let Incident::Faults { hits, .. } = self else { return 0 };
         hits.iter().filter(|hit| matches!(hit.fault, Fault::PowerCut(_) | Fault::DiskLost)).count()
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for Incident {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Trouble::Join(node) => write!(f, "node {node} joins"),
-            Trouble::Leave(node) => write!(f, "node {node} leaves"),
-            Trouble::Faults { hits, hold, .. } => {
+            Incident::Join(node) => write!(f, "node {node} joins"),
+            Incident::Leave(node) => write!(f, "node {node} leaves"),
+            Incident::Faults { hits, hold, .. } => {
                 for (number, hit) in hits.iter().enumerate() {
                     let and = if number == 0 { "" } else { ", " };
                     write!(f, "{and}node {}: {}", hit.node, hit.fault)?;
@@ -170,12 +170,12 @@ impl fmt::Display for Fault {
         f.write_str(match self {
             Fault::Killed => "killed",
             Fault::Paused => "paused",
-            Fault::CutOff => "cut off",
-            Fault::Mute => "not heard",
+            Fault::CutOff => "isolated",
+            Fault::Mute => "outgoing packets dropped",
             Fault::PowerCut(DiskCache::Lost) => "power cut",
             Fault::PowerCut(DiskCache::HalfWritten(_)) => "power cut, disk half written",
             Fault::DiskFull => "disk full",
-            Fault::DiskHangs => "disk hangs",
+            Fault::DiskStalled => "disk stalled",
             Fault::DiskLost => "disk lost",
             Fault::ClockWrong(_) => "clock wrong",
         })

@@ -1,4 +1,4 @@
-//! Trouble after trouble until the time is over; then what came of it.
+//! Injects incidents until the time is up, and verifies the results.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,40 +9,40 @@ use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 use walrus_faults::long_runs::LongRun;
 
+use super::incident;
 use super::plan::Plan;
-use super::topics::{Bad, Topics, longest_pause};
-use super::trouble;
-use super::vitals::Vitals;
+use super::resource_usage::ResourceUsage;
+use super::topics::{FaultWindow, Topics, longest_pause};
 use crate::support::cluster::Cluster;
-use crate::support::dice::Dice;
 use crate::support::history::{History, now};
 use crate::support::load::Load;
-use crate::support::long_run::{from_env, text_of};
+use crate::support::long_run::{from_env, panic_message};
 use crate::support::network::Network;
-use crate::support::{eventually, within_patience};
+use crate::support::rng::Rng;
+use crate::support::{eventually, poll_until_timeout};
 
-/// Three members, and one who may join.
+/// Three initial members and one node that may join.
 const NODES: u64 = 4;
 const OUTSIDER: u64 = 4;
-/// Room for the journals of a node and the topics of a minute. It takes memory for what was written only.
+/// Holds a node's journals and one minute of records. Only written blocks use memory.
 const DISK: DiskSize = DiskSize::bytes(768 << 20);
-/// The page-cache tier is flushed so often: what one machine loses is on others' disks before the next trouble.
-/// And retention looks at the clock while that is wrong.
+/// Frequent fsyncs ensure that data lost by one machine is durable on the others before the next incident. Frequent
+/// retention checks ensure that retention runs while a clock is wrong.
 const FLAGS: [&str; 4] = ["--flush-interval-ms", "200", "--monitor-check-ms", "500"];
-/// After this time the topics are judged and new ones begin.
-const TOPICS_LAST: Duration = Duration::from_secs(60);
-/// Written at the start, and judged at the end.
+/// After this time, the topics are verified and replaced by new ones.
+const TOPIC_LIFETIME: Duration = Duration::from_secs(60);
+/// The topic that is written at the start and verified at the end.
 const OLD: &str = "old";
-/// Records that show that writes flow.
-const ENOUGH: u64 = 200;
-/// They flow again so long after a trouble, at the latest.
-const RESUMED_AFTER: Duration = Duration::from_secs(15);
-/// A topic is writable elsewhere so long after its node has failed, at the latest.
+/// Number of acknowledged records that counts as progress.
+const PROGRESS_RECORDS: u64 = 200;
+/// Maximum time from the end of an incident until writes resume.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time without acknowledged writes while a quorum is available.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Broken promises that are shown of a topic.
+/// Maximum number of violations printed per topic.
 const SHOWN: usize = 5;
 
-/// What the command line asks for.
+/// Options from the environment variables `MINUTES`, `SEED` and `TIER`.
 pub struct Options {
     duration: Duration,
     seed: u64,
@@ -57,107 +57,113 @@ impl Options {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Default)]
-struct Found {
-    troubles: u64,
+struct Report {
+    incidents: u64,
     acked: usize,
     lost: usize,
-    /// While a quorum was healthy.
+    /// The longest time without an acknowledgement while a quorum was available.
     longest_pause: Duration,
     longest_pause_in: String,
-    /// After the first topics, and now.
-    vitals: [BTreeMap<u64, Vitals>; 2],
-    broken: Vec<String>,
+    /// Resource usage by node, after the first set of topics and after the latest one.
+    usage: [BTreeMap<u64, ResourceUsage>; 2],
+    violations: Vec<String>,
 }
 
-/// Runs, prints, records, and fails if a promise was broken.
+/// Runs the test and appends its result to `docs/long-runs.md`. Panics if a guarantee was violated.
 pub fn run(options: &Options) {
     let Some(network) = Network::build(NODES) else { return };
     let started = Instant::now();
-    let mut found = Found::default();
-    // A node that never serves again, or an answer that no client can use, ends the run in a panic.
-    match catch_unwind(AssertUnwindSafe(|| soak(options, &network, started, &mut found))) {
+    let mut report = Report::default();
+    // The run panics if a node never recovers or sends an invalid response. Count that as a violation.
+    match catch_unwind(AssertUnwindSafe(|| soak(options, &network, started, &mut report))) {
         Ok(Some(())) => {}
         Ok(None) => return,
-        Err(panic) => found.breaks(text_of(&*panic)),
+        Err(panic) => report.add_violation(panic_message(&*panic)),
     }
-    let result = found.summary();
+    let result = report.summary();
     println!("\n{result}");
-    let durability = options.durability.map_or(String::new(), |durability| format!(" TIER={durability}"));
+    let durability = options.durability.map_or(String::new(), |durability| format!(" DURABILITY={durability}"));
     let run = LongRun {
         command: format!("make soak{durability}"),
         seeds: options.seed.to_string(),
         duration: started.elapsed(),
         result,
     };
-    println!("recorded in {}", run.record().expect("the record can be written").display());
-    assert!(found.broken.is_empty(), "promises were broken with seed {}: {:#?}", options.seed, found.broken);
+    println!("recorded in {}", run.record().expect("docs/long-runs.md is writable").display());
+    assert!(
+        report.violations.is_empty(),
+        "guarantees were violated with seed {}: {:#?}",
+        options.seed,
+        report.violations
+    );
 }
 
-/// `None`: this process may not do it.
-fn soak(options: &Options, network: &Network, started: Instant, found: &mut Found) -> Option<()> {
+/// Runs the main loop. Returns `None` if the process lacks the required privileges.
+fn soak(options: &Options, network: &Network, started: Instant, report: &mut Report) -> Option<()> {
     let mut cluster = start(network)?;
     let mut plan = Plan::new(options.seed, cluster.ids(), OUTSIDER);
-    let mut dice = Dice(!options.seed);
+    let mut rng = Rng(!options.seed);
     let old = write_a_little(&cluster);
-    // A disk has lost copies: until they are there again, the next fault may take the quorum of a segment.
+    // True while replicas are being repaired after a data loss. Another fault may then leave a segment without a
+    // quorum.
     let mut refilling = false;
     for number in 1.. {
-        let topics = Topics::start(&cluster, number, &mut dice, options.durability);
+        let topics = Topics::start(&cluster, number, &mut rng, options.durability);
         let (since, mut bad, mut may_lose) = (Instant::now(), Vec::new(), false);
-        while since.elapsed() < TOPICS_LAST {
-            let (calm, trouble) = plan.draw();
-            sleep(calm);
-            found.troubles += 1;
-            if trouble.lossy() > 0 {
-                // Only then may the next disk be lost.
-                cluster.wait_whole(cluster.running()[0]);
+        while since.elapsed() < TOPIC_LIFETIME {
+            let (delay, incident) = plan.draw();
+            sleep(delay);
+            report.incidents += 1;
+            if incident.lossy() > 0 {
+                // A node may lose data only while all segments are fully replicated.
+                cluster.wait_fully_replicated(cluster.running()[0]);
             }
             refilling = refilling && cluster.node(cluster.running()[0]).under_replicated() != Some(0);
-            let quorum = trouble.leaves_quorum() && !refilling;
-            may_lose |= topics.durability == Durability::PageCache && trouble.lossy() > 1;
-            print!("{:>5} s  {trouble}", started.elapsed().as_secs());
+            let quorum = incident.leaves_quorum() && !refilling;
+            may_lose |= topics.durability == Durability::PageCache && incident.lossy() > 1;
+            print!("{:>5} s  {incident}", started.elapsed().as_secs());
             let begin = now();
-            trouble::happens(&trouble, &mut cluster, network);
-            found.recovers(&mut cluster, &topics);
-            refilling |= trouble.lossy() > 0;
-            bad.push(Bad { when: begin..now(), what: trouble.to_string(), quorum });
+            incident::inject(&incident, &mut cluster, network);
+            report.wait_for_recovery(&mut cluster, &topics);
+            refilling |= incident.lossy() > 0;
+            bad.push(FaultWindow { when: begin..now(), what: incident.to_string(), quorum });
         }
-        cluster.wait_whole(cluster.running()[0]);
-        found.judge_all(&cluster, topics, &bad, may_lose);
-        found.look_at(&cluster);
+        cluster.wait_fully_replicated(cluster.running()[0]);
+        report.verify_all(&cluster, topics, &bad, may_lose);
+        report.check_resources(&cluster);
         if started.elapsed() >= options.duration {
             break;
         }
     }
-    let lost = found.lost;
-    // If its open segment was made right before all nodes lost their power, nobody can swear that it was empty. The topic
-    // may say so; a record that is really lost is a fault.
-    found.judge(&cluster, OLD, old, true);
-    if found.lost > lost {
-        found.breaks(format!("{OLD}: records are lost that had been on all disks for long"));
+    let lost = report.lost;
+    // If the open segment was created just before all nodes lost power, no node can prove that it was empty. The topic
+    // may therefore report a possible loss, but no record may actually be missing.
+    report.verify(&cluster, OLD, old, true);
+    if report.lost > lost {
+        report.add_violation(format!("{OLD}: lost records that had long been fsynced on all replicas"));
     }
-    // Here, so that the nodes' logs are kept.
-    assert!(found.broken.is_empty(), "{} promises were broken", found.broken.len());
+    // Panic while the cluster still exists, so that the nodes' logs are kept.
+    assert!(report.violations.is_empty(), "{} violations", report.violations.len());
     Some(())
 }
 
-/// Each node on a machine of its own. `None`: this process may not do it.
+/// Starts each node on its own machine. Returns `None` if the process lacks the required privileges.
 fn start(network: &Network) -> Option<Cluster> {
     let mut cluster = Cluster::prepare_on(network, NODES, &FLAGS);
     for id in cluster.ids() {
         if !cluster.node_mut(id).put_on_machine(DISK) {
             return None;
         }
-        cluster.node_mut(id).machine_mut().get_clock().expect("a clock of its own");
+        cluster.node_mut(id).machine_mut().enable_clock().expect("the clock library compiles");
     }
     cluster.node_mut(OUTSIDER).is_member = false;
     cluster.start_all_fresh();
     Some(cluster)
 }
 
-/// It has been on all disks for long when it is judged.
+/// Writes the records of [`OLD`], which will have been fsynced long before they are verified.
 fn write_a_little(cluster: &Cluster) -> History {
     cluster.register(OLD, &["tier=page-cache", "segment_entries=300"]);
     let load = Load::start(cluster, OLD);
@@ -165,27 +171,27 @@ fn write_a_little(cluster: &Cluster) -> History {
     load.finish()
 }
 
-impl Found {
-    fn breaks(&mut self, what: String) {
-        println!("  BROKEN {what}");
-        self.broken.push(what);
+impl Report {
+    fn add_violation(&mut self, what: String) {
+        println!("  VIOLATION {what}");
+        self.violations.push(what);
     }
 
-    /// Returns once writes flow and all members are healthy.
-    fn recovers(&mut self, cluster: &mut Cluster, topics: &Topics) {
-        let (over, wanted) = (Instant::now(), topics.acked() + ENOUGH);
-        let flows = within_patience(|| (topics.acked() >= wanted).then_some(()));
+    /// Waits until writes resume and all members are healthy.
+    fn wait_for_recovery(&mut self, cluster: &mut Cluster, topics: &Topics) {
+        let (over, wanted) = (Instant::now(), topics.acked() + PROGRESS_RECORDS);
+        let progress = poll_until_timeout(|| (topics.acked() >= wanted).then_some(()));
         let resumed = over.elapsed();
-        assert!(flows.is_some(), "writes never resumed");
+        assert!(progress.is_some(), "writes never resumed");
         cluster.wait_healthy();
         println!(" => writes after {} ms, healthy after {} ms", resumed.as_millis(), over.elapsed().as_millis());
-        if resumed > RESUMED_AFTER {
-            self.breaks(format!("writes resumed after {} s only", resumed.as_secs()));
+        if resumed > RESUME_TIMEOUT {
+            self.add_violation(format!("writes took {} s to resume", resumed.as_secs()));
         }
     }
 
-    /// Judges the topics and removes them.
-    fn judge_all(&mut self, cluster: &Cluster, topics: Topics, bad: &[Bad], may_lose: bool) {
+    /// Verifies and deletes the topics.
+    fn verify_all(&mut self, cluster: &Cluster, topics: Topics, bad: &[FaultWindow], may_lose: bool) {
         let histories = topics.finish();
         let pauses = histories.iter().map(|(_, history)| longest_pause(history, bad));
         let (pause, what) = pauses.max().unwrap_or_default();
@@ -194,8 +200,8 @@ impl Found {
             pause.as_millis()
         );
         if pause > PAUSE_MAX {
-            self.breaks(format!(
-                "a topic took no writes for {} ms, though there was a quorum: {what}",
+            self.add_violation(format!(
+                "a topic accepted no writes for {} ms despite a quorum: {what}",
                 pause.as_millis()
             ));
         }
@@ -203,56 +209,56 @@ impl Found {
             (self.longest_pause, self.longest_pause_in) = (pause, what.to_owned());
         }
         for (topic, history) in histories {
-            self.judge(cluster, &topic, history, may_lose);
+            self.verify(cluster, &topic, history, may_lose);
             let mut client = cluster.client(cluster.running()[0]);
             eventually(&format!("{topic} is deleted"), || client.delete(&topic).ok());
         }
     }
 
-    fn judge(&mut self, cluster: &Cluster, topic: &str, history: History, may_lose: bool) {
+    fn verify(&mut self, cluster: &Cluster, topic: &str, history: History, may_lose: bool) {
         let verdict = cluster.verdict(topic, history);
         println!("  {}", verdict.summary);
         self.acked += verdict.acked;
         self.lost += verdict.missing;
-        let broken = verdict.violations.len();
-        verdict.violations.iter().take(SHOWN).for_each(|violation| self.breaks(format!("{topic}: {violation}")));
-        if broken > SHOWN {
-            self.breaks(format!("{topic}: {broken} broken promises in all"));
+        let violations = verdict.violations.len();
+        verdict.violations.iter().take(SHOWN).for_each(|violation| self.add_violation(format!("{topic}: {violation}")));
+        if violations > SHOWN {
+            self.add_violation(format!("{topic}: {violations} violations in total"));
         }
         if !may_lose {
             if verdict.missing > 0 {
-                self.breaks(format!("{topic}: {} acknowledged records are lost", verdict.missing));
+                self.add_violation(format!("{topic}: {} acknowledged records are lost", verdict.missing));
             }
-            cluster.reported_loss(topic).into_iter().for_each(|report| self.breaks(report));
+            cluster.reported_loss(topic).into_iter().for_each(|report| self.add_violation(report));
         }
     }
 
-    /// Memory and descriptors, when nothing is under load.
-    fn look_at(&mut self, cluster: &Cluster) {
-        let now = Vitals::of_all(cluster);
-        now.iter().for_each(|(id, vitals)| println!("  node {id}: {vitals}"));
-        let [first, last] = &mut self.vitals;
-        now.iter().for_each(|(id, vitals)| _ = first.entry(*id).or_insert(*vitals));
+    /// Samples memory and file descriptors while there is no load, and reports leaks.
+    fn check_resources(&mut self, cluster: &Cluster) {
+        let now = ResourceUsage::of_all(cluster);
+        now.iter().for_each(|(id, usage)| println!("  node {id}: {usage}"));
+        let [first, last] = &mut self.usage;
+        now.iter().for_each(|(id, usage)| _ = first.entry(*id).or_insert(*usage));
         last.clone_from(&now);
-        let grown = now.iter().filter(|(id, vitals)| vitals.too_much_more_than(&first[id]));
+        let grown = now.iter().filter(|(id, usage)| usage.has_leaked_since(&first[id]));
         let grown: Vec<String> =
-            grown.map(|(id, vitals)| format!("node {id} has grown: {}, then {vitals}", first[id])).collect();
-        grown.into_iter().for_each(|text| self.breaks(text));
+            grown.map(|(id, usage)| format!("node {id} may be leaking: from {} to {usage}", first[id])).collect();
+        grown.into_iter().for_each(|text| self.add_violation(text));
     }
 
     fn summary(&self) -> String {
-        let [first, last] = &self.vitals;
-        let grown = |of: fn(&Vitals) -> u64| {
-            let each = last.iter().map(|(id, vitals)| format!("{}→{}", of(&first[id]), of(vitals)));
+        let [first, last] = &self.usage;
+        let grown = |of: fn(&ResourceUsage) -> u64| {
+            let each = last.iter().map(|(id, usage)| format!("{}→{}", of(&first[id]), of(usage)));
             each.collect::<Vec<_>>().join(" ")
         };
-        let (memory, descriptors) = (grown(|vitals| vitals.mib), grown(|vitals| vitals.descriptors));
-        let Found { troubles, acked, lost, longest_pause_in, .. } = self;
+        let (memory, descriptors) = (grown(|usage| usage.mib), grown(|usage| usage.descriptors));
+        let Report { incidents, acked, lost, longest_pause_in, .. } = self;
         let pause = self.longest_pause.as_millis();
-        let broken = self.broken.first().map_or(String::new(), |first| format!(", promises broken: {first}"));
+        let violations = self.violations.first().map_or(String::new(), |first| format!(", first violation: {first}"));
         format!(
-            "faults {troubles}, acknowledged records {acked}, lost {lost}, longest time without writes {pause} ms \
-             ({longest_pause_in}), memory in MiB {memory}, descriptors {descriptors}{broken}"
+            "faults {incidents}, acknowledged records {acked}, lost {lost}, longest time without writes {pause} ms \
+             ({longest_pause_in}), memory in MiB {memory}, descriptors {descriptors}{violations}"
         )
     }
 }

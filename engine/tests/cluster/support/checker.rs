@@ -1,39 +1,39 @@
-//! Decides from a history and what can be read afterwards whether a topic kept its promises.
+//! Checks a topic's client history and final contents against the guarantees in `docs/correctness.md`.
 //!
-//! | checked | promise |
+//! | Check | Guarantee |
 //! |---|---|
-//! | every acknowledged record is in the log, where the reply said | S1 |
-//! | offsets are dense; each holds one record, the same on every node | S2, S5 |
-//! | each record is there at most once for each time it was sent; a refused one never | protocol |
-//! | records of one connection keep their order; a record sent after another's acknowledgement lies behind it | order |
-//! | what a reader saw stays, and later readers everywhere see at least that much | S6 |
-//! | a group's cursor skips nothing, hears of an end only where it is, and ends at the tail at most | S10 |
-//! | no offset is ever given to two records | decision 005 |
-//! | what is missing was reported lost, offset by offset, and what is there was not | S11 |
+//! | Every acknowledged record is in the log, at the acknowledged offset | S1 |
+//! | Offsets are dense, and each holds the same record on every node | S2, S5 |
+//! | A record is stored at most once per send, and never if it was rejected | protocol |
+//! | Each connection's records stay in order; a record follows all that were acknowledged before it was sent | order |
+//! | A record that was read never changes, and later reads on any node see at least as much | S6 |
+//! | A cursor skips nothing, gets `EMPTY` only at the end, and never passes the high watermark | S10 |
+//! | No offset is assigned to two records | decision 005 |
+//! | Every missing offset is reported lost, and no stored record is | S11 |
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::ops::Range;
 
-use super::history::{Answer, Delivery, History, Id, Nanos, Outcome, Read, Sent, Settled};
+use super::history::{Delivery, FetchResult, FinalState, History, Id, Nanos, Outcome, Read, Sent};
 
-/// A whole topic, read from offset 0 on one node.
+/// The full contents of a topic, read from offset 0 through one node.
 #[derive(Debug, Clone, Default)]
 pub struct Log {
     pub node: u64,
     pub records: Vec<Read>,
-    /// Offsets between them that have no record, in order.
+    /// Offset ranges without records, in ascending order.
     pub gaps: Vec<Range<u64>>,
 }
 
 impl Log {
-    /// Records before an offset.
+    /// Returns the number of records before `offset`.
     fn index_at(&self, offset: u64) -> usize {
         let missing: u64 = self.gaps.iter().map(|gap| offset.clamp(gap.start, gap.end) - gap.start).sum();
         (offset - missing) as usize
     }
 
-    /// Where a record lies.
+    /// Returns the offset of the record at `index`.
     fn offset_of(&self, index: usize) -> u64 {
         let past =
             |offset: u64, gap: &Range<u64>| if gap.start <= offset { offset + gap.end - gap.start } else { offset };
@@ -46,15 +46,15 @@ impl Log {
     }
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Violation {
     Lost { id: Id },
-    WrongOffset { id: Id, promised: u64, found: u64 },
+    WrongOffset { id: Id, acknowledged: u64, found: u64 },
     Disagree { offset: u64, one: u64, other: u64 },
     NeverSent { offset: u64, read: Read },
     Twice { id: Id, offsets: [u64; 2] },
-    RefusedButStored { id: Id, offset: u64 },
+    RejectedButStored { id: Id, offset: u64 },
     OutOfOrder { earlier: Id, later: Id },
     BeforeItsCause { id: Id, offset: u64, acked_before: Id },
     Gap { node: u64, from: u64, first: u64 },
@@ -72,22 +72,27 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Violation::Lost { id } => write!(f, "acknowledged and lost: {id:?}"),
-            Violation::WrongOffset { id, promised, found } => {
-                write!(f, "{id:?} was acknowledged at offset {promised} and lies at {found}")
+            Violation::WrongOffset { id, acknowledged, found } => {
+                write!(f, "{id:?} was acknowledged at offset {acknowledged} but is stored at {found}")
             }
             Violation::Disagree { offset, one, other } => {
                 write!(f, "nodes {one} and {other} have different records at offset {offset}")
             }
-            Violation::NeverSent { offset, read } => write!(f, "nobody sent what lies at offset {offset}: {read:?}"),
-            Violation::Twice { id, offsets } => write!(f, "{id:?} was sent once and lies at offsets {offsets:?}"),
-            Violation::RefusedButStored { id, offset } => {
-                write!(f, "{id:?} was refused (nothing stored) and lies at offset {offset}")
+            Violation::NeverSent { offset, read } => {
+                write!(f, "offset {offset} holds a record that was never sent: {read:?}")
+            }
+            Violation::Twice { id, offsets } => write!(f, "{id:?} was sent once but is stored at offsets {offsets:?}"),
+            Violation::RejectedButStored { id, offset } => {
+                write!(f, "{id:?} was rejected but is stored at offset {offset}")
             }
             Violation::OutOfOrder { earlier, later } => {
-                write!(f, "{later:?} lies before {earlier:?}, which was sent first on the same connection")
+                write!(f, "{later:?} is stored before {earlier:?}, which was sent first on the same connection")
             }
             Violation::BeforeItsCause { id, offset, acked_before } => {
-                write!(f, "{id:?} was sent after {acked_before:?} was acknowledged, and lies before it at {offset}")
+                write!(
+                    f,
+                    "{id:?} was sent after {acked_before:?} was acknowledged, but is stored before it at {offset}"
+                )
             }
             Violation::Gap { node, from, first } => {
                 write!(f, "node {node} was asked for offset {from} and answered from {first} on")
@@ -96,34 +101,36 @@ impl fmt::Display for Violation {
                 write!(f, "node {node} showed {then:?} at offset {offset}, where {now:?} is now")
             }
             Violation::Vanished { node, offset, then } => {
-                write!(f, "node {node} showed {then:?} at offset {offset}, past today's end")
+                write!(f, "node {node} showed {then:?} at offset {offset}, beyond the final end of the log")
             }
             Violation::Stale { node, from, known } => {
-                write!(f, "node {node} showed nothing at offset {from} when everything below {known} was known")
+                write!(f, "node {node} returned nothing at offset {from} although all below {known} was committed")
             }
             Violation::Skipped { group, from, to, id } => {
-                write!(f, "group {group} was at {from} and then got {id:?}, which lies at {to}")
+                write!(f, "group {group} was at offset {from} and skipped to {id:?} at offset {to}")
             }
             Violation::Withheld { group, from, known } => {
-                write!(f, "group {group} was told that nothing is at {from} when everything below {known} was known")
+                write!(f, "group {group} got EMPTY at offset {from} although all below {known} was committed")
             }
-            Violation::NotLost { id, offset } => write!(f, "{id:?} lies at offset {offset}, which is reported lost"),
+            Violation::NotLost { id, offset } => {
+                write!(f, "{id:?} is stored at offset {offset}, which is reported lost")
+            }
             Violation::Reused { offset, one, other } => {
                 write!(f, "offset {offset} was acknowledged for {one:?} and for {other:?}")
             }
             Violation::PastTheEnd { group, position, end } => {
-                write!(f, "group {group} stands at {position}, and the next record will have offset {end}")
+                write!(f, "group {group} is at offset {position}, beyond the high watermark {end}")
             }
         }
     }
 }
 
-/// All broken promises; none if all is well. `logs` were read after the last request was answered.
+/// Returns all violations. `logs` must have been read after the last request completed.
 pub fn check(history: &History, logs: &[Log]) -> Vec<Violation> {
     let Some(longest) = logs.iter().max_by_key(|log| log.records.len()) else { return Vec::new() };
     let mut checker = Checker {
         log: longest,
-        lost: &history.settled.lost,
+        lost: &history.final_state.lost,
         sent: history.sent.iter().map(|sent| (sent.id, sent)).collect(),
         at: HashMap::new(),
         violations: Vec::new(),
@@ -137,19 +144,19 @@ pub fn check(history: &History, logs: &[Log]) -> Vec<Violation> {
     let known = checker.known_ends(history);
     checker.later_readers_see_as_much(history, &known);
     checker.cursors_skip_nothing(&history.deliveries, &known);
-    checker.positions_end_at_the_tail(&history.settled);
+    checker.cursors_stay_within_the_log(&history.final_state);
     checker.violations
 }
 
-/// By producer and connection: the offset of each record, by its number.
-type Places = HashMap<(u32, u32), BTreeMap<u64, u64>>;
+/// Maps a producer and connection to the offset of each stored record, by sequence number.
+type ConnectionOffsets = HashMap<(u32, u32), BTreeMap<u64, u64>>;
 
 struct Checker<'a> {
     log: &'a Log,
-    /// What was reported lost.
+    /// Offset ranges that were reported lost.
     lost: &'a [Range<u64>],
     sent: HashMap<Id, &'a Sent>,
-    /// Where each record lies.
+    /// The offset of each stored record.
     at: HashMap<Id, u64>,
     violations: Vec<Violation>,
 }
@@ -173,7 +180,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Are all of these offsets reported lost?
+    /// Returns true if every offset in `gap` was reported lost.
     fn is_reported(&self, gap: &Range<u64>) -> bool {
         let reported = |offset| self.lost.iter().find(|lost| lost.contains(&offset)).map(|lost| lost.end);
         let mut offset = gap.start;
@@ -200,28 +207,31 @@ impl Checker<'_> {
         }
     }
 
-    /// May a record have been among those that are reported lost? Those of one connection keep their order, so it lay between
-    /// the ones before and after it that are still there.
-    fn may_be_lost(&self, sent: &Sent, places: &Places) -> bool {
-        let Some(places) = places.get(&(sent.id.producer, sent.connection)) else { return !self.lost.is_empty() };
-        let before = places.range(..sent.id.sequence).next_back().map_or(0, |(_, offset)| offset + 1);
-        let after = places.range(sent.id.sequence..).next().map_or(u64::MAX, |(_, offset)| *offset);
+    /// Returns true if a reported loss can explain a missing record. Records of one connection keep their order, so the
+    /// loss must be between the record's surviving neighbors.
+    fn may_be_lost(&self, sent: &Sent, connection_offsets: &ConnectionOffsets) -> bool {
+        let Some(connection_offsets) = connection_offsets.get(&(sent.id.producer, sent.connection)) else {
+            return !self.lost.is_empty();
+        };
+        let before = connection_offsets.range(..sent.id.sequence).next_back().map_or(0, |(_, offset)| offset + 1);
+        let after = connection_offsets.range(sent.id.sequence..).next().map_or(u64::MAX, |(_, offset)| *offset);
         self.lost.iter().any(|lost| lost.start < after && before < lost.end)
     }
 
-    /// The offsets of each connection's records.
-    fn places(&self) -> Places {
-        let mut places = Places::new();
+    /// Returns the offsets of each connection's records.
+    fn connection_offsets(&self) -> ConnectionOffsets {
+        let mut connection_offsets = ConnectionOffsets::new();
         for (id, offset) in &self.at {
             let connection = self.sent[id].connection;
-            places.entry((id.producer, connection)).or_default().insert(id.sequence, *offset);
+            connection_offsets.entry((id.producer, connection)).or_default().insert(id.sequence, *offset);
         }
-        places
+        connection_offsets
     }
 
     fn outcomes_hold(&mut self, sent: &[Sent]) {
         let mut given: HashMap<u64, Id> = HashMap::new();
-        let places = if self.lost.is_empty() { Places::new() } else { self.places() };
+        let connection_offsets =
+            if self.lost.is_empty() { ConnectionOffsets::new() } else { self.connection_offsets() };
         for one in sent {
             let Sent { id, outcome, .. } = one;
             let id = *id;
@@ -232,12 +242,12 @@ impl Checker<'_> {
             }
             match (*outcome, self.at.get(&id).copied()) {
                 (Outcome::Acked(Some(offset)), None) if self.is_reported(&(offset..offset + 1)) => {}
-                (Outcome::Acked(None), None) if self.may_be_lost(one, &places) => {}
+                (Outcome::Acked(None), None) if self.may_be_lost(one, &connection_offsets) => {}
                 (Outcome::Acked(_), None) => self.violations.push(Violation::Lost { id }),
-                (Outcome::Acked(Some(promised)), Some(found)) if promised != found => {
-                    self.violations.push(Violation::WrongOffset { id, promised, found });
+                (Outcome::Acked(Some(acknowledged)), Some(found)) if acknowledged != found => {
+                    self.violations.push(Violation::WrongOffset { id, acknowledged, found });
                 }
-                (Outcome::Refused, Some(offset)) => self.violations.push(Violation::RefusedButStored { id, offset }),
+                (Outcome::Rejected, Some(offset)) => self.violations.push(Violation::RejectedButStored { id, offset }),
                 _ => {}
             }
         }
@@ -254,24 +264,24 @@ impl Checker<'_> {
     }
 
     fn acknowledged_comes_before_what_is_sent_later(&mut self) {
-        // From the end to the start: the earliest acknowledgement of all records that lie behind.
+        // Scan backwards, tracking the earliest acknowledgement among all records at higher offsets.
         let mut earliest: Option<(Nanos, Id)> = None;
         for (index, read) in self.log.records.iter().enumerate().rev() {
             let Some(sent) = read.and_then(|id| self.sent.get(&id)) else { continue };
             let (id, offset) = (sent.id, self.log.offset_of(index));
-            if let Some((_, acked_before)) = earliest.filter(|(answered_at, _)| *answered_at < sent.asked_at) {
+            if let Some((_, acked_before)) = earliest.filter(|(completed_at, _)| *completed_at < sent.sent_at) {
                 self.violations.push(Violation::BeforeItsCause { id, offset, acked_before });
             }
             let acked = matches!(sent.outcome, Outcome::Acked(_));
-            if acked && earliest.is_none_or(|(answered_at, _)| sent.answered_at < answered_at) {
-                earliest = Some((sent.answered_at, id));
+            if acked && earliest.is_none_or(|(completed_at, _)| sent.completed_at < completed_at) {
+                earliest = Some((sent.completed_at, id));
             }
         }
     }
 
     fn what_was_seen_stays(&mut self, history: &History) {
         for fetch in &history.fetches {
-            let Answer::Records { first, records } = &fetch.answer else { continue };
+            let FetchResult::Records { first, records } = &fetch.answer else { continue };
             let explained = *first >= fetch.from && self.is_reported(&(fetch.from..*first));
             if !explained && !records.is_empty() {
                 self.violations.push(Violation::Gap { node: fetch.node, from: fetch.from, first: *first });
@@ -292,23 +302,23 @@ impl Checker<'_> {
     fn later_readers_see_as_much(&mut self, history: &History, known: &[(Nanos, u64)]) {
         for fetch in &history.fetches {
             let nothing = match &fetch.answer {
-                Answer::Records { records, .. } => records.is_empty(),
-                Answer::OutOfRange => true,
+                FetchResult::Records { records, .. } => records.is_empty(),
+                FetchResult::OutOfRange => true,
             };
-            let known_end = known_at(known, fetch.asked_at);
+            let known_end = known_at(known, fetch.sent_at);
             if nothing && self.log.index_at(fetch.from) < self.log.index_at(known_end) {
                 self.violations.push(Violation::Stale { node: fetch.node, from: fetch.from, known: known_end });
             }
         }
     }
 
-    /// From each time on, the offset below which clients knew everything to be committed.
+    /// Returns, sorted by time, the highest offset below which some client knew all records to be committed.
     fn known_ends(&self, history: &History) -> Vec<(Nanos, u64)> {
         let acked = history.sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Acked(_)));
-        let acked = acked.filter_map(|sent| Some((sent.answered_at, self.at.get(&sent.id)? + 1)));
+        let acked = acked.filter_map(|sent| Some((sent.completed_at, self.at.get(&sent.id)? + 1)));
         let seen = history.fetches.iter().filter_map(|fetch| match &fetch.answer {
-            Answer::Records { first, records } => Some((fetch.answered_at, first + records.len() as u64)),
-            Answer::OutOfRange => None,
+            FetchResult::Records { first, records } => Some((fetch.completed_at, first + records.len() as u64)),
+            FetchResult::OutOfRange => None,
         });
         let mut ends: Vec<(Nanos, u64)> = acked.chain(seen).collect();
         ends.sort_unstable();
@@ -322,12 +332,12 @@ impl Checker<'_> {
 
     fn cursors_skip_nothing(&mut self, groups: &BTreeMap<String, Vec<Delivery>>, known: &[(Nanos, u64)]) {
         for (group, deliveries) in groups {
-            // How many records are behind the cursor, and how far beyond that lost replies may have moved it.
+            // `next` is the number of records consumed. Each lost reply may have moved the cursor one record further.
             let (mut next, mut unknown) = (0, 0);
             for delivery in deliveries {
                 match delivery {
-                    Delivery::Nothing { asked_at } => {
-                        let known = known_at(known, *asked_at);
+                    Delivery::Nothing { sent_at } => {
+                        let known = known_at(known, *sent_at);
                         if self.log.index_at(known) > next + unknown {
                             let (group, from) = (group.clone(), self.log.offset_of(next));
                             self.violations.push(Violation::Withheld { group, from, known });
@@ -335,7 +345,7 @@ impl Checker<'_> {
                     }
                     Delivery::Unknown => unknown += 1,
                     Delivery::Record(read) => match read.and_then(|id| Some((id, *self.at.get(&id)?))) {
-                        // It was delivered before it was lost.
+                        // The record may have been delivered and then lost.
                         None if !self.lost.is_empty() => {}
                         None => {
                             let offset = self.log.offset_of(next);
@@ -357,17 +367,17 @@ impl Checker<'_> {
         }
     }
 
-    fn positions_end_at_the_tail(&mut self, settled: &Settled) {
-        for (group, position) in &settled.cursors {
-            if *position > settled.next_offset {
-                let (group, end) = (group.clone(), settled.next_offset);
+    fn cursors_stay_within_the_log(&mut self, final_state: &FinalState) {
+        for (group, position) in &final_state.cursors {
+            if *position > final_state.next_offset {
+                let (group, end) = (group.clone(), final_state.next_offset);
                 self.violations.push(Violation::PastTheEnd { group, position: *position, end });
             }
         }
     }
 }
 
-/// The end that clients knew at a time.
+/// Returns the highest committed offset that a client knew of before `time`.
 fn known_at(known: &[(Nanos, u64)], time: Nanos) -> u64 {
     let before = known.partition_point(|(since, _)| *since < time);
     before.checked_sub(1).map_or(0, |index| known[index].1)

@@ -1,4 +1,4 @@
-//! The checker itself: it must accept a sound history and fail on each kind of violation.
+//! The checker accepts a valid history and detects each kind of violation.
 
 use super::super::history::Fetch;
 use super::*;
@@ -7,23 +7,23 @@ fn id(producer: u32, sequence: u64) -> Id {
     Id { producer, sequence }
 }
 
-/// Producer 1 sends records 0..4 one after the other, each acknowledged 5 ns after it was sent; the
-/// outcome of record 2 stays unknown, although it was stored.
-fn sound() -> (History, Vec<Log>) {
+/// Returns a valid history. Producer 1 sends records 0..4 sequentially, and each is acknowledged after 5 ns, except
+/// that record 2 is stored with an unknown outcome.
+fn valid_history() -> (History, Vec<Log>) {
     let sent = |sequence| Sent {
         id: id(1, sequence),
         connection: 1,
-        asked_at: 10 * sequence,
-        answered_at: 10 * sequence + 5,
+        sent_at: 10 * sequence,
+        completed_at: 10 * sequence + 5,
         outcome: if sequence == 2 { Outcome::Unknown } else { Outcome::Acked(Some(sequence)) },
     };
     let records: Vec<Read> = (0..4).map(|sequence| Some(id(1, sequence))).collect();
     let history = History {
         sent: (0..4).map(sent).collect(),
         fetches: vec![
-            fetch(8, 0, Answer::Records { first: 0, records: records[..1].to_vec() }),
-            fetch(50, 1, Answer::Records { first: 1, records: records[1..].to_vec() }),
-            fetch(60, 4, Answer::Records { first: 4, records: Vec::new() }),
+            fetch(8, 0, FetchResult::Records { first: 0, records: records[..1].to_vec() }),
+            fetch(50, 1, FetchResult::Records { first: 1, records: records[1..].to_vec() }),
+            fetch(60, 4, FetchResult::Records { first: 4, records: Vec::new() }),
         ],
         deliveries: [("g".to_owned(), (0..4).map(|n| Delivery::Record(Some(id(1, n)))).collect())].into(),
         ..History::default()
@@ -32,17 +32,17 @@ fn sound() -> (History, Vec<Log>) {
     (history, vec![log(1), log(2), log(3)])
 }
 
-fn fetch(asked_at: Nanos, from: u64, answer: Answer) -> Fetch {
-    Fetch { node: 2, asked_at, answered_at: asked_at + 1, from, answer }
+fn fetch(sent_at: Nanos, from: u64, answer: FetchResult) -> Fetch {
+    Fetch { node: 2, sent_at, completed_at: sent_at + 1, from, answer }
 }
 
 fn on_all(logs: &mut [Log], change: impl Fn(&mut Vec<Read>)) {
     logs.iter_mut().for_each(|log| change(&mut log.records));
 }
 
-/// What the checker says about the sound history after this change.
+/// Applies `change` to the valid history and returns the violations.
 fn verdict(change: impl Fn(&mut History, &mut Vec<Log>)) -> Vec<Violation> {
-    let (mut history, mut logs) = sound();
+    let (mut history, mut logs) = valid_history();
     change(&mut history, &mut logs);
     check(&history, &logs)
 }
@@ -53,7 +53,7 @@ fn without_readers(history: &mut History) {
 }
 
 #[test]
-fn a_sound_history_passes() {
+fn a_valid_history_passes() {
     assert_eq!(verdict(|_, _| {}), []);
 }
 
@@ -73,7 +73,7 @@ fn a_shorter_log_on_one_node_is_not_a_violation_by_itself() {
 }
 
 #[test]
-fn an_acknowledged_record_that_is_missing() {
+fn detects_a_missing_acknowledged_record() {
     let violations = verdict(|history, logs| {
         without_readers(history);
         on_all(logs, |records| records.truncate(3));
@@ -82,19 +82,19 @@ fn an_acknowledged_record_that_is_missing() {
 }
 
 #[test]
-fn a_record_elsewhere_than_its_reply_said() {
+fn detects_a_record_at_the_wrong_offset() {
     let violations = verdict(|history, _| history.sent[0].outcome = Outcome::Acked(Some(7)));
-    assert_eq!(violations, [Violation::WrongOffset { id: id(1, 0), promised: 7, found: 0 }]);
+    assert_eq!(violations, [Violation::WrongOffset { id: id(1, 0), acknowledged: 7, found: 0 }]);
 }
 
 #[test]
-fn nodes_that_have_different_records() {
+fn detects_nodes_that_disagree() {
     let violations = verdict(|_, logs| logs[1].records[2] = None);
     assert!(matches!(violations[..], [Violation::Disagree { offset: 2, other: 1 | 2, .. }]), "{violations:?}");
 }
 
 #[test]
-fn a_record_that_nobody_sent_or_that_was_altered() {
+fn detects_a_foreign_or_altered_record() {
     for foreign in [None, Some(id(9, 9))] {
         let violations = verdict(|_, logs| on_all(logs, |records| records.push(foreign)));
         assert_eq!(violations, [Violation::NeverSent { offset: 4, read: foreign }]);
@@ -102,7 +102,7 @@ fn a_record_that_nobody_sent_or_that_was_altered() {
 }
 
 #[test]
-fn a_record_that_is_there_twice() {
+fn detects_a_duplicate_record() {
     let violations = verdict(|history, logs| {
         history.deliveries.clear();
         on_all(logs, |records| records.push(Some(id(1, 2))));
@@ -111,13 +111,13 @@ fn a_record_that_is_there_twice() {
 }
 
 #[test]
-fn a_refused_record_that_was_stored() {
-    let violations = verdict(|history, _| history.sent[2].outcome = Outcome::Refused);
-    assert_eq!(violations, [Violation::RefusedButStored { id: id(1, 2), offset: 2 }]);
+fn detects_a_rejected_record_that_was_stored() {
+    let violations = verdict(|history, _| history.sent[2].outcome = Outcome::Rejected);
+    assert_eq!(violations, [Violation::RejectedButStored { id: id(1, 2), offset: 2 }]);
 }
 
 #[test]
-fn records_of_a_connection_in_another_order() {
+fn detects_reordering_within_a_connection() {
     let violations = verdict(|history, logs| {
         without_readers(history);
         history.sent.iter_mut().for_each(|sent| sent.outcome = Outcome::Unknown);
@@ -127,7 +127,7 @@ fn records_of_a_connection_in_another_order() {
 }
 
 #[test]
-fn a_record_before_one_that_was_acknowledged_before_it_was_sent() {
+fn detects_a_violation_of_real_time_order() {
     let violations = verdict(|history, logs| {
         without_readers(history);
         for sent in &mut history.sent {
@@ -139,21 +139,21 @@ fn a_record_before_one_that_was_acknowledged_before_it_was_sent() {
 }
 
 #[test]
-fn a_reply_that_starts_elsewhere() {
+fn detects_a_fetch_that_skips_offsets() {
     let violations = verdict(|history, _| history.fetches[1].from = 0);
     assert_eq!(violations, [Violation::Gap { node: 2, from: 0, first: 1 }]);
 }
 
 #[test]
-fn a_value_that_changed_after_it_was_seen() {
+fn detects_a_record_that_changed_after_it_was_read() {
     let violations = verdict(|history, _| {
-        history.fetches[0].answer = Answer::Records { first: 0, records: vec![Some(id(1, 2))] };
+        history.fetches[0].answer = FetchResult::Records { first: 0, records: vec![Some(id(1, 2))] };
     });
     assert_eq!(violations, [Violation::Changed { node: 2, offset: 0, then: Some(id(1, 2)), now: Some(id(1, 0)) }]);
 }
 
 #[test]
-fn a_value_that_was_seen_and_vanished() {
+fn detects_a_record_that_vanished_after_it_was_read() {
     let violations = verdict(|history, logs| {
         history.deliveries.clear();
         history.sent[3].outcome = Outcome::Unknown;
@@ -164,8 +164,8 @@ fn a_value_that_was_seen_and_vanished() {
 }
 
 #[test]
-fn a_reader_that_sees_less_than_was_acknowledged_or_read_before_it_asked() {
-    for answer in [Answer::Records { first: 1, records: Vec::new() }, Answer::OutOfRange] {
+fn detects_a_stale_read() {
+    for answer in [FetchResult::Records { first: 1, records: Vec::new() }, FetchResult::OutOfRange] {
         // Record 1 was acknowledged at 15.
         let late = verdict(|history, _| history.fetches.push(fetch(16, 1, answer.clone())));
         assert_eq!(late, [Violation::Stale { node: 2, from: 1, known: 2 }]);
@@ -175,13 +175,13 @@ fn a_reader_that_sees_less_than_was_acknowledged_or_read_before_it_asked() {
 }
 
 #[test]
-fn a_cursor_that_skips() {
-    let skip = |history: &mut History| _ = history.deliveries.get_mut("g").expect("there").remove(1);
+fn detects_a_cursor_that_skips() {
+    let skip = |history: &mut History| _ = history.deliveries.get_mut("g").expect("the group exists").remove(1);
     let violations = verdict(|history, _| skip(history));
     assert_eq!(violations, [Violation::Skipped { group: "g".into(), from: 1, to: 2, id: id(1, 2) }]);
     let lost_reply = verdict(|history, _| {
         skip(history);
-        history.deliveries.get_mut("g").expect("there").insert(1, Delivery::Unknown);
+        history.deliveries.get_mut("g").expect("the group exists").insert(1, Delivery::Unknown);
     });
     assert_eq!(lost_reply, [], "a reply that was lost explains one missing record");
 }
@@ -189,7 +189,7 @@ fn a_cursor_that_skips() {
 #[test]
 fn a_cursor_may_repeat_after_a_failover() {
     let violations = verdict(|history, _| {
-        let deliveries = history.deliveries.get_mut("g").expect("there");
+        let deliveries = history.deliveries.get_mut("g").expect("the group exists");
         deliveries.insert(2, Delivery::Record(Some(id(1, 0))));
         deliveries.insert(3, Delivery::Record(Some(id(1, 1))));
     });
@@ -200,12 +200,12 @@ fn only(gap: Range<u64>) -> Vec<Range<u64>> {
     std::iter::once(gap).collect()
 }
 
-/// Offsets 2 and 3 of the sound history were lost and reported, and a new record lies behind the gap.
+/// Changes the valid history so that offsets 2 and 3 are lost and reported, and a new record follows the gap.
 fn after_a_loss(history: &mut History, logs: &mut [Log]) {
-    let new = Sent { id: id(2, 0), connection: 2, asked_at: 70, answered_at: 75, outcome: Outcome::Acked(Some(9)) };
+    let new = Sent { id: id(2, 0), connection: 2, sent_at: 70, completed_at: 75, outcome: Outcome::Acked(Some(9)) };
     history.sent.push(new);
-    history.settled = Settled { next_offset: 10, cursors: [("g".to_owned(), 10)].into(), lost: only(2..9) };
-    history.fetches.push(fetch(80, 4, Answer::Records { first: 9, records: vec![Some(new.id)] }));
+    history.final_state = FinalState { next_offset: 10, cursors: [("g".to_owned(), 10)].into(), lost: only(2..9) };
+    history.fetches.push(fetch(80, 4, FetchResult::Records { first: 9, records: vec![Some(new.id)] }));
     history.deliveries.get_mut("g").expect("a group").push(Delivery::Record(Some(new.id)));
     for log in logs {
         log.records.truncate(2);
@@ -215,21 +215,21 @@ fn after_a_loss(history: &mut History, logs: &mut [Log]) {
 }
 
 #[test]
-fn a_reported_loss_is_no_violation_and_new_records_lie_behind_the_gap() {
+fn a_reported_loss_followed_by_new_records_is_no_violation() {
     assert_eq!(verdict(|history, logs| after_a_loss(history, logs)), []);
 }
 
 #[test]
-fn a_loss_that_was_not_reported() {
+fn detects_an_unreported_loss() {
     let violations = verdict(|history, logs| {
         after_a_loss(history, logs);
-        history.settled.lost = only(3..9);
+        history.final_state.lost = only(3..9);
     });
     assert!(violations.contains(&Violation::Gap { node: 1, from: 2, first: 9 }), "{violations:?}");
 }
 
 #[test]
-fn an_offset_that_was_given_to_two_records() {
+fn detects_a_reused_offset() {
     let violations = verdict(|history, logs| {
         after_a_loss(history, logs);
         history.sent[4].outcome = Outcome::Acked(Some(3));
@@ -238,21 +238,21 @@ fn an_offset_that_was_given_to_two_records() {
 }
 
 #[test]
-fn a_position_past_the_end() {
+fn detects_a_cursor_beyond_the_high_watermark() {
     let violations = verdict(|history, _| {
-        history.settled = Settled { next_offset: 4, cursors: [("g".to_owned(), 5)].into(), lost: Vec::new() };
+        history.final_state = FinalState { next_offset: 4, cursors: [("g".to_owned(), 5)].into(), lost: Vec::new() };
     });
     assert_eq!(violations, [Violation::PastTheEnd { group: "g".into(), position: 5, end: 4 }]);
 }
 
-/// Who only writes is told no offsets. What lay between two records that are there is lost only if something between them is.
+/// `PUT` returns no offset, so a missing record is explained only by a loss between its surviving neighbors.
 #[test]
 fn a_loss_elsewhere_does_not_explain_a_missing_record() {
     let missing = |lost: Range<u64>| {
         verdict(|history, logs| {
             without_readers(history);
             history.sent.iter_mut().for_each(|sent| sent.outcome = Outcome::Acked(None));
-            history.settled = Settled { next_offset: 100, lost: only(lost.clone()), ..Settled::default() };
+            history.final_state = FinalState { next_offset: 100, lost: only(lost.clone()), ..FinalState::default() };
             on_all(logs, |records| _ = records.remove(1));
         })
     };
@@ -260,7 +260,7 @@ fn a_loss_elsewhere_does_not_explain_a_missing_record() {
     let reported = verdict(|history, logs| {
         without_readers(history);
         history.sent.iter_mut().for_each(|sent| sent.outcome = Outcome::Acked(None));
-        history.settled = Settled { next_offset: 100, lost: only(1..2), ..Settled::default() };
+        history.final_state = FinalState { next_offset: 100, lost: only(1..2), ..FinalState::default() };
         on_all(logs, |records| _ = records.remove(1));
         logs.iter_mut().for_each(|log| log.gaps = only(1..2));
     });
@@ -268,20 +268,20 @@ fn a_loss_elsewhere_does_not_explain_a_missing_record() {
 }
 
 #[test]
-fn a_record_at_an_offset_that_is_reported_lost() {
-    let violations = verdict(|history, _| history.settled.lost = only(3..9));
+fn detects_a_stored_record_that_is_reported_lost() {
+    let violations = verdict(|history, _| history.final_state.lost = only(3..9));
     assert!(violations.contains(&Violation::NotLost { id: id(1, 3), offset: 3 }), "{violations:?}");
 }
 
 #[test]
-fn a_group_that_is_told_of_an_end_before_it() {
-    // Record 3 was acknowledged at 35, and the group has had two.
-    let told = |asked_at| {
+fn detects_a_premature_empty_reply() {
+    // Record 3 was acknowledged at time 35, and the group has consumed two records.
+    let empty_reply_at = |sent_at| {
         verdict(|history, _| {
-            let deliveries = history.deliveries.get_mut("g").expect("there");
-            deliveries.insert(2, Delivery::Nothing { asked_at });
+            let deliveries = history.deliveries.get_mut("g").expect("the group exists");
+            deliveries.insert(2, Delivery::Nothing { sent_at });
         })
     };
-    assert_eq!(told(36), [Violation::Withheld { group: "g".into(), from: 2, known: 4 }]);
-    assert_eq!(told(12), [], "only the first one was known then");
+    assert_eq!(empty_reply_at(36), [Violation::Withheld { group: "g".into(), from: 2, known: 4 }]);
+    assert_eq!(empty_reply_at(12), [], "only record 0 was acknowledged at that time");
 }

@@ -1,37 +1,37 @@
-//! What clients asked and what they were told: the only evidence that the checker looks at.
+//! The history of client requests and responses, which is the checker's input.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-/// Nanoseconds since some start that all threads of this process share.
+/// Nanoseconds since a starting point shared by all threads of this process.
 pub type Nanos = u64;
 
-/// Now, in the time of all histories.
+/// Returns the current time on the clock that all histories use.
 pub fn now() -> Nanos {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed().as_nanos() as Nanos
 }
 
-/// Names a record for ever: a producer never sends the same one twice.
+/// Uniquely identifies a record. A producer never reuses an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Id {
     pub producer: u32,
     pub sequence: u64,
 }
 
-/// A record as it was read; `None` for bytes that no producer can have sent.
+/// The id of a record that was read, or `None` if no producer can have sent those bytes.
 pub type Read = Option<Id>;
 
-/// What a producer was told.
+/// The outcome of a write, as seen by the producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// `OK`, with the offset if the reply says it.
+    /// `OK`, with the offset if the reply includes one.
     Acked(Option<u64>),
-    /// An `ERR` that promises that nothing was stored.
-    Refused,
-    /// No reply, or one that promises nothing.
+    /// An `ERR` that guarantees that nothing was stored.
+    Rejected,
+    /// No reply, or an error after which the record may or may not be stored.
     Unknown,
 }
 
@@ -39,18 +39,18 @@ pub enum Outcome {
 #[derive(Debug, Clone, Copy)]
 pub struct Sent {
     pub id: Id,
-    /// Records of one connection keep their order.
+    /// Identifies the producer's connection. Order is guaranteed only within one.
     pub connection: u32,
-    pub asked_at: Nanos,
-    /// When the outcome was known to the client.
-    pub answered_at: Nanos,
+    pub sent_at: Nanos,
+    /// When the client learned the outcome.
+    pub completed_at: Nanos,
     pub outcome: Outcome,
 }
 
-/// What a reader was told.
+/// The result of a `FETCH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// Records, the first of them at this offset. None: the reader is at the tail.
+pub enum FetchResult {
+    /// Records starting at offset `first`. Empty if the reader is at the high watermark.
     Records { first: u64, records: Vec<Read> },
     /// The offset does not exist.
     OutOfRange,
@@ -60,53 +60,52 @@ pub enum Answer {
 #[derive(Debug, Clone)]
 pub struct Fetch {
     pub node: u64,
-    pub asked_at: Nanos,
-    pub answered_at: Nanos,
-    /// Offset asked for.
+    pub sent_at: Nanos,
+    pub completed_at: Nanos,
+    /// The requested offset.
     pub from: u64,
-    pub answer: Answer,
+    pub answer: FetchResult,
 }
 
-/// One `GET` of a group that has one consumer.
+/// The result of one `GET` by the only consumer of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// A record.
     Record(Read),
     /// `EMPTY`.
     Nothing {
-        /// When it was asked for.
-        asked_at: Nanos,
+        /// When the request was sent.
+        sent_at: Nanos,
     },
     /// No reply: the cursor may have moved past one record.
     Unknown,
 }
 
-/// What `STATE` says once all is quiet.
+/// A topic's `STATE` after the load has stopped.
 #[derive(Debug, Default, Clone)]
-pub struct Settled {
-    /// First offset that no record has yet.
+pub struct FinalState {
+    /// The high watermark.
     pub next_offset: u64,
-    /// Positions by group.
+    /// The cursor offset of each group.
     pub cursors: BTreeMap<String, u64>,
     /// Offsets whose records are reported lost.
     pub lost: Vec<Range<u64>>,
 }
 
-/// Everything that happened to one topic.
+/// Everything that clients observed about one topic.
 #[derive(Debug, Default, Clone)]
 pub struct History {
     pub sent: Vec<Sent>,
     pub fetches: Vec<Fetch>,
-    /// By group, in order.
+    /// The results of `GET`, by group and in order.
     pub deliveries: BTreeMap<String, Vec<Delivery>>,
-    /// How it ended; the default says that nothing was lost.
-    pub settled: Settled,
-    /// Errors that clients saw, by code (`Closed` and the like for connections), with their number.
+    /// The final state. The default value reports no loss.
+    pub final_state: FinalState,
+    /// How often clients saw each error.
     pub errors: BTreeMap<String, u64>,
 }
 
 impl History {
-    /// Adds what another client saw.
+    /// Adds the observations of another client.
     pub fn merge(&mut self, other: History) {
         self.sent.extend(other.sent);
         self.fetches.extend(other.fetches);
@@ -116,28 +115,27 @@ impl History {
         }
     }
 
-    /// Number of acknowledged records.
+    /// Returns the number of acknowledged records.
     pub fn acked(&self) -> usize {
         self.sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Acked(_))).count()
     }
 
-    /// The longest time without any acknowledgement between the first and the last one, in ms.
+    /// Returns the longest interval between two consecutive acknowledgements, in milliseconds.
     pub fn longest_pause_ms(&self) -> u64 {
         let acked = self.sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Acked(_)));
-        let mut times: Vec<Nanos> = acked.map(|sent| sent.answered_at).collect();
+        let mut times: Vec<Nanos> = acked.map(|sent| sent.completed_at).collect();
         times.sort_unstable();
         times.windows(2).map(|pair| (pair[1] - pair[0]) / 1_000_000).max().unwrap_or(0)
     }
 }
 
-/// The bytes of a record: its name, then as many bytes as its name says, which differ from record
-/// to record.
+/// Returns the payload of a record: its id, followed by pseudorandom bytes whose length and content depend on the id.
 pub fn encode(id: Id) -> Vec<u8> {
     let mut record = format!("{}.{}.", id.producer, id.sequence).into_bytes();
     let mut noise = (u64::from(id.producer) << 40 ^ id.sequence).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let length = record.len() + (noise >> 32) as usize % 300;
     while record.len() < length {
-        // xorshift64: any generator whose bytes depend on the name will do.
+        // xorshift64. Any generator that is seeded by the id would do.
         noise ^= noise << 13;
         noise ^= noise >> 7;
         noise ^= noise << 17;
@@ -146,7 +144,7 @@ pub fn encode(id: Id) -> Vec<u8> {
     record
 }
 
-/// Which record these bytes are, if they are one, whole and unchanged.
+/// Returns the id of a record if `bytes` is exactly its payload.
 pub fn decode(bytes: &[u8]) -> Read {
     let mut parts = bytes.splitn(3, |&byte| byte == b'.');
     let mut number = || std::str::from_utf8(parts.next()?).ok()?.parse::<u64>().ok();
@@ -156,7 +154,7 @@ pub fn decode(bytes: &[u8]) -> Read {
 }
 
 #[test]
-fn a_record_that_was_changed_is_recognised() {
+fn decode_detects_an_altered_or_truncated_record() {
     for sequence in 0..200 {
         let id = Id { producer: 3, sequence };
         let record = encode(id);

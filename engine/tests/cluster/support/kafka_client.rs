@@ -17,14 +17,14 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request, StrBytes};
 use kafka_protocol::records::RecordBatchDecoder;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::load::CONNECT_TIMEOUT;
 use crate::frames::{frame, name, produce_request};
 
 /// Connects to a node. Like a real client, the connection waits a long time for a response.
 pub fn connect(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address.parse().map_err(io::Error::other)?, CONNECT_TIMEOUT)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

@@ -1,4 +1,4 @@
-//! Producers and readers that work on all nodes at once and write everything down.
+//! Producers and readers that run against all nodes concurrently and record their histories.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,75 +11,75 @@ use walrus_client::protocol::error_code::Retry;
 use walrus_client::{Client, ClientConfig, ClientError, Pipeline, PipelineConfig};
 
 use super::cluster::Cluster;
-use super::history::{Answer, Delivery, Fetch, History, Id, Outcome, Sent, decode, encode, now};
-use super::{eventually, numbered};
+use super::history::{Delivery, Fetch, FetchResult, History, Id, Outcome, Sent, decode, encode, now};
+use super::{eventually, idempotent_producer};
 
-/// Records that a producer pushes at once.
+/// Records per burst of `PUT`s.
 const BURST: u64 = 16;
-/// Records that may wait for their reply on one connection.
+/// Maximum number of records in flight per connection.
 const WINDOW: u64 = 48;
-/// Pause between bursts: the histories stay small, and the nodes get their share of the machine.
+/// Pause between bursts. It keeps histories small and leaves CPU time for the nodes.
 pub const PACE: Duration = Duration::from_millis(4);
-/// Records of one `APPEND`.
+/// Records per `APPEND`.
 const APPEND_RECORDS: u64 = 5;
-/// No reply within this time: the connection is given up. Above what a broker may take to answer.
+/// A client abandons its connection after this time. It exceeds the broker's own request timeout.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Every so many reads, a reader looks at an old offset again.
+/// One read in this many rereads an older offset.
 const LOOK_BACK_EVERY: u64 = 4;
 
-/// How producers of `PUT`s behave.
+/// Timing of the `PUT` producers.
 #[derive(Debug, Clone, Copy)]
-pub struct Manner {
+pub struct ProducerTiming {
     /// Pause between bursts.
     pub pace: Duration,
-    /// No reply within this time: the connection is given up.
-    pub patience: Duration,
+    /// A producer abandons its connection if it gets no reply within this time.
+    pub timeout: Duration,
 }
 
-/// What most scenarios want.
-const USUAL: Manner = Manner { pace: PACE, patience: REPLY_TIMEOUT };
+/// The timing used by most scenarios.
+const DEFAULT_TIMING: ProducerTiming = ProducerTiming { pace: PACE, timeout: REPLY_TIMEOUT };
 
-/// A load on one topic; ended by [`Load::finish`].
+/// A set of client threads that run until [`Load::finish`].
 pub struct Load {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<History>>,
 }
 
-/// What the threads of a load share.
+/// State shared by the threads of a load.
 pub struct Shared {
-    /// Readers and `APPEND`s use the first.
+    /// `PUT` producers write to all of these topics. All other clients use the first.
     topics: Vec<String>,
     nodes: Vec<(u64, String)>,
     stop: AtomicBool,
     pub acked: AtomicU64,
-    /// First producer number of this load.
+    /// The first producer id of this load.
     first_producer: u32,
-    manner: Manner,
+    timing: ProducerTiming,
 }
 
-/// Producers get numbers that no other load of the process has.
+/// Makes producer ids unique across all loads in this process.
 static NEXT_PRODUCER: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(1);
 
 impl Load {
-    /// A producer of `PUT`s on each node, one of `APPEND`s, one of Kafka's batches, two readers by offset and one with a
-    /// cursor. Each goes to the next node when its own does not answer.
+    /// Starts one `PUT` producer per node, an `APPEND` producer, an idempotent Kafka producer, two readers by offset
+    /// and one cursor reader. Each client moves to the next node after an error.
     pub fn start(cluster: &Cluster, topic: &str) -> Self {
         Self::start_on(cluster.addresses(), topic)
     }
 
-    /// The same, but only on these nodes.
+    /// Like [`Load::start`], but uses only `nodes`.
     pub fn start_on(nodes: Vec<(u64, String)>, topic: &str) -> Self {
-        Self::start_as(USUAL, nodes, topic)
+        Self::start_as(DEFAULT_TIMING, nodes, topic)
     }
 
-    /// The same with `PUT`s in another manner.
-    pub fn start_as(manner: Manner, nodes: Vec<(u64, String)>, topic: &str) -> Self {
-        let mut load = Self::put_as(manner, nodes, vec![topic.to_owned()]);
+    /// Like [`Load::start_on`], with custom timing for the `PUT` producers.
+    pub fn start_as(timing: ProducerTiming, nodes: Vec<(u64, String)>, topic: &str) -> Self {
+        let mut load = Self::put_as(timing, nodes, vec![topic.to_owned()]);
         let Load { shared, threads } = &mut load;
-        threads.push(spawn(shared, |shared| Appending::new(shared).run()));
+        threads.push(spawn(shared, |shared| AppendProducer::new(shared).run()));
         threads.push(spawn(shared, |shared| {
-            numbered::produce(shared, shared.first_producer + shared.nodes.len() as u32 + 1)
+            idempotent_producer::produce(shared, shared.first_producer + shared.nodes.len() as u32 + 1)
         }));
         for index in 0..2 {
             threads.push(spawn(shared, move |shared| read_by_offset(shared, index)));
@@ -88,50 +88,50 @@ impl Load {
         load
     }
 
-    /// A producer of `PUT`s on each node, which takes the topics in turn, and nothing else.
+    /// Starts only one `PUT` producer per node. Each writes to `topics` round-robin.
     pub fn put_to_each(nodes: Vec<(u64, String)>, topics: Vec<String>) -> Self {
-        Self::put_as(USUAL, nodes, topics)
+        Self::put_as(DEFAULT_TIMING, nodes, topics)
     }
 
-    /// The same in another manner.
-    pub fn put_as(manner: Manner, nodes: Vec<(u64, String)>, topics: Vec<String>) -> Self {
+    /// Like [`Load::put_to_each`], with custom timing.
+    pub fn put_as(timing: ProducerTiming, nodes: Vec<(u64, String)>, topics: Vec<String>) -> Self {
         let producers = nodes.len();
         let shared = Arc::new(Shared {
             topics,
             nodes,
             stop: AtomicBool::new(false),
             acked: AtomicU64::new(0),
-            // One more for the `APPEND`s, and one for Kafka's batches.
+            // Reserve two more ids for the `APPEND` producer and the Kafka producer.
             first_producer: NEXT_PRODUCER.fetch_add(producers as u32 + 2, Ordering::Relaxed),
-            manner,
+            timing,
         });
-        let putting = |node| spawn(&shared, move |shared| Putting::new(shared, node).run());
+        let putting = |node| spawn(&shared, move |shared| PutProducer::new(shared, node).run());
         let threads = (0..producers).map(putting).collect();
         Load { shared, threads }
     }
 
-    /// Records acknowledged so far.
+    /// Returns the number of records acknowledged so far.
     pub fn acked(&self) -> u64 {
         self.shared.acked.load(Ordering::Relaxed)
     }
 
-    /// Returns once so many more records are acknowledged.
+    /// Waits until `more` further records have been acknowledged.
     pub fn wait_acked(&self, more: u64) {
         let wanted = self.acked() + more;
         eventually(&format!("{more} more records are acknowledged"), || (self.acked() >= wanted).then_some(()));
     }
 
-    /// Ends the load, and returns what it saw.
+    /// Stops the load and returns its history.
     pub fn finish(mut self) -> History {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut history = History::default();
         for thread in self.threads.drain(..) {
-            history.merge(thread.join().expect("a client of the load ends well"));
+            history.merge(thread.join().expect("the client does not panic"));
         }
         history
     }
 
-    /// The same for [`Load::put_to_each`]: what it saw of each topic.
+    /// Stops a load started by [`Load::put_to_each`] and returns the history of each topic.
     pub fn finish_each(self) -> Vec<(String, History)> {
         let shared = Arc::clone(&self.shared);
         let mut histories: Vec<_> = shared.topics.iter().map(|topic| (topic.clone(), History::default())).collect();
@@ -143,7 +143,7 @@ impl Load {
 }
 
 impl Drop for Load {
-    /// A scenario that failed goes on without it.
+    /// Stops the threads if the scenario panics before [`Load::finish`].
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
@@ -155,12 +155,12 @@ fn spawn(shared: &Arc<Shared>, work: impl FnOnce(&Shared) -> History + Send + 's
 }
 
 impl Shared {
-    /// The one that all but [`Load::put_to_each`] use.
+    /// Returns the topic of a single-topic load.
     pub fn topic(&self) -> &str {
         &self.topics[0]
     }
 
-    /// Where a `PUT` goes.
+    /// Returns the index of the topic to which the `PUT` with this sequence number goes.
     fn topic_number(&self, sequence: u64) -> usize {
         (sequence % self.topics.len() as u64) as usize
     }
@@ -169,7 +169,7 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Where clients reach a node.
+    /// Returns the client address of the node at index `node`, wrapping around.
     pub fn address(&self, node: usize) -> &str {
         &self.nodes[node % self.nodes.len()].1
     }
@@ -190,7 +190,7 @@ impl Shared {
 impl History {
     fn error(&mut self, error: &ClientError) {
         let name = match error {
-            ClientError::BrokerError { code, text } => format!("{}: {text}", code.name()),
+            ClientError::Rejected { code, text } => format!("{}: {text}", code.name()),
             ClientError::Refused { .. } | ClientError::Connect { .. } => "(connection refused)".to_owned(),
             ClientError::TimedOut { .. } => "(no reply)".to_owned(),
             ClientError::Closed { .. } | ClientError::Io { .. } => "(connection lost)".to_owned(),
@@ -200,31 +200,31 @@ impl History {
     }
 }
 
-/// The outcome that an `ERR` code promises.
+/// Returns what an error code implies about the write.
 fn outcome_of(code: ErrorCode) -> Outcome {
     match code.retry() {
         Retry::MayRepeat => Outcome::Unknown,
-        Retry::Safe | Retry::Useless => Outcome::Refused,
+        Retry::Safe | Retry::Useless => Outcome::Rejected,
     }
 }
 
-/// A producer that sends `PUT`s without waiting for each reply.
-struct Putting<'a> {
+/// A producer that pipelines `PUT`s.
+struct PutProducer<'a> {
     shared: &'a Shared,
     producer: u32,
     node: usize,
     connection: u32,
     sequence: u64,
     history: History,
-    /// Indices into `history.sent` of what is not answered yet, in order.
+    /// Indices into `history.sent` of the records in flight, in order.
     in_flight: VecDeque<usize>,
 }
 
-impl<'a> Putting<'a> {
+impl<'a> PutProducer<'a> {
     fn new(shared: &'a Shared, node: usize) -> Self {
         let producer = shared.first_producer + node as u32;
         let history = History::default();
-        Putting { shared, producer, node, connection: 0, sequence: 0, history, in_flight: VecDeque::new() }
+        PutProducer { shared, producer, node, connection: 0, sequence: 0, history, in_flight: VecDeque::new() }
     }
 
     fn run(mut self) -> History {
@@ -233,13 +233,13 @@ impl<'a> Putting<'a> {
                 self.history.error(&error);
                 self.node += 1;
             }
-            self.give_up();
-            std::thread::sleep(self.shared.manner.pace);
+            self.abandon_in_flight();
+            std::thread::sleep(self.shared.timing.pace);
         }
         self.history
     }
 
-    /// Until the connection fails, the node refuses, or the load ends.
+    /// Produces on one connection until it fails, a write is rejected or the load stops.
     fn use_connection(&mut self) -> Result<(), ClientError> {
         let mut pipeline = Pipeline::connect(&self.shared.config(self.node), PipelineConfig::default())?;
         self.connection += 1;
@@ -250,12 +250,12 @@ impl<'a> Putting<'a> {
             pipeline.flush()?;
             let most = WINDOW - BURST;
             if self.receive_until(&mut pipeline, most)? {
-                // Another node may do better; what is still in flight is answered first.
+                // Drain the writes in flight, then try the next node.
                 self.receive_until(&mut pipeline, 0)?;
                 self.node += 1;
                 return Ok(());
             }
-            std::thread::sleep(self.shared.manner.pace);
+            std::thread::sleep(self.shared.timing.pace);
         }
         self.receive_until(&mut pipeline, 0).map(drop)
     }
@@ -263,64 +263,64 @@ impl<'a> Putting<'a> {
     fn push(&mut self, pipeline: &mut Pipeline) -> Result<(), ClientError> {
         let id = Id { producer: self.producer, sequence: self.sequence };
         self.sequence += 1;
-        let (connection, asked_at) = (self.connection, now());
+        let (connection, sent_at) = (self.connection, now());
         self.in_flight.push_back(self.history.sent.len());
         let outcome = Outcome::Unknown;
-        self.history.sent.push(Sent { id, connection, asked_at, answered_at: asked_at, outcome });
+        self.history.sent.push(Sent { id, connection, sent_at, completed_at: sent_at, outcome });
         pipeline.push_put(&self.shared.topics[self.shared.topic_number(id.sequence)], &encode(id))
     }
 
-    /// Receives until at most `most` requests are in flight. Says whether one was refused.
+    /// Reads replies until at most `most` requests are in flight. Returns true if any reply was an error.
     fn receive_until(&mut self, pipeline: &mut Pipeline, most: u64) -> Result<bool, ClientError> {
-        let mut refused = false;
+        let mut rejected = false;
         while self.in_flight.len() as u64 > most {
-            let Putting { history, in_flight, shared, .. } = self;
-            let mut settle = |count: u64, outcome: Outcome| {
+            let PutProducer { history, in_flight, shared, .. } = self;
+            let mut record_outcome = |count: u64, outcome: Outcome| {
                 for index in in_flight.drain(..count as usize) {
                     let sent = &mut history.sent[index];
-                    (sent.answered_at, sent.outcome) = (now(), outcome);
+                    (sent.completed_at, sent.outcome) = (now(), outcome);
                 }
             };
             let mut errors = Vec::new();
-            let answered = pipeline.recv_replies(shared.manner.patience, |reply| match reply {
+            let answered = pipeline.recv_replies(shared.timing.timeout, |reply| match reply {
                 walrus_client::Outcome::Ok(count) => {
-                    settle(count, Outcome::Acked(None));
+                    record_outcome(count, Outcome::Acked(None));
                     shared.acked.fetch_add(count, Ordering::Relaxed);
                 }
                 walrus_client::Outcome::Err { code, text } => {
-                    settle(1, outcome_of(code));
-                    errors.push(ClientError::BrokerError { code, text: text.to_owned() });
+                    record_outcome(1, outcome_of(code));
+                    errors.push(ClientError::Rejected { code, text: text.to_owned() });
                 }
             })?;
-            refused |= !errors.is_empty();
+            rejected |= !errors.is_empty();
             errors.iter().for_each(|error| self.history.error(error));
             if answered == 0 {
                 let addr = self.shared.config(self.node).addr;
-                return Err(ClientError::TimedOut { addr, after: self.shared.manner.patience });
+                return Err(ClientError::TimedOut { addr, after: self.shared.timing.timeout });
             }
         }
-        Ok(refused)
+        Ok(rejected)
     }
 
-    /// Whatever was not answered on a connection that is gone stays unknown.
-    fn give_up(&mut self) {
+    /// Ends the records in flight on a failed connection. Their outcome remains unknown.
+    fn abandon_in_flight(&mut self) {
         for index in self.in_flight.drain(..) {
-            self.history.sent[index].answered_at = now();
+            self.history.sent[index].completed_at = now();
         }
     }
 }
 
-/// A producer that sends one `APPEND` after the other.
-struct Appending<'a> {
+/// A producer that sends one `APPEND` at a time.
+struct AppendProducer<'a> {
     shared: &'a Shared,
     producer: u32,
     history: History,
 }
 
-impl<'a> Appending<'a> {
+impl<'a> AppendProducer<'a> {
     fn new(shared: &'a Shared) -> Self {
         let producer = shared.first_producer + shared.nodes.len() as u32;
-        Appending { shared, producer, history: History::default() }
+        AppendProducer { shared, producer, history: History::default() }
     }
 
     fn run(mut self) -> History {
@@ -350,19 +350,19 @@ impl<'a> Appending<'a> {
         self.history
     }
 
-    /// Sends one batch. `false`: go to another node.
+    /// Sends one batch. Returns false if the producer should move to another node.
     fn append(&mut self, client: &mut Client, first: u64, connection: u32) -> bool {
         let ids = (first..first + APPEND_RECORDS).map(|sequence| Id { producer: self.producer, sequence });
         let records: Vec<Vec<u8>> = ids.clone().map(encode).collect();
-        let asked_at = now();
+        let sent_at = now();
         let answer = client.append(self.shared.topic(), records.iter().map(Vec::as_slice));
-        let answered_at = now();
+        let completed_at = now();
         let outcome = |index: u64| match &answer {
             Ok(appended) => Outcome::Acked(Some(appended.first_offset + index)),
             Err(error) => error.code().map_or(Outcome::Unknown, outcome_of),
         };
         for (index, id) in (0..).zip(ids) {
-            self.history.sent.push(Sent { id, connection, asked_at, answered_at, outcome: outcome(index) });
+            self.history.sent.push(Sent { id, connection, sent_at, completed_at, outcome: outcome(index) });
         }
         match &answer {
             Ok(_) => {
@@ -377,7 +377,7 @@ impl<'a> Appending<'a> {
     }
 }
 
-/// Follows the tail with `FETCH`, each time on the next node, and looks back now and then.
+/// Follows the log with `FETCH`, rotating over the nodes, and occasionally rereads older offsets.
 fn read_by_offset(shared: &Shared, index: usize) -> History {
     let mut history = History::default();
     let mut clients: Vec<Option<Client>> = shared.nodes.iter().map(|_| None).collect();
@@ -389,7 +389,7 @@ fn read_by_offset(shared: &Shared, index: usize) -> History {
         let from = if look_back { next * (round as u64 * 7 % 10) / 10 } else { next };
         match fetch_once(shared, &mut clients[node], node, from) {
             Ok(fetch) => {
-                if let (Answer::Records { first, records }, false) = (&fetch.answer, look_back) {
+                if let (FetchResult::Records { first, records }, false) = (&fetch.answer, look_back) {
                     next = next.max(first + records.len() as u64);
                 }
                 history.fetches.push(fetch);
@@ -409,19 +409,19 @@ fn fetch_once(shared: &Shared, client: &mut Option<Client>, node: usize, from: u
         Some(client) => client,
         None => client.insert(Client::with_config(shared.config(node))?),
     };
-    let asked_at = now();
+    let sent_at = now();
     let answer = match client.fetch(shared.topic(), from, 500, 64 << 10, Duration::from_millis(20)) {
         Ok(fetched) => {
             let records = fetched.records.iter().map(decode).collect();
-            Answer::Records { first: fetched.first_offset(), records }
+            FetchResult::Records { first: fetched.first_offset(), records }
         }
-        Err(error) if error.code() == Some(ErrorCode::OffsetOutOfRange) => Answer::OutOfRange,
+        Err(error) if error.code() == Some(ErrorCode::OffsetOutOfRange) => FetchResult::OutOfRange,
         Err(error) => return Err(error),
     };
-    Ok(Fetch { node: shared.id(node), asked_at, answered_at: now(), from, answer })
+    Ok(Fetch { node: shared.id(node), sent_at, completed_at: now(), from, answer })
 }
 
-/// The only consumer of a group of its own, with `GET`.
+/// Reads with `GET` as the only consumer of its group.
 fn read_by_cursor(shared: &Shared) -> History {
     let mut history = History::default();
     let mut deliveries = Vec::new();
@@ -433,10 +433,10 @@ fn read_by_cursor(shared: &Shared) -> History {
             None => Client::with_config(shared.config(node)),
         };
         let answer = connected.map(|mut open| {
-            let asked_at = now();
+            let sent_at = now();
             let delivery = open.get(shared.topic(), Some(&group)).map(|record| match record {
                 Some(record) => Delivery::Record(decode(record)),
-                None => Delivery::Nothing { asked_at },
+                None => Delivery::Nothing { sent_at },
             });
             (open, delivery)
         });

@@ -1,30 +1,30 @@
-//! What the scenarios share: processes, load, history, checker.
+//! Infrastructure shared by the scenarios: processes, load, histories and the checker.
 
 pub mod checker;
 pub mod cluster;
-pub mod dice;
 pub mod history;
+pub mod idempotent_producer;
 pub mod kafka_client;
 pub mod load;
 pub mod long_run;
 pub mod network;
-pub mod numbered;
 pub mod process;
+pub mod rng;
 pub mod under_load;
 
 use std::time::{Duration, Instant};
 
-/// Longest wait for anything; reached only by a test that fails.
-pub const PATIENCE: Duration = Duration::from_mins(1);
+/// Timeout for every wait. Only a failing test reaches it.
+pub const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Tries until something comes out; fails the test when nothing ever does.
+/// Polls until `attempt` returns a value. Panics after [`WAIT_TIMEOUT`].
 pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Option<T>) -> T {
-    within_patience(attempt).unwrap_or_else(|| panic!("never happened: {what}"))
+    poll_until_timeout(attempt).unwrap_or_else(|| panic!("timed out waiting until {what}"))
 }
 
-/// Tries until something comes out, or patience is at its end.
-pub fn within_patience<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls until `attempt` returns a value. Returns `None` after [`WAIT_TIMEOUT`].
+pub fn poll_until_timeout<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(found) = attempt() {
             return Some(found);

@@ -1,4 +1,4 @@
-//! A network that can be cut: each node in a namespace of its own, all on one bridge.
+//! A network that can be partitioned: each node has its own network namespace, and all are attached to one bridge.
 //!
 //! ```text
 //!            tests (198.18.x.254)
@@ -8,29 +8,29 @@
 //!     [node 1]      [node 2]      [node 3]      namespaces, 198.18.x.1 …
 //! ```
 //!
-//! The bridge has a namespace as well: a machine's own rules for what it forwards (Docker drops
-//! everything foreign) do not count there.
+//! The bridge has its own namespace too, so that the host's forwarding rules do not apply. Docker, for example, drops
+//! traffic on other bridges.
 //!
-//! A direction from one node to another is cut by a wrong hardware address for the other in the
-//! first one's neighbour table: packets leave, and nobody takes them. So connections stay open and
-//! only fall silent, as with a broken cable, and clients still reach every node. Needs root.
+//! To cut one direction of a link, the sender's neighbor table gets a wrong MAC address for the receiver. Packets are
+//! then dropped silently and connections stay open, as with a broken cable. Clients still reach every node. Requires
+//! root.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Where `ip` keeps the names of network namespaces.
 const NAMES: &str = "/run/netns";
-/// Nobody has this hardware address.
+/// A MAC address that no interface has.
 const NOWHERE: &str = "02:00:00:00:00:99";
 
-/// The namespaces; they go when it is dropped.
+/// The namespaces and their links, which are removed on drop.
 pub struct Network {
     key: u32,
     nodes: u64,
 }
 
 impl Network {
-    /// A network for so many nodes; `None`, and a line that says why, where this is not allowed.
+    /// Builds a network for `nodes` nodes. If that fails, reports the test as skipped and returns `None`.
     pub fn build(nodes: u64) -> Option<Self> {
         static BUILT: AtomicU32 = AtomicU32::new(0);
         let key = (std::process::id().wrapping_mul(7) + BUILT.fetch_add(1, Ordering::Relaxed)) % 512;
@@ -52,12 +52,12 @@ impl Network {
         format!("walrus{}n{node}", self.key)
     }
 
-    /// Nothing that `from` sends to `to` arrives any more.
+    /// Drops all packets from `from` to `to`.
     pub fn cut(&self, from: u64, to: u64) {
         self.neighbour(from, &["replace", &self.host(to), "lladdr", NOWHERE, "nud", "permanent"]).expect("can be cut");
     }
 
-    /// Nothing passes between this node and any other, in either direction.
+    /// Drops all packets between `node` and its peers, in both directions.
     pub fn isolate(&self, node: u64) {
         for other in (1..=self.nodes).filter(|other| *other != node) {
             self.cut(node, other);
@@ -65,16 +65,16 @@ impl Network {
         }
     }
 
-    /// It still hears the others, but nothing that it sends arrives.
+    /// Drops all packets from `node` to its peers, but not those to `node`.
     pub fn mute(&self, node: u64) {
         (1..=self.nodes).filter(|other| *other != node).for_each(|other| self.cut(node, other));
     }
 
-    /// Everything arrives again.
+    /// Restores all links.
     pub fn heal(&self) {
         for from in 1..=self.nodes {
             for to in (1..=self.nodes).filter(|to| *to != from) {
-                // Fails where nothing was cut.
+                // Fails harmlessly if the link was not cut.
                 let _ = self.neighbour(from, &["del", &self.host(to)]);
             }
         }
@@ -88,12 +88,12 @@ impl Network {
         ip(&words)
     }
 
-    /// Namespace of the bridge.
+    /// Returns the name of the bridge's namespace.
     fn middle(&self) -> String {
         format!("walrus{}b", self.key)
     }
 
-    /// The tests' own end of the cable to the bridge.
+    /// Returns the name of the interface that connects the test process to the bridge.
     fn own_link(&self) -> String {
         format!("walrus{}", self.key)
     }
@@ -122,7 +122,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // What was not made cannot be removed, and that is fine.
+        // Errors are expected if the setup did not complete.
         for node in 1..=self.nodes {
             let _ = ip(&["netns", "del", &self.namespace(node)]);
         }
@@ -131,10 +131,10 @@ impl Drop for Network {
     }
 }
 
-/// Has the names of namespaces end with this process, however it ends: a namespace that has no name and
-/// no process goes, and its cables with it.
+/// Mounts a private tmpfs over [`NAMES`], so that the names disappear even if this process is killed. The kernel then
+/// removes the namespaces and their links once no process uses them.
 fn hide_namespaces() -> Result<(), String> {
-    walrus_faults::own_mounts().map_err(|error| error.to_string())?;
+    walrus_faults::isolate_mounts().map_err(|error| error.to_string())?;
     std::fs::create_dir_all(NAMES).map_err(|error| format!("{NAMES}: {error}"))?;
     run("mount", &["-t", "tmpfs", "walrus-namespaces", NAMES])
 }

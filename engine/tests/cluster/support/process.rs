@@ -1,4 +1,4 @@
-//! One node: a real `walrus` process that can be killed, paused, stopped and started again.
+//! A `walrus` process that can be killed, paused, stopped and restarted.
 
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
@@ -10,56 +10,56 @@ use std::time::Duration;
 use walrus_client::{Client, ClientConfig};
 use walrus_faults::{DiskSize, Machine, or_skip};
 
-use super::{eventually, within_patience};
+use super::{eventually, poll_until_timeout};
 use crate::signal;
 
-/// Every node has the same ports, each on a loopback address of its own.
+/// All nodes use the same ports, each on its own address.
 pub const CLIENT_PORT: u16 = 9091;
 pub const PEER_PORT: u16 = 6001;
 pub const ADMIN_PORT: u16 = 8091;
 
-/// Lines of a node's log that are shown when a test fails.
+/// Number of log lines per node that are printed when a test fails.
 const LOG_LINES: usize = 40;
 
 /// A node of a test cluster, running or not.
 pub struct Node {
     pub id: u64,
-    /// Its address on this machine.
+    /// The node's IP address.
     pub host: String,
-    /// Network namespace that it runs in, if it has its own.
+    /// The node's network namespace, if it has its own.
     pub namespace: Option<String>,
-    /// Whether the cluster counts on it.
+    /// False before the node has joined and after it has been decommissioned.
     pub is_member: bool,
-    /// Machine that it runs on, if it has one that can lose its power.
+    /// The simulated machine, if the node runs on one.
     machine: Option<Machine>,
     dir: PathBuf,
-    /// Flags for its next start.
+    /// Flags for the next start.
     pub flags: Vec<String>,
     child: Option<Child>,
 }
 
 impl Node {
-    /// A node that was never started. `dir` will hold its data and its log.
+    /// Creates a node without starting it. `dir` will hold its data and its log.
     pub fn new(id: u64, host: String, dir: PathBuf, flags: &[String]) -> Self {
         std::fs::create_dir_all(&dir).expect("a directory for the node");
         Node { id, host, namespace: None, is_member: true, machine: None, dir, flags: flags.to_vec(), child: None }
     }
 
-    /// Puts it on a machine of its own, which can lose its power. False: that is not allowed here.
+    /// Places the node on its own simulated machine. Returns false if the process lacks the required privileges.
     pub fn put_on_machine(&mut self, size: DiskSize) -> bool {
-        std::fs::create_dir_all(self.data_dir()).expect("a place to mount");
+        std::fs::create_dir_all(self.data_dir()).expect("the mount point is created");
         self.machine = or_skip(Machine::start(&self.data_dir(), size));
         self.machine.is_some()
     }
 
-    /// Its machine, which it must have.
+    /// Returns the node's machine. Panics unless [`Node::put_on_machine`] succeeded.
     pub fn machine(&self) -> &Machine {
-        self.machine.as_ref().expect("it is on a machine that can lose its power")
+        self.machine.as_ref().expect("put_on_machine() was called")
     }
 
-    /// As [`Node::machine`], to switch it on again.
+    /// Like [`Node::machine`], but mutable.
     pub fn machine_mut(&mut self) -> &mut Machine {
-        self.machine.as_mut().expect("it is on a machine that can lose its power")
+        self.machine.as_mut().expect("put_on_machine() was called")
     }
 
     pub fn client_address(&self) -> String {
@@ -74,7 +74,7 @@ impl Node {
         format!("{}:{ADMIN_PORT}", self.host)
     }
 
-    /// A client with short timeouts, so that a test does not wait for a dead node.
+    /// Connects a client with short timeouts, so that a test does not hang on a dead node.
     pub fn client(&self) -> Client {
         let config = ClientConfig {
             connect_timeout: Duration::from_secs(2),
@@ -88,9 +88,9 @@ impl Node {
         self.child.is_some()
     }
 
-    /// Starts the process; it need not serve yet when this returns.
+    /// Starts the process without waiting for it to serve.
     pub fn start(&mut self, join: &[String]) {
-        assert!(self.child.is_none(), "node {} runs already", self.id);
+        assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = OpenOptions::new().create(true).append(true).open(self.log()).expect("a log file");
         let mut command = match &self.namespace {
             None => Command::new(env!("CARGO_BIN_EXE_walrus")),
@@ -116,7 +116,7 @@ impl Node {
         self.child = Some(command.spawn().expect("walrus starts"));
     }
 
-    /// Returns once the node answers clients.
+    /// Waits until the node responds to `PING`.
     pub fn wait_until_serving(&mut self) {
         let id = self.id;
         eventually(&format!("node {id} serves"), || {
@@ -130,63 +130,63 @@ impl Node {
         });
     }
 
-    /// Fails the test if the process ended by itself.
+    /// Panics if the process has exited unexpectedly.
     pub fn assert_alive(&mut self) {
         let id = self.id;
-        let ended = self.child.as_mut().and_then(|child| child.try_wait().expect("the child is ours"));
-        assert!(ended.is_none(), "node {id} ended by itself: {ended:?}");
+        let ended = self.child.as_mut().and_then(|child| child.try_wait().expect("the child can be waited for"));
+        assert!(ended.is_none(), "node {id} exited unexpectedly: {ended:?}");
     }
 
-    /// SIGKILL, as a crash would end it.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.begin_kill();
         self.wait();
     }
 
-    /// The same without waiting until it has ended.
+    /// Sends SIGKILL without waiting.
     pub fn begin_kill(&self) {
         self.signal(libc::SIGKILL);
     }
 
-    /// SIGTERM, and waits until it has ended, which must be a success.
+    /// Sends SIGTERM and asserts that the process exits successfully.
     pub fn stop(&mut self) {
         self.signal(libc::SIGTERM);
-        let status = self.ends();
+        let status = self.wait_for_exit();
         assert!(status.success(), "node {} stopped with {status}", self.id);
     }
 
-    /// Waits, with patience, until it has ended by itself.
-    pub fn ends(&mut self) -> ExitStatus {
-        let what = format!("node {} ends", self.id);
+    /// Waits for the process to exit. Panics on timeout.
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        let what = format!("node {} exits", self.id);
         let child = self.child.as_mut().expect("it runs");
-        let status = eventually(&what, || child.try_wait().expect("the child is ours"));
+        let status = eventually(&what, || child.try_wait().expect("the child can be waited for"));
         self.child = None;
         status
     }
 
-    /// Asks it to stop, and does not wait.
+    /// Sends SIGTERM without waiting.
     pub fn ask_to_stop(&self) {
         self.signal(libc::SIGTERM);
     }
 
-    /// Waits for the end of the process.
+    /// Waits for the process to exit, without a timeout.
     pub fn wait(&mut self) -> ExitStatus {
-        self.child.take().expect("it runs").wait().expect("the child is ours")
+        self.child.take().expect("it runs").wait().expect("the child can be waited for")
     }
 
-    /// Stops it in its tracks, until [`Node::resume`]: nothing moves any more when this returns.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
     }
 
-    /// Goes on where it was paused.
+    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.signal(libc::SIGCONT);
     }
 
-    /// Removes everything it has stored. The node must not run.
+    /// Deletes the node's data. The node must be stopped.
     pub fn wipe(&mut self) {
-        assert!(self.child.is_none(), "node {} runs", self.id);
+        assert!(self.child.is_none(), "node {} is still running", self.id);
         for entry in std::fs::read_dir(self.data_dir()).expect("a directory") {
             let path = entry.expect("an entry").path();
             let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
@@ -194,7 +194,7 @@ impl Node {
         }
     }
 
-    /// `METRICS`, if the node answers within a second.
+    /// Returns `METRICS`, if the node responds within a second.
     pub fn metrics(&self) -> Option<serde_json::Value> {
         let limit = Duration::from_secs(1);
         let config =
@@ -218,24 +218,23 @@ impl Node {
     /// Returns once `/readyz` responds with 200.
     pub fn wait_ready(&self) {
         let mut last = None;
-        let ready = within_patience(|| {
+        let ready = poll_until_timeout(|| {
             last = self.admin_get("/readyz");
             matches!(last, Some((200, _))).then_some(())
         });
         assert!(ready.is_some(), "node {} never became ready: {last:?}", self.id);
     }
 
-    /// Segments that lack copies, as this node knows.
+    /// Returns the number of under-replicated segments, as this node sees it.
     pub fn under_replicated(&self) -> Option<u64> {
         self.metrics()?["walrus"]["under_replicated"].as_u64()
     }
 
-    /// Process id.
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("it runs").id()
     }
 
-    /// The end of its log, for a test that failed.
+    /// Returns the last lines of the node's log.
     pub fn log_tail(&self) -> String {
         let log = std::fs::read_to_string(self.log()).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
@@ -243,7 +242,6 @@ impl Node {
         format!("--- node {} ({}):\n{tail}\n", self.id, self.log().display())
     }
 
-    /// Where it keeps its data.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
@@ -260,7 +258,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // Both fail only if the process is gone already. SIGKILL ends a paused one, too.
+            // Both calls fail only if the process has already exited. SIGKILL also ends a paused process.
             let _ = child.kill();
             let _ = child.wait();
         }

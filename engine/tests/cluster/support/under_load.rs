@@ -1,81 +1,81 @@
-//! A cluster with one topic under load: how most scenarios begin and end.
+//! A cluster with one topic under load: the common setup and final check of most scenarios.
 
 use super::cluster::Cluster;
 use super::history::History;
 use super::load::Load;
 
-/// Records that show that writes flow.
-const ENOUGH: u64 = 1_000;
+/// Number of acknowledged records that counts as progress.
+const PROGRESS_RECORDS: u64 = 1_000;
 
-/// The cluster, the topic, and the clients that work on it.
+/// A cluster, a topic and the clients that use it.
 pub struct UnderLoad {
     pub cluster: Cluster,
     topic: String,
     load: Load,
-    /// Loads that leave out a node.
+    /// Additional loads that avoid one node.
     others: Vec<Load>,
 }
 
 impl UnderLoad {
-    /// Loads a new topic with these settings, until it has its first records.
+    /// Creates topic `t` with `settings`, starts the load and waits for progress.
     pub fn start(cluster: Cluster, settings: &[&str]) -> Self {
         cluster.register("t", settings);
         Self::start_on(cluster, "t")
     }
 
-    /// The same with a topic that is there.
+    /// Like [`UnderLoad::start`], with an existing topic.
     pub fn start_on(cluster: Cluster, topic: &str) -> Self {
         let load = Load::start(&cluster, topic);
         let under_load = UnderLoad { cluster, topic: topic.to_owned(), load, others: Vec::new() };
-        under_load.flows();
+        under_load.wait_for_progress();
         under_load
     }
 
-    /// Returns once writes have flowed from now on.
-    pub fn flows(&self) {
-        self.load.wait_acked(ENOUGH);
+    /// Waits until further records have been acknowledged.
+    pub fn wait_for_progress(&self) {
+        self.load.wait_acked(PROGRESS_RECORDS);
     }
 
-    /// Returns once writes have flowed at the other nodes. Clients whose requests wait at this node
-    /// show nothing, so there are new ones, which never go there.
-    pub fn flows_without(&mut self, node: u64) {
+    /// Waits until the other nodes acknowledge records. The existing clients may be blocked on `node`, so this starts
+    /// new ones that never contact it.
+    pub fn wait_for_progress_without(&mut self, node: u64) {
         let nodes = self.cluster.addresses().into_iter().filter(|(id, _)| *id != node).collect();
         let load = Load::start_on(nodes, &self.topic);
-        load.wait_acked(ENOUGH);
+        load.wait_acked(PROGRESS_RECORDS);
         self.others.push(load);
     }
 
-    /// The leader of the topic, as the first node that runs says.
+    /// Returns the topic's leader, as the first running node sees it.
     pub fn leader(&self) -> u64 {
         self.cluster.leader(self.cluster.running()[0], &self.topic)
     }
 
-    /// Returns once all nodes are one healthy cluster and writes flow.
-    pub fn recovers(&mut self) {
+    /// Waits until the cluster is healthy and acknowledges records.
+    pub fn wait_for_recovery(&mut self) {
         self.cluster.wait_healthy();
-        self.flows();
+        self.wait_for_progress();
     }
 
-    /// Does this in each turn, and waits until the cluster has recovered from it.
+    /// Injects `fault` for each item of `turns`, and waits for recovery after each.
     pub fn in_turn<T>(&mut self, turns: impl IntoIterator<Item = T>, mut fault: impl FnMut(&mut Self, T)) {
         for turn in turns {
             fault(self, turn);
-            self.recovers();
+            self.wait_for_recovery();
         }
     }
 
-    /// Kills a node, and starts it again once the others go on without it.
-    pub fn loses_for_a_while(&mut self, victim: u64) {
+    /// Kills a node and restarts it once the others have made progress without it.
+    pub fn kill_and_restart(&mut self, victim: u64) {
         self.cluster.node_mut(victim).kill();
-        self.flows();
+        self.wait_for_progress();
         self.cluster.start_node(victim);
     }
 
-    /// Ends the load and judges what it saw. Returns that.
-    pub fn judge(self) -> History {
+    /// Stops the load, then verifies and returns its history.
+    pub fn verify(self) -> History {
         let mut history = self.load.finish();
         self.others.into_iter().for_each(|load| history.merge(load.finish()));
-        self.cluster.judge(&self.topic, history.clone());
+        self.cluster.verify(&self.topic, history.clone());
         history
     }
 }

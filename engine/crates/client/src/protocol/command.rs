@@ -1,4 +1,4 @@
-//! Requests: parsed from, and borrowed from, the body of one frame.
+//! Parsing and encoding of requests. A parsed request borrows from the body of its frame.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -12,129 +12,129 @@ use super::frame::put_frame;
 use super::name::{as_name, leading_partition};
 use super::verb::Verb;
 
-/// One request. Names were checked, numbers parsed, record lists walked through; whether the
-/// topic exists is for others to say. `topic` may also name one partition (`orders/3`), but for `Register` and `Delete`.
+/// A syntactically valid request. Parsing checks names, numbers and record lists, but not whether the topic exists.
+///
+/// Except in `Register` and `Delete`, `topic` may also name a partition, such as `orders/3`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request<'a> {
     /// Creates a topic.
     Register {
-        /// Its name.
+        /// The topic name.
         topic: &'a str,
-        /// What was asked for.
+        /// The requested settings.
         settings: TopicSettings,
     },
     /// Appends one record.
     Put {
-        /// To which topic.
+        /// The topic or partition.
         topic: &'a str,
-        /// The rest of the frame, byte for byte.
+        /// The record: the rest of the frame, verbatim.
         payload: &'a [u8],
     },
-    /// Reads the next record of a cursor.
+    /// Reads the next record and advances a cursor.
     Get {
-        /// From which topic.
+        /// The topic or partition.
         topic: &'a str,
-        /// Whose cursor; `None` is the shared one.
+        /// The consumer group, or `None` for the shared cursor.
         group: Option<&'a str>,
     },
     /// Describes a topic.
     State {
-        /// Which.
+        /// The topic or partition.
         topic: &'a str,
     },
-    /// Describes the node.
+    /// Returns the node's metrics.
     Metrics,
-    /// Appends many records as one batch, all or none.
+    /// Appends records as one atomic batch.
     Append {
-        /// To which topic.
+        /// The topic or partition.
         topic: &'a str,
         /// At least one record.
         records: Records<'a>,
     },
-    /// Reads by offset.
+    /// Reads records by offset.
     Fetch {
-        /// From which topic.
+        /// The topic or partition.
         topic: &'a str,
-        /// First record that is wanted.
+        /// Offset of the first record to read.
         offset: u64,
-        /// At most so many records.
+        /// Maximum number of records.
         max_records: u64,
-        /// At most about so many bytes (one record is always allowed).
+        /// Approximate maximum size in bytes. A single record may exceed it.
         max_bytes: Option<u64>,
-        /// How long to wait for data at the tail; `None` is not at all.
+        /// How long to wait for new records at the end of the partition. `None` does not wait.
         wait_ms: Option<u64>,
     },
-    /// Moves a cursor.
+    /// Sets a group's cursor.
     Seek {
-        /// Of which topic.
+        /// The topic or partition.
         topic: &'a str,
-        /// Whose cursor.
+        /// The consumer group.
         group: &'a str,
-        /// Where to.
+        /// The new position.
         to: SeekTo,
     },
-    /// Lists the groups of a topic.
+    /// Lists the consumer groups of a topic.
     Groups {
-        /// Which topic.
+        /// The topic or partition.
         topic: &'a str,
     },
-    /// Deletes a group: if it is used again, it begins anew.
+    /// Deletes a group's cursor. Using the name again creates a new group.
     DeleteGroup {
-        /// Of which topic.
+        /// The topic or partition.
         topic: &'a str,
-        /// Which.
+        /// The consumer group.
         group: &'a str,
     },
     /// Lists the topics.
     Topics,
-    /// Removes a topic and its data.
+    /// Deletes a topic and its records.
     Delete {
-        /// Which.
+        /// The topic name.
         topic: &'a str,
     },
-    /// Lets a node go for good: it gets no new segments, and is no member any more once others hold
-    /// copies of what it holds.
+    /// Decommissions a node. It gets no new segments, and is removed once its replicas have moved to other nodes.
     Leave {
-        /// Which node.
+        /// The node to remove.
         node_id: u64,
-        /// Its disk is lost: nobody waits for what it alone may hold.
+        /// True if its disk is lost, so that the cluster does not wait for records that only this node holds.
         lost: bool,
     },
-    /// Is anybody there?
+    /// Checks that the broker responds.
     Ping,
 }
 
-/// A request that cannot be understood: `ERR BadRequest` with this text. The connection stays
-/// usable, for the frame itself was sound.
+/// A malformed request, reported as `ERR BadRequest` with this message. The framing is intact, so the connection stays
+/// usable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// No such verb.
+    /// The verb is unknown.
     #[error("{}", unknown_verb(.0))]
     UnknownVerb(String),
     /// Arguments are missing, or there are too many.
     #[error("usage: {}", .0.usage())]
     Usage(Verb),
-    /// Not a name that a topic or group can have.
+    /// A topic or group name is invalid.
     #[error("a {what} name is 1 to 249 of the characters A-Z a-z 0-9 . _ -")]
     BadName {
         /// `topic` or `group`.
         what: &'static str,
     },
-    /// An argument that should be a number.
+    /// An argument is not a valid number.
     #[error("{what} must be a whole number; usage: {}", .verb.usage())]
     BadNumber {
-        /// Which argument.
+        /// The name of the argument.
         what: &'static str,
-        /// Of which verb.
+        /// The verb of the request.
         verb: Verb,
     },
-    /// A setting of `REGISTER`.
+    /// A setting of `REGISTER` is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
-    /// The record list of `APPEND`.
+    /// The record list of `APPEND` is malformed.
     #[error("APPEND: {0}")]
     Records(#[from] BadRecords),
-    /// `APPEND` without any record.
+    /// An `APPEND` has no records.
     #[error("APPEND: the list holds no record")]
     NoRecords,
 }
@@ -142,7 +142,7 @@ pub enum RequestError {
 impl<'a> Request<'a> {
     /// Parses the body of a frame.
     ///
-    /// `PUT` comes first and costs a few nanoseconds: brokers do this millions of times a second.
+    /// `PUT` is matched first and takes a few nanoseconds, because a broker parses millions per second.
     #[inline]
     pub fn parse(body: &'a [u8]) -> Result<Self, RequestError> {
         match body {
@@ -152,7 +152,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Its verb.
+    /// Returns the request's verb.
     pub fn verb(&self) -> Verb {
         match self {
             Request::Register { .. } => Verb::Register,
@@ -172,7 +172,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Writes the request as one frame. Names are taken as they are; the other side checks them.
+    /// Writes the request as one frame. Does not validate names.
     pub fn encode(&self, out: &mut impl BufMut) {
         match *self {
             Request::Put { topic, payload } => put_put(out, topic, payload),
@@ -186,7 +186,7 @@ impl<'a> Request<'a> {
 }
 
 impl fmt::Display for Request<'_> {
-    /// The text of the request; payloads and records are left out, for they are never logged.
+    /// Formats the request without its payload or records, which must never be logged.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.verb().name())?;
         match *self {
@@ -217,10 +217,10 @@ impl fmt::Display for Request<'_> {
     }
 }
 
-/// Stands before a time, in milliseconds since 1970, where an offset may stand.
+/// Prefix of a `SEEK` target that is a time in milliseconds since the Unix epoch.
 const TIME: &str = "time=";
 
-/// What `FETCH` returns at most, about, when the request does not say: 1 MiB.
+/// The `max_bytes` of a `FETCH` that does not specify one: 1 MiB.
 pub const DEFAULT_FETCH_BYTES: u64 = 1 << 20;
 
 /// Writes the frame of a `PUT`.
@@ -233,21 +233,20 @@ pub fn put_put(out: &mut impl BufMut, topic: &str, payload: &[u8]) {
     out.put_slice(payload);
 }
 
-/// The payload of a frame that is a `PUT` to exactly this topic, found by one comparison: a
-/// broker that remembers the topic of the frame before needs neither to check the name again nor
-/// to look it up.
+/// Returns the payload if `body` is a `PUT` to exactly this topic. This fast path lets a broker that remembers the
+/// previous request's topic skip validating and looking up the name.
 #[inline]
 pub fn put_payload<'a>(body: &'a [u8], topic: &str) -> Option<&'a [u8]> {
     body.strip_prefix(b"PUT ")?.strip_prefix(topic.as_bytes())?.strip_prefix(b" ")
 }
 
-/// Length of the body of a `PUT`.
+/// Returns the body length of a `PUT`.
 #[inline]
 pub fn put_put_bytes(topic: &str, payload_bytes: usize) -> usize {
     b"PUT ".len() + topic.len() + 1 + payload_bytes
 }
 
-/// Writes prefix and first line of an `APPEND`; the caller writes `records_bytes` of records.
+/// Writes the length prefix and first line of an `APPEND`. The caller must then write `records_bytes` bytes of records.
 #[inline]
 pub fn put_append_head(out: &mut impl BufMut, topic: &str, records_bytes: usize) {
     put_prefix(out, b"APPEND ".len() + topic.len() + 1 + records_bytes);
@@ -256,8 +255,7 @@ pub fn put_append_head(out: &mut impl BufMut, topic: &str, records_bytes: usize)
     out.put_u8(b'\n');
 }
 
-/// Cuts `<topic><separator><rest>`; the separator may not stand in a name, so the end of the
-/// name is where it must be.
+/// Splits `<topic><separator><rest>`. The separator is not valid in a name, so it must directly follow the name.
 #[inline]
 fn split_topic(bytes: &[u8], separator: u8, verb: Verb) -> Result<(&str, &[u8]), RequestError> {
     match leading_partition(bytes) {
@@ -283,7 +281,7 @@ fn parse_append(rest: &[u8]) -> Result<Request<'_>, RequestError> {
     Ok(Request::Append { topic, records })
 }
 
-/// Everything but `PUT` and `APPEND`: short, rare, and text.
+/// Parses the verbs other than `PUT` and `APPEND`, which are short, infrequent and plain text.
 fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
     let word_bytes = body.iter().position(|&byte| byte == b' ').unwrap_or(body.len());
     let word = std::str::from_utf8(&body[..word_bytes]).unwrap_or("");
@@ -308,14 +306,14 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         Verb::Metrics => Request::Metrics,
         Verb::Topics => Request::Topics,
         Verb::Ping => Request::Ping,
-        // Both need a space behind them, and then never come here.
+        // With arguments, these verbs are handled by `Request::parse` and never get here.
         Verb::Put | Verb::Append => return Err(RequestError::Usage(verb)),
     };
     args.end()?;
     Ok(request)
 }
 
-/// The arguments that are still to be read.
+/// A cursor over the remaining arguments.
 struct Args<'a> {
     verb: Verb,
     rest: Option<&'a [u8]>,
@@ -333,7 +331,7 @@ impl<'a> Args<'a> {
         self.next().ok_or(RequestError::Usage(self.verb))
     }
 
-    /// Does this word stand there? Nothing else may.
+    /// Returns true if the next argument is `word` and false if there is none. Any other argument is an error.
     fn optional_word(&mut self, word: &str) -> Result<bool, RequestError> {
         match self.next() {
             None => Ok(false),
@@ -346,7 +344,7 @@ impl<'a> Args<'a> {
         as_name(self.required()?).ok_or(RequestError::BadName { what })
     }
 
-    /// A topic, or one of its partitions.
+    /// Parses the name of a topic or of one of its partitions.
     fn partition(&mut self) -> Result<&'a str, RequestError> {
         let name = leading_partition(self.required()?).filter(|(_, rest)| rest.is_empty());
         name.map(|(name, _)| name).ok_or(RequestError::BadName { what: "topic" })
@@ -394,7 +392,7 @@ impl<'a> Args<'a> {
     }
 }
 
-/// Names the likely cause when a person typed the request.
+/// Builds the message for an unknown verb, with a hint for requests typed by hand.
 fn unknown_verb(word: &str) -> String {
     let upper = word.to_ascii_uppercase();
     if Verb::from_name(&upper).is_some() {

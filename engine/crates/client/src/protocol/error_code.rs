@@ -1,15 +1,15 @@
-//! The stable codes of `ERR` replies. The table in `docs/protocol.md` is printed from here.
+//! The stable codes of `ERR` replies. The table in `docs/protocol.md` is generated from this file.
 
 use std::fmt;
 use std::fmt::Write as _;
 use std::str::FromStr;
 
-/// Whether the same request may be sent again.
+/// Whether a failed request can be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Retry {
     /// Nothing was stored; the same request may succeed later.
     Safe,
-    /// The request may have been carried out; sending it again may store its records twice.
+    /// The request may have been executed, so a retry may store its records twice.
     MayRepeat,
     /// The same request will fail again until something else changes.
     Useless,
@@ -25,30 +25,30 @@ impl fmt::Display for Retry {
     }
 }
 
-/// Why a request failed. Names are stable: clients may act on them.
+/// Why a request failed. The names are stable, so clients can rely on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorCode {
-    /// The request cannot be understood.
+    /// The request is malformed.
     BadRequest,
-    /// The frame's length is above the limit.
+    /// The frame exceeds the size limit.
     FrameTooLarge,
-    /// No topic of this name.
+    /// The topic does not exist.
     UnknownTopic,
-    /// The topic exists with other settings.
+    /// The topic exists with different settings.
     TopicExists,
-    /// The offset lies below what is retained, or past the tail.
+    /// The offset is below the log start offset or beyond the high watermark.
     OffsetOutOfRange,
-    /// No quorum or no leader now.
+    /// There is currently no quorum or no leader.
     NotReady,
-    /// No answer in time.
+    /// The request timed out, and its outcome is unknown.
     Timeout,
     /// No space left on the device.
     DiskFull,
-    /// Stored bytes are damaged.
+    /// The stored data is corrupt.
     Corrupt,
-    /// Too much is being asked at once.
+    /// A memory or connection limit was reached.
     Overloaded,
-    /// A fault of the broker.
+    /// An internal error in the broker.
     Internal,
 }
 
@@ -68,17 +68,17 @@ impl ErrorCode {
         ErrorCode::Internal,
     ];
 
-    /// The code as it stands in a reply.
+    /// Returns the code as it appears in a reply.
     pub fn name(self) -> &'static str {
         self.describe().0
     }
 
-    /// What it tells the client, in one sentence.
+    /// Returns the description used in the documentation.
     pub fn meaning(self) -> &'static str {
         self.describe().2
     }
 
-    /// May the same request be sent again?
+    /// Returns whether the request can be retried.
     pub fn retry(self) -> Retry {
         self.describe().1
     }
@@ -93,46 +93,44 @@ impl ErrorCode {
             ErrorCode::FrameTooLarge => (
                 "FrameTooLarge",
                 Retry::Useless,
-                "The frame is above `--max-frame-bytes`. Nothing was stored; the connection is closed.",
+                "The frame exceeds `--max-frame-bytes`. Nothing was stored; the connection is closed.",
             ),
             ErrorCode::UnknownTopic => ("UnknownTopic", Retry::Useless, "There is no such topic. `REGISTER` it first."),
             ErrorCode::TopicExists => (
                 "TopicExists",
                 Retry::Useless,
-                "`REGISTER` named other settings than the existing topic has. Nothing was changed.",
+                "The topic already exists with different settings. Nothing was changed.",
             ),
             ErrorCode::OffsetOutOfRange => (
                 "OffsetOutOfRange",
                 Retry::Useless,
-                "The offset is not there. The text's first word is the first offset that is kept; go on from there.",
+                "The offset is outside the log. The message begins with the first retained offset; resume from there.",
             ),
             ErrorCode::NotReady => {
-                ("NotReady", Retry::Safe, "There is no quorum or no leader now. Nothing was stored.")
+                ("NotReady", Retry::Safe, "There is currently no quorum or no leader. Nothing was stored.")
             }
-            ErrorCode::Timeout => (
-                "Timeout",
-                Retry::MayRepeat,
-                "No answer in time. The records *may* have been stored; the client decides.",
-            ),
+            ErrorCode::Timeout => {
+                ("Timeout", Retry::MayRepeat, "The request timed out. The records *may* have been stored.")
+            }
             ErrorCode::DiskFull => (
                 "DiskFull",
                 Retry::Safe,
-                "The disk is full, or a quota is used up. Nothing was stored; reads go on, and writing resumes when there is space.",
+                "The disk or a quota is full. Nothing was stored. Reads continue; writes resume when there is space.",
             ),
             ErrorCode::Corrupt => (
                 "Corrupt",
                 Retry::Useless,
-                "Stored records in this range are damaged and no whole copy is at hand. Nothing is skipped silently.",
+                "The records are corrupt and no intact replica is available. They are never skipped silently.",
             ),
             ErrorCode::Overloaded => (
                 "Overloaded",
                 Retry::Safe,
-                "A limit on memory or connections is reached. Nothing was stored; wait, then try again.",
+                "A memory or connection limit was reached. Nothing was stored; retry later.",
             ),
             ErrorCode::Internal => (
                 "Internal",
                 Retry::MayRepeat,
-                "A fault of the broker; its log says more. A write *may* have been stored.",
+                "An internal error; see the broker's log. A write *may* have been stored.",
             ),
         }
     }
@@ -152,7 +150,7 @@ impl FromStr for ErrorCode {
     }
 }
 
-/// The table of `docs/protocol.md`, in Markdown.
+/// Renders the error table of `docs/protocol.md` in Markdown.
 pub fn markdown_table() -> String {
     let mut table = String::from("| code | same request again | meaning |\n|---|---|---|\n");
     for code in ErrorCode::ALL {

@@ -1,4 +1,4 @@
-//! Frames: `[u32 little-endian: body length][body]`, both ways.
+//! Framing. Requests and replies are both `[u32 little-endian: body length][body]`.
 //!
 //! ```text
 //!   read buffer   │ len │ body ....... │ len │ body ... │ len │ bo
@@ -9,11 +9,11 @@
 use bytes::BufMut;
 pub use walrus_common::records::{PREFIX_BYTES, put_prefix};
 
-/// Largest body that a server takes unless it is told otherwise (`--max-frame-bytes`): 8 MiB.
+/// Default maximum size of a request body (`--max-frame-bytes`): 8 MiB.
 pub const DEFAULT_MAX_FRAME_BYTES: usize = 8 << 20;
 
-/// A length that no frame may have. What follows it in the stream cannot be trusted: answer
-/// with one `ERR` and close the connection.
+/// An invalid frame length. The rest of the stream cannot be parsed, so the server replies with one `ERR` and closes
+/// the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is 0.
@@ -26,14 +26,14 @@ pub enum FrameError {
     TooLarge {
         /// Length that the prefix announced.
         body_bytes: usize,
-        /// The limit.
+        /// The maximum body length.
         max_bytes: usize,
     },
 }
 
-/// Length of the first frame's body, or `None` if its prefix is not complete yet.
+/// Returns the body length of the first frame, or `None` if its length prefix is incomplete.
 ///
-/// This looks at the prefix only, so a bad length is found before memory is reserved for a body.
+/// Only the prefix is inspected, so an invalid length is detected before memory is allocated for the body.
 #[inline]
 pub fn body_bytes(buffer: &[u8], max_frame_bytes: usize) -> Result<Option<usize>, FrameError> {
     let Some(prefix) = buffer.first_chunk::<PREFIX_BYTES>() else {
@@ -48,10 +48,10 @@ pub fn body_bytes(buffer: &[u8], max_frame_bytes: usize) -> Result<Option<usize>
     }
 }
 
-/// Walks over the complete frames at the front of a read buffer, without copying.
+/// Iterates over the complete frames at the front of a read buffer, without copying.
 ///
-/// Ends at the first incomplete frame, or after the first error. Afterwards [`Frames::consumed`]
-/// says what may be dropped from the buffer, and [`Frames::missing`] how much to read at least.
+/// Iteration ends at the first incomplete frame or after the first error. [`Frames::consumed`] then gives the bytes to
+/// drop from the buffer, and [`Frames::missing`] the minimum to read next.
 #[derive(Debug)]
 pub struct Frames<'a> {
     buffer: &'a [u8],
@@ -67,14 +67,14 @@ impl<'a> Frames<'a> {
         Frames { buffer, consumed: 0, max_frame_bytes, failed: false }
     }
 
-    /// Bytes of the frames that were yielded so far, prefixes included.
+    /// Returns the total size of the frames yielded so far, including their prefixes.
     #[inline]
     pub fn consumed(&self) -> usize {
         self.consumed
     }
 
-    /// Bytes that must be read before the next frame, or at least its prefix, is complete.
-    /// 0 when the next frame is complete or has a bad length.
+    /// Returns the number of bytes needed to complete the next frame, or its prefix if that is incomplete. Returns 0 if
+    /// the frame is complete or has an invalid length.
     pub fn missing(&self) -> usize {
         let rest = &self.buffer[self.consumed..];
         match body_bytes(rest, self.max_frame_bytes) {

@@ -1,14 +1,13 @@
-//! The client protocol: length-prefixed frames that hold one line-like request or reply.
+//! The text protocol: length-prefixed frames that each hold one request or reply.
 //!
 //! ```text
-//! bytes ──▶ frame (check the length, then cut) ──▶ request (verb, arguments, payload)
+//! bytes ──▶ frame (length checked, then split) ──▶ request (verb, arguments, payload)
 //!                                                        │
 //! bytes ◀── frame ◀── reply (OK, EMPTY, ERR, JSON) ◀─────┘
 //! ```
 //!
-//! Nothing in here does I/O, and nothing on the path of a record allocates: requests and replies
-//! borrow from the buffer that the socket was read into. The reader's version of this is
-//! `docs/protocol.md`; the two are kept in step by tests.
+//! This module does no I/O and does not allocate per record: requests and replies borrow from the socket's read buffer.
+//! `docs/protocol.md` specifies the protocol, and a test checks its table of error codes against the code.
 
 pub mod command;
 pub mod error_code;

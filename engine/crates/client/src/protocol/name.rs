@@ -1,13 +1,13 @@
-//! Names of topics and of reader groups: `[A-Za-z0-9._-]{1,249}`. Partitions have the name of their topic with a number
-//! behind it: `orders/3`.
+//! Validation of topic and group names, which match `[A-Za-z0-9._-]{1,249}`. A partition is named by its topic and
+//! number: `orders/3`.
 
-/// Longest name, in bytes.
+/// Maximum length of a name in bytes.
 pub const MAX_NAME_BYTES: usize = 249;
 
-/// Digits of a partition's number.
+/// Maximum number of digits in a partition number.
 const PARTITION_DIGITS_MAX: usize = 5;
 
-/// One entry a byte value: may it stand in a name? A table, because every `PUT` asks.
+/// Which bytes are valid in a name. A lookup table, because every `PUT` is checked.
 static NAME_BYTE: [bool; 256] = name_bytes();
 
 const fn name_bytes() -> [bool; 256] {
@@ -21,24 +21,23 @@ const fn name_bytes() -> [bool; 256] {
     table
 }
 
-/// Is this a name that a topic or a group can have?
+/// Returns true if `name` is a valid topic or group name.
 #[inline]
 pub fn valid_name(name: &[u8]) -> bool {
     name_end(name) == name.len() && (1..=MAX_NAME_BYTES).contains(&name.len())
 }
 
-/// Is this a topic, or one of its partitions?
+/// Returns true if `name` is a valid topic or partition name.
 pub fn valid_partition(name: &[u8]) -> bool {
     leading_partition(name).is_some_and(|(_, rest)| rest.is_empty())
 }
 
-/// The name as text, if it is a valid one.
+/// Returns the name as a string if it is valid.
 pub(super) fn as_name(name: &[u8]) -> Option<&str> {
     if valid_name(name) { std::str::from_utf8(name).ok() } else { None }
 }
 
-/// The name of a topic, or of one of its partitions, at the front of `bytes`, which ends at the first byte that may not
-/// stand in one, and what follows it. One scan, because every `PUT` asks.
+/// Splits `bytes` into a leading topic or partition name and the rest. Scans only once, because every `PUT` is checked.
 #[inline]
 pub(super) fn leading_partition(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let mut end = name_end(bytes);
@@ -52,14 +51,14 @@ pub(super) fn leading_partition(bytes: &[u8]) -> Option<(&str, &[u8])> {
     std::str::from_utf8(name).ok().map(|name| (name, rest))
 }
 
-/// Where the number of a partition ends.
+/// Returns the length of the leading partition number, if it is valid.
 #[cold]
 fn partition_end(bytes: &[u8]) -> Option<usize> {
     let digits = bytes.iter().take_while(|byte| byte.is_ascii_digit()).count();
     (1..=PARTITION_DIGITS_MAX).contains(&digits).then_some(digits)
 }
 
-/// Where the run of bytes that may stand in a name ends.
+/// Returns the number of leading bytes that are valid in a name.
 #[inline]
 fn name_end(bytes: &[u8]) -> usize {
     bytes.iter().position(|&byte| !NAME_BYTE[usize::from(byte)]).unwrap_or(bytes.len())

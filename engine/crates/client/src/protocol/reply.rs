@@ -7,39 +7,39 @@ use walrus_common::topic_settings::digits;
 use super::error_code::ErrorCode;
 use super::frame::put_frame;
 
-/// The whole frame of a plain `OK`.
+/// The complete frame of a plain `OK`.
 const OK_FRAME: [u8; 6] = *b"\x02\0\0\0OK";
 
 /// A reply, borrowed from its frame's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply<'a> {
-    /// Done, with nothing more to say.
+    /// Success without a payload.
     Ok,
-    /// Done, and this came back (the rest of the frame, byte for byte).
+    /// Success with a payload: the rest of the frame, verbatim.
     Payload(&'a [u8]),
     /// `GET` found no record.
     Empty,
     /// The request failed.
     Err {
-        /// Which of the stable codes.
+        /// The stable error code.
         code: ErrorCode,
-        /// A text for people.
+        /// A human-readable message.
         text: &'a str,
     },
     /// JSON (`STATE`, `METRICS`, `TOPICS`).
     Json(&'a [u8]),
 }
 
-/// A reply that is none of the known forms.
+/// A malformed reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReplyError {
-    /// The body starts with no known word.
+    /// The body does not start with a known keyword.
     #[error("the reply is neither OK, EMPTY, ERR nor JSON")]
     Unknown,
-    /// The offsets or counts in an `OK` are missing.
-    #[error("the reply to {0} lacks its numbers")]
+    /// The offset or count in an `OK` is missing or wrong.
+    #[error("the reply to {0} has an invalid offset or count")]
     Numbers(&'static str),
-    /// The record list of a `FETCH` is damaged.
+    /// The record list of a `FETCH` reply is malformed.
     #[error(transparent)]
     Records(#[from] BadRecords),
 }
@@ -70,7 +70,7 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// An unknown code (of a newer broker) is kept whole in the text.
+/// Parses an `ERR` reply. An unknown code, as from a newer broker, maps to `Internal` and stays in the text.
 fn parse_err(text: &[u8]) -> Reply<'_> {
     let text = std::str::from_utf8(text).unwrap_or("(the text is not UTF-8)");
     let (name, rest) = text.split_once(' ').unwrap_or((text, ""));
@@ -92,7 +92,7 @@ pub fn put_payload(out: &mut impl BufMut, payload: &[u8]) {
     out.put_slice(payload);
 }
 
-/// Writes what comes before so many bytes of payload in `OK <payload>`.
+/// Writes the start of `OK <payload>`. The caller must then write `payload_bytes` bytes.
 pub fn put_payload_head(out: &mut impl BufMut, payload_bytes: usize) {
     put_prefix(out, 3 + payload_bytes);
     out.put_slice(b"OK ");
@@ -127,8 +127,8 @@ pub fn put_appended(out: &mut impl BufMut, first_offset: u64, count: u64) {
     out.put_slice(count.as_bytes());
 }
 
-/// Writes the head of the reply to `FETCH`, `OK <next offset> <count>\n`. The caller writes
-/// `records_bytes` bytes of records behind it, as they lie in the store.
+/// Writes the start of the reply to `FETCH`, `OK <next offset> <count>\n`. The caller must then write `records_bytes`
+/// bytes of records, in the same encoding as the store's.
 pub fn put_fetched_head(out: &mut impl BufMut, next_offset: u64, count: u64, records_bytes: usize) {
     let (next_offset, count) = (Decimal::new(next_offset), Decimal::new(count));
     put_prefix(out, 5 + next_offset.as_bytes().len() + count.as_bytes().len() + records_bytes);
@@ -139,12 +139,12 @@ pub fn put_fetched_head(out: &mut impl BufMut, next_offset: u64, count: u64, rec
     out.put_slice(b"\n");
 }
 
-/// What `APPEND` answered.
+/// The reply to `APPEND`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
     /// Offset of the first record.
     pub first_offset: u64,
-    /// How many records were stored.
+    /// Number of records stored.
     pub count: u64,
 }
 
@@ -156,17 +156,17 @@ impl Appended {
     }
 }
 
-/// What `FETCH` answered.
+/// The reply to `FETCH`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fetched<'a> {
-    /// Offset to ask for next.
+    /// The offset to fetch next.
     pub next_offset: u64,
-    /// The records.
+    /// The fetched records.
     pub records: Records<'a>,
 }
 
 impl<'a> Fetched<'a> {
-    /// Offset of the first record, or of the next one to come if there is none.
+    /// Returns the offset of the first record, or `next_offset` if there are none.
     pub fn first_offset(&self) -> u64 {
         self.next_offset.saturating_sub(self.records.len())
     }
@@ -186,7 +186,7 @@ fn two_numbers(text: &[u8]) -> Option<(u64, u64)> {
     Some((digits(first)?, digits(second)?))
 }
 
-/// A number as text, without an allocation.
+/// A number formatted in decimal without allocating.
 struct Decimal {
     digits: [u8; 20],
     start: usize,

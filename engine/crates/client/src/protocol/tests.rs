@@ -1,4 +1,4 @@
-//! Round trips, hostile bytes, and the texts that people see.
+//! Tests of round trips, malformed input and error messages.
 
 use proptest::prelude::*;
 use walrus_common::records::{PREFIX_BYTES, put_record};
@@ -40,10 +40,10 @@ fn settings() -> impl Strategy<Value = TopicSettings> {
     )
 }
 
-/// The one frame in `bytes`.
+/// Returns the body of the only frame in `bytes`.
 fn only_frame(bytes: &[u8]) -> &[u8] {
     let mut frames = Frames::new(bytes, MAX);
-    let body = frames.next().expect("a frame").expect("a sound one");
+    let body = frames.next().expect("a frame").expect("a valid length");
     assert_eq!(frames.consumed(), bytes.len());
     body
 }
@@ -56,7 +56,7 @@ fn round_trip(request: Request<'_>) {
 
 proptest! {
     #[test]
-    fn requests_come_back_as_they_went(
+    fn requests_round_trip(
         topic in name(), group in name(), bytes in any_bytes(), settings in settings(),
         (a, b, c, d) in any::<(u64, u64, u64, u64)>(),
         list in prop::collection::vec(any_bytes(), 1..20),
@@ -89,7 +89,7 @@ proptest! {
     }
 
     #[test]
-    fn replies_come_back_as_they_went(bytes in any_bytes(), text in "[^ ].{0,50}", code in prop::sample::select(&ErrorCode::ALL)) {
+    fn replies_round_trip(bytes in any_bytes(), text in "[^ ].{0,50}", code in prop::sample::select(&ErrorCode::ALL)) {
         for reply in [Reply::Ok, Reply::Payload(&bytes), Reply::Empty, Reply::Err { code, text: &text }, Reply::Json(b"{}")] {
             let mut wire = Vec::new();
             reply.encode(&mut wire);
@@ -111,14 +111,14 @@ proptest! {
     }
 
     #[test]
-    fn near_requests_never_panic(verb in prop::sample::select(&Verb::ALL), rest in any_bytes()) {
+    fn known_verbs_with_arbitrary_arguments_never_panic(verb in prop::sample::select(&Verb::ALL), rest in any_bytes()) {
         let body = [verb.name().as_bytes(), b" ", &rest].concat();
         let _ = Request::parse(&body);
     }
 
-    /// Cut anywhere, a stream of frames yields exactly those that are whole, and says what lacks.
+    /// A stream truncated at any point yields exactly its complete frames and reports the missing bytes.
     #[test]
-    fn a_cut_stream_yields_its_whole_frames(bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..40), 1..8), cut in any::<prop::sample::Index>()) {
+    fn a_truncated_stream_yields_its_complete_frames(bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..40), 1..8), cut in any::<prop::sample::Index>()) {
         let mut wire = Vec::new();
         let mut ends = Vec::new();
         for body in &bodies {
@@ -128,7 +128,7 @@ proptest! {
         let cut = cut.index(wire.len() + 1);
         let whole = ends.iter().filter(|&&end| end <= cut).count();
         let mut frames = Frames::new(&wire[..cut], MAX);
-        let got: Vec<&[u8]> = frames.by_ref().map(|body| body.expect("sound lengths")).collect();
+        let got: Vec<&[u8]> = frames.by_ref().map(|body| body.expect("valid lengths")).collect();
         prop_assert!(got.iter().copied().eq(bodies[..whole].iter().map(Vec::as_slice)));
         prop_assert_eq!(frames.consumed(), if whole == 0 { 0 } else { ends[whole - 1] });
         let partial = cut - frames.consumed();
@@ -138,7 +138,7 @@ proptest! {
     }
 
     #[test]
-    fn numbered_replies_come_back(first in any::<u64>(), count in any::<u64>(), list in prop::collection::vec(any_bytes(), 0..9)) {
+    fn append_and_fetch_replies_round_trip(first in any::<u64>(), count in any::<u64>(), list in prop::collection::vec(any_bytes(), 0..9)) {
         let mut wire = Vec::new();
         put_appended(&mut wire, first, count);
         let Ok(Reply::Payload(payload)) = Reply::parse(only_frame(&wire)) else { panic!("a payload") };
@@ -152,14 +152,14 @@ proptest! {
         put_fetched_head(&mut wire, first, list.len() as u64, records.len());
         wire.extend_from_slice(&records);
         let Ok(Reply::Payload(payload)) = Reply::parse(only_frame(&wire)) else { panic!("a payload") };
-        let fetched = Fetched::parse(payload).expect("a sound reply");
+        let fetched = Fetched::parse(payload).expect("a valid reply");
         prop_assert_eq!(fetched.next_offset, first);
         prop_assert!(fetched.records.iter().eq(list.iter().map(Vec::as_slice)));
     }
 }
 
 #[test]
-fn requests_without_arguments_come_back() {
+fn requests_without_a_topic_round_trip() {
     round_trip(Request::Metrics);
     round_trip(Request::Topics);
     round_trip(Request::Leave { node_id: 3, lost: false });
@@ -219,7 +219,7 @@ fn bad_requests_say_what_is_wrong() {
     );
     assert!(text(b"GET a\xff").starts_with("a topic name is"));
     assert!(text(b"REGISTER t color=red").starts_with("there is no setting `color`"));
-    assert_eq!(text(b"REGISTER t tier=fast"), "tier: tier is `page-cache` or `synced`, not `fast`");
+    assert_eq!(text(b"REGISTER t durability=fast"), "durability: expected `page-cache` or `synced`, not `fast`");
     assert_eq!(text(b"REGISTER t replicas=0"), "replicas: `0` is not a whole number above 0");
     assert_eq!(text(b"REGISTER t replicas=1 replicas=1"), "`replicas` is set twice");
     assert_eq!(text(b"APPEND t\n\x05\0\0\0abc"), "APPEND: record 0 of the list is cut short");
@@ -240,7 +240,7 @@ fn a_fetch_reply_must_hold_as_many_records_as_it_says() {
     assert!(Fetched::parse(b"7 0\n").is_ok());
 }
 
-/// `UPDATE_DOCS=1 cargo test -p walrus-engine error_table` writes the table anew.
+/// `UPDATE_DOCS=1 cargo test -p walrus-client error_table` regenerates the table.
 #[test]
 fn the_error_table_of_the_docs_is_the_enum() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/protocol.md");
@@ -252,7 +252,7 @@ fn the_error_table_of_the_docs_is_the_enum() {
         let updated = [&docs[..start], &table, &docs[end..]].concat();
         std::fs::write(path, updated).expect("docs/protocol.md is written");
     } else {
-        assert_eq!(&docs[start..end], table, "run UPDATE_DOCS=1 cargo test -p walrus-engine error_table");
+        assert_eq!(&docs[start..end], table, "run UPDATE_DOCS=1 cargo test -p walrus-client error_table");
     }
 }
 

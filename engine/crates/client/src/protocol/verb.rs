@@ -1,24 +1,24 @@
-//! The verbs of the protocol, each with the line that explains it. Error texts of the broker and
-//! the help of the command line client are made from this table.
+//! The verbs of the protocol, with their usage and help texts. The broker's error messages and the shell's help are
+//! built from this table.
 
-/// What a request asks for.
+/// The type of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Verb {
     /// Creates a topic.
     Register,
     /// Appends one record.
     Put,
-    /// Reads the next record of a cursor.
+    /// Reads the next record and advances a cursor.
     Get,
     /// Describes a topic.
     State,
-    /// Describes the node.
+    /// Returns the node's metrics.
     Metrics,
-    /// Appends many records as one batch.
+    /// Appends records as one atomic batch.
     Append,
-    /// Reads by offset.
+    /// Reads records by offset.
     Fetch,
-    /// Moves a cursor.
+    /// Sets a group's cursor.
     Seek,
     /// Lists the groups of a topic.
     Groups,
@@ -26,11 +26,11 @@ pub enum Verb {
     DeleteGroup,
     /// Lists the topics.
     Topics,
-    /// Removes a topic.
+    /// Deletes a topic.
     Delete,
-    /// Lets a node go.
+    /// Decommissions a node.
     Leave,
-    /// Is anybody there?
+    /// Checks that the broker responds.
     Ping,
 }
 
@@ -53,17 +53,17 @@ impl Verb {
         Verb::Ping,
     ];
 
-    /// The verb as it stands in a request.
+    /// Returns the verb as it appears in a request.
     pub fn name(self) -> &'static str {
         self.describe().0
     }
 
-    /// Verb and arguments.
+    /// Returns the syntax of the verb and its arguments.
     pub fn usage(self) -> &'static str {
         self.describe().1
     }
 
-    /// What it does, in one line.
+    /// Returns a one-line description.
     pub fn help(self) -> &'static str {
         self.describe().2
     }
@@ -75,26 +75,26 @@ impl Verb {
 
     fn describe(self) -> (&'static str, &'static str, &'static str) {
         match self {
-            Verb::Register => ("REGISTER", "REGISTER <topic> [key=value …]", "create a topic; the same again is fine"),
+            Verb::Register => ("REGISTER", "REGISTER <topic> [key=value …]", "create a topic if it does not exist"),
             Verb::Put => ("PUT", "PUT <topic> <payload>", "append one record"),
-            Verb::Get => ("GET", "GET <topic> [group]", "read the next record and move the cursor"),
+            Verb::Get => ("GET", "GET <topic> [group]", "read the next record and advance the cursor"),
             Verb::State => ("STATE", "STATE <topic>", "show a topic's segments, leaders and settings"),
             Verb::Metrics => ("METRICS", "METRICS", "show the node's metrics"),
-            Verb::Append => ("APPEND", "APPEND <topic>\\n<records>", "append many records as one batch, all or none"),
+            Verb::Append => ("APPEND", "APPEND <topic>\\n<records>", "append records as one atomic batch"),
             Verb::Fetch => (
                 "FETCH",
                 "FETCH <topic> <offset> <max records> [max bytes [wait ms]]",
-                "read by offset, moving no cursor",
+                "read by offset, without moving a cursor",
             ),
-            Verb::Seek => ("SEEK", "SEEK <topic> <group> <offset|first|last|time=ms>", "move a group"),
-            Verb::Groups => ("GROUPS", "GROUPS <topic>", "list the groups that read a topic, with their lag"),
+            Verb::Seek => ("SEEK", "SEEK <topic> <group> <offset|first|last|time=ms>", "set a group's offset"),
+            Verb::Groups => ("GROUPS", "GROUPS <topic>", "list a topic's consumer groups with their lag"),
             Verb::DeleteGroup => {
-                ("DELETE-GROUP", "DELETE-GROUP <topic> <group>", "forget a group; if it reads again, it begins anew")
+                ("DELETE-GROUP", "DELETE-GROUP <topic> <group>", "delete a consumer group and its offset")
             }
             Verb::Topics => ("TOPICS", "TOPICS", "list the topics"),
-            Verb::Delete => ("DELETE", "DELETE <topic>", "remove a topic and its data"),
-            Verb::Leave => ("LEAVE", "LEAVE <node id> [lost]", "let a node go for good, once others hold its copies"),
-            Verb::Ping => ("PING", "PING", "check that the broker answers"),
+            Verb::Delete => ("DELETE", "DELETE <topic>", "delete a topic and its records"),
+            Verb::Leave => ("LEAVE", "LEAVE <node id> [lost]", "move a node's replicas, then remove the node"),
+            Verb::Ping => ("PING", "PING", "check that the broker responds"),
         }
     }
 }

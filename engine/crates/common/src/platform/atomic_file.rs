@@ -1,32 +1,32 @@
-//! Files that are replaced as a whole, also on a full disk.
+//! Atomic file replacement that also works on a full disk.
 //!
-//! A new version needs space and a name before the old one can go. On a full disk there is neither, and
-//! a broker that could not write down that it has started could not free anything. So such a file has a
-//! *spare* beside it, with space that was taken in time:
+//! The usual write-and-rename needs free space and a free inode. A full disk has neither, and a broker that cannot
+//! record its startup can never free any space. Each file therefore has a preallocated *spare* next to it:
 //!
 //! ```text
-//! store.json         the version that counts        ┐ exchange their names once
-//! store.spare        overwritten in place, flushed  ┘ the new version is on the device
+//! store.json         the current version             ┐ the names are exchanged once
+//! store.spare        overwritten in place, fsynced   ┘ the new version is durable
 //! ```
-//! A crash leaves the old version or the new one, never a mixture. A spare never gets shorter, so what lies
-//! behind the new content is old: the content has to say where it ends.
+//! A crash leaves either the old or the new version. The spare is never truncated, so stale bytes may follow the new
+//! contents, and the contents must mark their own end.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The least that a spare has: one block.
+/// Minimum size of a text file's spare: one block.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Puts `content` in the place of the file at `path`, durably. Takes space, if there is some, for a next
-/// version of `room` bytes.
-pub fn replace(path: &Path, content: &[u8], room: u64) -> io::Result<()> {
+/// Atomically and durably replaces the file at `path` with `content`. Then tries to reserve `capacity` bytes for the
+/// next version.
+pub fn replace(path: &Path, content: &[u8], capacity: u64) -> io::Result<()> {
     write(path, content)?;
-    install(path, room)
+    install(path, capacity)
 }
 
-/// The first half of [`replace`]: writes the new version beside the old one, which still counts.
+/// Writes and fsyncs the new version in the spare. This is the first half of [`replace`]; the old version stays
+/// current.
 pub fn write(path: &Path, content: &[u8]) -> io::Result<File> {
     let file = open(&path_of(path))?;
     file.write_all_at(content, 0)?;
@@ -34,42 +34,42 @@ pub fn write(path: &Path, content: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// The second half. If it fails, it is not known which version a crash would leave.
-pub fn install(path: &Path, room: u64) -> io::Result<()> {
+/// Makes the spare current. This is the second half of [`replace`]. After an error, a crash may leave either version.
+pub fn install(path: &Path, capacity: u64) -> io::Result<()> {
     exchange(&path_of(path), path)?;
     sync_parent(path)?;
-    // What was taken for the old version stays in any case.
-    if let Err(error) = make_room(path, room) {
-        tracing::debug!(path = %path.display(), %error, "no space can be taken for the next version");
+    // On failure, the next version can still use the old version's space.
+    if let Err(error) = reserve_spare(path, capacity) {
+        tracing::debug!(path = %path.display(), %error, "failed to reserve space for the next version of the file");
     }
     Ok(())
 }
 
-/// As [`replace`], of a text that may end with blank lines (JSON).
+/// Like [`replace`], for text that allows trailing newlines, such as JSON. The newlines overwrite any stale bytes.
 pub fn replace_text(path: &Path, mut text: Vec<u8>) -> io::Result<()> {
-    let length = (text.len() as u64).next_multiple_of(BLOCK_BYTES).max(room(path));
+    let length = (text.len() as u64).next_multiple_of(BLOCK_BYTES).max(spare_bytes(path));
     text.resize(length as usize, b'\n');
     replace(path, &text, length)
 }
 
-/// Bytes that the spare has: a next version overwrites some of them.
-pub fn room(path: &Path) -> u64 {
+/// Returns the size of the spare in bytes, or 0 if there is none.
+pub fn spare_bytes(path: &Path) -> u64 {
     fs::metadata(path_of(path)).map_or(0, |spare| spare.len())
 }
 
-/// Takes space for a next version of `room` bytes, unless it was taken before.
-pub fn make_room(path: &Path, room: u64) -> io::Result<()> {
+/// Grows the spare to at least `capacity` bytes.
+pub fn reserve_spare(path: &Path, capacity: u64) -> io::Result<()> {
     let file = open(&path_of(path))?;
     let length = file.metadata()?.len();
-    if length < room { extend(&file, length, room - length) } else { Ok(()) }
+    if length < capacity { extend(&file, length, capacity - length) } else { Ok(()) }
 }
 
-/// Flushes a directory, so that the names in it survive a crash of the machine.
+/// Fsyncs a directory, so that its entries survive a power failure.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Makes a new name in the directory of `path` durable.
+/// Fsyncs the directory that contains `path`.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), sync_dir)
 }
@@ -82,7 +82,7 @@ fn open(spare: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(spare)
 }
 
-/// Makes a file longer, by zeros for which there is space.
+/// Appends `bytes` allocated zeros to a file of size `length`.
 fn extend(file: &File, length: u64, bytes: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     {
@@ -101,7 +101,7 @@ fn extend(file: &File, length: u64, bytes: u64) -> io::Result<()> {
         .try_for_each(|at| file.write_all_at(&zeros[..zeros.len().min((length + bytes - at) as usize)], at))
 }
 
-/// Gives each of the two files the other's name; a file that is the first of its name just gets it.
+/// Swaps the names of the two files, or renames the spare if `path` does not exist.
 fn exchange(spare: &Path, path: &Path) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     if path.try_exists()? {
@@ -109,7 +109,7 @@ fn exchange(spare: &Path, path: &Path) -> io::Result<()> {
         use std::os::unix::ffi::OsStrExt;
         let [from, to] = [spare, path].map(|path| CString::new(path.as_os_str().as_bytes()));
         let (from, to) = (from?, to?);
-        // SAFETY: both strings are terminated and live over the call.
+        // SAFETY: both strings are NUL-terminated and outlive the call.
         let done = unsafe {
             libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), libc::RENAME_EXCHANGE)
         };
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_version_takes_the_place_of_the_one_before_and_needs_no_new_file() {
+    fn each_version_replaces_the_previous_one_without_creating_a_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("name.json");
         for version in ["1", "{\"two\": 2}", "3"] {
@@ -139,10 +139,10 @@ mod tests {
     }
 
     #[test]
-    fn room_is_taken_once_and_kept() {
+    fn spare_space_is_reserved_once_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("name");
-        make_room(&path, 100_000).unwrap();
+        reserve_spare(&path, 100_000).unwrap();
         replace(&path, b"first", 200_000).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 100_000);
         replace(&path, b"second", 5).unwrap();

@@ -1,44 +1,44 @@
-//! The clock that leases are measured by.
+//! The monotonic clock that times leases, and the wall clock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A point in time by one machine's clock, in nanoseconds since some start of that clock. Points of
-/// different machines cannot be compared.
+/// A reading of one machine's monotonic clock, in nanoseconds from an arbitrary origin. Instants from different
+/// machines cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// This much later.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         Instant(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// From `earlier` to this; zero if that is not earlier.
+    /// Returns the time from `earlier` to this instant, or zero if `earlier` is later.
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Where the time comes from; tests have clocks of their own.
+/// A source of monotonic time. Tests substitute their own.
 pub trait Clock: Send + Sync + 'static {
-    /// Now. Never goes back, and goes on while the machine is suspended.
+    /// Returns the current time. It never decreases and keeps advancing while the machine is suspended.
     fn now(&self) -> Instant;
 }
 
-/// The machine's clock.
+/// The machine's monotonic clock, which includes time spent in suspend.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
 impl BootClock {
-    /// The clock as the parts of a node share it.
+    /// Returns the clock as a shared trait object.
     pub fn shared() -> Arc<dyn Clock> {
         Arc::new(BootClock)
     }
 }
 
-/// Where there is no `CLOCK_BOOTTIME`, the monotonic clock also counts through suspension.
+/// On systems without `CLOCK_BOOTTIME`, `CLOCK_MONOTONIC` is relied on to include time spent in suspend.
 #[cfg(target_os = "linux")]
 const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
@@ -54,7 +54,7 @@ impl Clock for BootClock {
     }
 }
 
-/// Milliseconds since 1970 by this machine's clock.
+/// Returns this machine's wall-clock time, in milliseconds since the Unix epoch.
 #[cfg(not(feature = "sim"))]
 pub fn now_ms() -> u64 {
     use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,30 +1,29 @@
-//! The seam between the store and the operating system's files.
+//! The interface between the store and the operating system's files.
 //!
-//! Everything that the store does to a file's bytes goes through [`Disk`], so that tests can put a
-//! disk that fails in its place ([`walrus_store::disk::faulty`]). The one exception is the io_uring backend,
-//! which is used on the real disk only and submits its writes to the kernel itself.
+//! The store reads and writes file contents through [`Disk`], so that tests can inject faults (see
+//! `walrus_store::disk::faulty`). The io_uring backend bypasses it and is therefore used only with the real disk.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-/// The kernel takes no more pieces than this in one call (`UIO_MAXIOV`).
+/// Maximum number of slices in one vectored write (`UIO_MAXIOV`).
 pub const PIECES_MAX: usize = 1024;
 
-/// A disk. Positions and lengths in bytes. All calls block.
+/// Blocking file I/O. Positions and lengths are in bytes.
 pub trait Disk: Send + Sync + std::fmt::Debug {
-    /// Writes all of `pieces` at `position`; with `synced`, returns only after they were flushed
-    /// to the device. After an error nothing may be assumed about the range.
+    /// Writes all of `pieces` at `position`. With `synced`, returns only once they are durable. After an error the
+    /// contents of the range are undefined.
     fn write(&self, file: &File, position: u64, pieces: &mut [IoSlice<'_>], synced: bool) -> io::Result<()>;
-    /// Flushes the file's data, and the metadata needed to read it back, to the device.
+    /// Makes the file's data durable (`fdatasync`).
     fn flush(&self, file: &File) -> io::Result<()>;
-    /// Reserves space without changing the file's size. Where the file system cannot: nothing.
+    /// Reserves space without changing the file's size. Does nothing if the file system does not support it.
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
     /// Starts writing a range to the device without waiting for it.
     fn start_writeback(&self, file: &File, position: u64, length: u64);
     /// Fills `buffer` from `position`; fails with `UnexpectedEof` at the file's end.
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()>;
-    /// Has a range brought into memory, without waiting. Advice only.
+    /// Hints that a range will be read soon. Does not wait.
     fn read_ahead(&self, _file: &File, _position: u64, _length: u64) {}
     /// Reads `length` bytes from `position`; fails with `UnexpectedEof` at the file's end.
     fn read_new(&self, file: &File, position: u64, length: usize) -> io::Result<Vec<u8>> {
@@ -32,27 +31,27 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
         self.read(file, position, &mut bytes)?;
         Ok(bytes)
     }
-    /// Id of the machine's run. Once it is another one, what was not flushed may be gone.
+    /// Returns the machine's boot id. If it has changed, data that was not fsynced may be lost.
     fn boot_id(&self) -> String {
         sys::boot_id()
     }
-    /// The same for the time that the file system of `dir` has been mounted; `None` where that cannot be told.
+    /// Returns an id that changes when the file system of `dir` is remounted, or `None` if that cannot be detected.
     fn mount_id(&self, _dir: &Path) -> Option<u64> {
         None
     }
-    /// Is this the real thing, so that writes may be handed to the kernel in other ways too?
+    /// Returns true for the real disk, whose writes may also be submitted through io_uring.
     fn is_real(&self) -> bool {
         false
     }
 }
 
-/// What tells disks from each other in the simulation.
+/// Returns the disk's memory address, which identifies it in the simulation.
 #[cfg(feature = "sim")]
 pub fn address(disk: &std::sync::Arc<dyn Disk>) -> usize {
     std::sync::Arc::as_ptr(disk).cast::<()>() as usize
 }
 
-/// The operating system's files.
+/// The [`Disk`] that uses the operating system directly.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
@@ -105,20 +104,20 @@ impl Disk for RealDisk {
     }
 }
 
-/// How often this thread has slept in the kernel so far; 0 where that cannot be told.
+/// Returns the number of voluntary context switches of this thread, or 0 if the system does not report it.
 pub fn times_slept() -> i64 {
     sys::times_slept()
 }
 
-/// The system calls that the standard library has no name for.
+/// System calls that the standard library does not expose.
 mod sys {
     use std::fs::File;
     use std::io::{self, IoSlice};
     use std::os::fd::AsRawFd;
     use std::path::Path;
 
-    /// The kernel's id of this boot. Where there is none, each start counts as another boot, which
-    /// errs on the side of reporting a possible loss.
+    /// Returns the kernel's boot id. If there is none, returns a random id, so that every restart counts as a reboot
+    /// and errs on the side of reporting a possible loss.
     pub(super) fn boot_id() -> String {
         match std::fs::read_to_string("/proc/sys/kernel/random/boot_id") {
             Ok(id) => id.trim().to_owned(),
@@ -126,8 +125,8 @@ mod sys {
         }
     }
 
-    /// The kernel makes a directory in `/sys/fs` for each file system that it mounts from a device (ext4, XFS, F2FS), and its
-    /// number is another one each time. Other views of the same mount (containers, bind mounts) see the same.
+    /// Returns the inode number of the file system's directory in `/sys/fs`. The kernel recreates that directory on
+    /// every mount from a device (ext4, XFS, F2FS). Containers and bind mounts see the same number.
     #[cfg(target_os = "linux")]
     pub(super) fn mount_id(dir: &Path) -> Option<u64> {
         use std::fs;
@@ -144,7 +143,7 @@ mod sys {
         None
     }
 
-    /// Reads into fresh memory that nobody filled with zeros first: the kernel fills it.
+    /// Reads into a new buffer without zeroing it first.
     pub(super) fn read_new(file: &File, position: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes: Vec<u8> = Vec::with_capacity(length);
         while bytes.len() < length {
@@ -204,7 +203,7 @@ mod sys {
 
     #[cfg(target_os = "linux")]
     pub(super) fn read_ahead(file: &File, position: u64, length: u64) {
-        // SAFETY: a plain system call on an open descriptor; an error only means no advice.
+        // SAFETY: a plain system call on an open descriptor. It is only a hint, so errors are ignored.
         unsafe {
             let (position, length) = (position as libc::off_t, length as libc::off_t);
             libc::posix_fadvise(file.as_raw_fd(), position, length, libc::POSIX_FADV_WILLNEED);
@@ -228,7 +227,7 @@ mod sys {
         0
     }
 
-    /// Bytes that the file's file system has left for this process; `None` where it does not say.
+    /// Returns the bytes available to this process on the file's file system, or `None` if unknown.
     #[cfg(target_os = "linux")]
     fn free_bytes(file: &File) -> Option<u64> {
         // SAFETY: an all-zero `statvfs` is a valid value of that plain C struct.
@@ -240,7 +239,7 @@ mod sys {
 
     #[cfg(target_os = "linux")]
     pub(super) fn reserve(file: &File, position: u64, length: u64) -> io::Result<()> {
-        // ext4 finds out when it has taken all that was left, and keeps that.
+        // Check first, because a failing `fallocate` on ext4 takes all remaining space and keeps it.
         if free_bytes(file).is_some_and(|free_bytes| free_bytes < length) {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
@@ -252,7 +251,7 @@ mod sys {
             return Ok(());
         }
         let error = io::Error::last_os_error();
-        // File systems without reservation (and tmpfs of old) find out at the write.
+        // Without `fallocate`, as on old tmpfs, a full disk is detected by the write instead.
         if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) { Ok(()) } else { Err(error) }
     }
 
@@ -263,7 +262,7 @@ mod sys {
 
     #[cfg(target_os = "linux")]
     pub(super) fn start_writeback(file: &File, position: u64, length: u64) {
-        // Advice only: an error shows again, and counts, at the flush.
+        // Errors are ignored here, because the next fsync reports them.
         // SAFETY: a plain system call on an open descriptor.
         unsafe {
             libc::sync_file_range(
@@ -286,9 +285,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reservation_that_is_refused_takes_nothing() {
+    fn a_rejected_reservation_allocates_nothing() {
         let file = tempfile::tempfile().expect("a file");
-        let error = RealDisk.reserve(&file, 0, 1 << 60).expect_err("no disk has so much");
+        let error = RealDisk.reserve(&file, 0, 1 << 60).expect_err("no disk is that large");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert_eq!(file.metadata().expect("is open").blocks(), 0);
     }

@@ -1,10 +1,9 @@
-//! Where work runs that may block: on threads of its own, or, in the simulation, in tasks of the one
-//! thread that there is.
+//! Runs blocking work: on a thread pool in production, and in ordinary tasks in the single-threaded simulation.
 
 #[cfg(not(feature = "sim"))]
 pub use tokio::task::spawn_blocking;
 
-/// As tokio's function of this name, without a thread. What may block waits for a disk that hangs.
+/// Simulates Tokio's `spawn_blocking` with a task. The work does not start while the simulated disk is stalled.
 #[cfg(feature = "sim")]
 pub fn spawn_blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> tokio::task::JoinHandle<R> {
     tokio::spawn(async move {

@@ -1,5 +1,5 @@
-//! What a node stands on: the machine's clock, disk, network, threads, chance. In the simulation
-//! ([`crate::sim`]) others take their place, and nothing above this room knows the difference.
+//! A node's interface to the operating system: clock, disk, network, threads and randomness. The simulation
+//! (`crate::sim`) replaces them without any change to the layers above.
 
 pub mod allocator;
 pub mod atomic_file;
@@ -16,17 +16,17 @@ use std::sync::Arc;
 use self::clock::{BootClock, Clock};
 use self::disk::{Disk, RealDisk};
 
-/// What a node has of the machine under it, beside the network. Tests put twins in their places.
+/// The clock and disk of a node. Tests substitute their own.
 #[derive(Clone)]
 pub struct Platform {
-    /// What leases are measured by.
+    /// The clock that times leases.
     pub clock: Arc<dyn Clock>,
-    /// Where records and promises are kept.
+    /// The disk that stores segments and fence entries.
     pub disk: Arc<dyn Disk>,
 }
 
 impl Default for Platform {
-    /// The real one.
+    /// Returns the real clock and disk.
     fn default() -> Self {
         Platform { clock: BootClock::shared(), disk: Arc::new(RealDisk) }
     }

@@ -1,7 +1,7 @@
-//! The network, as every part of a node uses it: tokio's sockets, or the simulation's.
+//! TCP sockets for all parts of a node: Tokio's in production, and simulated ones with the `sim` feature.
 //!
-//! A socket belongs to the runtime that opened it. One that moves to another runtime is detached
-//! there and attached here.
+//! A socket is tied to the runtime that opened it. To move it, [`detach`] it on the old runtime and [`attach`] it on
+//! the new one.
 //!
 //! Connections over loopback addresses are not paced: see [`unpace_loopback`].
 
@@ -47,19 +47,17 @@ pub use crate::sim::net::read_into;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::reset_on_close;
 
-/// Congestion control for connections that congest nothing: in every kernel, open to every user, and without
-/// pacing.
+/// A congestion control algorithm without pacing that every kernel offers to unprivileged users.
 #[cfg(target_os = "linux")]
 const UNPACED: &str = "reno";
 
-/// Keeps pacing from beginning on a socket if `address` (of the other end, or that a listener is
-/// bound to) is a loopback one. Call it before the socket is connected: pacing once begun does not
-/// end with another algorithm. What a listener accepts inherits it.
+/// Disables TCP pacing on a socket if `address`, its peer or listening address, is a loopback address. Call this before
+/// connecting, because changing the algorithm later does not stop pacing. Accepted sockets inherit the setting. Errors
+/// are ignored.
 ///
-/// Some systems have BBR as their default (Cardwell et al., "BBR: Congestion-Based Congestion Control", ACM
-/// Queue 14(5), 2016), which spreads what it sends by timers. Over loopback there is no link to share and
-/// the timers only cost: a quarter of the writes a second in long runs. If the system refuses, all works
-/// as before.
+/// Some systems default to BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", ACM Queue 14(5), 2016),
+/// which paces sends with timers. Loopback has no link to share, and in long runs the timers cost a quarter of the
+/// write throughput.
 pub fn unpace_loopback(socket: &impl AsFd, address: IpAddr) {
     #[cfg(not(target_os = "linux"))]
     let _ = (socket, address);
@@ -83,13 +81,13 @@ mod real {
 
     use super::unpace_loopback;
 
-    /// A listener without a runtime.
+    /// A listener that is not registered with a runtime.
     pub type DetachedListener = std::net::TcpListener;
-    /// A stream without a runtime.
+    /// A stream that is not registered with a runtime.
     pub type DetachedStream = std::net::TcpStream;
 
-    /// Keeps an idle connection known to the firewalls on its way, and lets both ends notice when the other one is gone.
-    /// What a listener accepts inherits it. If the system refuses, all works as before.
+    /// Enables TCP keepalive, which keeps idle connections open through firewalls and detects dead peers. Accepted
+    /// sockets inherit the setting. Errors are ignored.
     fn keep_alive(socket: &impl AsFd) {
         let (time, interval) = (Duration::from_secs(60), Duration::from_secs(10));
         let keepalive = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(3);
@@ -123,7 +121,7 @@ mod real {
         Ok(listener)
     }
 
-    /// Listens at `host:port`, before it is known on which runtime.
+    /// Listens at `host:port` without registering the socket with a runtime.
     pub async fn bind_detached(address: &str) -> io::Result<DetachedListener> {
         let listener = DetachedListener::bind(address)?;
         unpace_loopback(&listener, listener.local_addr()?.ip());
@@ -131,35 +129,35 @@ mod real {
         Ok(listener)
     }
 
-    /// Takes a listener over to the current runtime.
+    /// Registers a listener with the current runtime.
     pub fn attach_listener(listener: DetachedListener) -> io::Result<TcpListener> {
         listener.set_nonblocking(true)?;
         TcpListener::from_std(listener)
     }
 
-    /// Takes a stream from its runtime.
+    /// Deregisters a stream from its runtime.
     pub fn detach(stream: TcpStream) -> io::Result<DetachedStream> {
         stream.into_std()
     }
 
-    /// Reads what is there, as far as `buffer` has room; fails with `WouldBlock` if there is nothing. Returns how many
-    /// bytes came (0: the other end has finished sending), and whether that was all: then the stream counts as not
-    /// readable until more comes, without a call that finds nothing.
+    /// Reads the available bytes into `buffer`, or fails with `WouldBlock`. Returns the number of bytes (0 at the end
+    /// of the input) and whether the socket is drained. A drained socket's readiness is cleared, which saves a system
+    /// call that would read nothing.
     pub fn read_into(stream: &TcpStream, buffer: &mut impl BufMut) -> io::Result<(usize, bool)> {
-        // SAFETY: the kernel writes to the room and reads nothing from it.
-        let room = unsafe { buffer.chunk_mut().as_uninit_slice_mut() };
+        // SAFETY: the kernel only writes to the spare capacity and never reads it.
+        let spare = unsafe { buffer.chunk_mut().as_uninit_slice_mut() };
         let mut all = None;
         let read = stream.try_io(Interest::READABLE, || {
-            let bytes = SockRef::from(stream).recv(room)?;
-            if bytes == 0 || bytes == room.len() {
+            let bytes = SockRef::from(stream).recv(spare)?;
+            if bytes == 0 || bytes == spare.len() {
                 return Ok((bytes, false));
             }
-            // What comes from now on is a new event, so this one can be forgotten, as after a read that found nothing.
+            // Returning `WouldBlock` clears Tokio's readiness. New data raises a new event.
             all = Some((bytes, true));
             Err(io::ErrorKind::WouldBlock.into())
         });
         let (bytes, all) = all.map_or(read, Ok)?;
-        // SAFETY: the kernel has just written so many bytes.
+        // SAFETY: the kernel has just initialized `bytes` bytes.
         unsafe { buffer.advance_mut(bytes) };
         Ok((bytes, all))
     }
@@ -191,7 +189,7 @@ mod real {
         let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
     }
 
-    /// Takes a stream over to the current runtime.
+    /// Registers a stream with the current runtime.
     pub fn attach(stream: DetachedStream) -> io::Result<TcpStream> {
         TcpStream::from_std(stream)
     }
@@ -215,7 +213,7 @@ mod tests {
         assert_eq!(named(control(&accepted.expect("accepts").0)), UNPACED);
     }
 
-    /// Else one whose other end has lost its power, or that a firewall has forgotten, would stay for ever.
+    /// Without keepalive, a connection would stay open forever after its peer lost power or a firewall dropped it.
     #[tokio::test]
     async fn both_ends_of_a_connection_notice_when_the_other_is_gone() {
         let listener = bind("127.0.0.1:0").await.expect("a port");
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_from_which_all_was_taken_is_readable_again_once_more_comes() {
+    async fn a_drained_stream_becomes_readable_when_more_data_arrives() {
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let (sender, accepted) = tokio::join!(connect(&address), listener.accept());
@@ -248,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_to_other_machines_keep_what_the_system_has_chosen() {
+    fn remote_connections_keep_the_default_congestion_control() {
         let socket = || socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
         let (untouched, elsewhere) = (socket(), socket());
         unpace_loopback(&elsewhere, [192, 0, 2, 1].into());

@@ -1,4 +1,4 @@
-//! Records as they travel and as they lie: a list of payloads, or record batches of Kafka.
+//! The two record formats, which are the same on the wire and on disk: plain lists and Kafka record batches.
 
 pub mod kafka;
 mod plain;
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 pub use self::plain::{BadRecords, PREFIX_BYTES, RecordIter, Records, put_prefix, put_record};
 
-/// How consecutive records are written.
+/// The encoding of a sequence of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum RecordFormat {
-    /// Their payloads, each `[u32 little-endian: length][bytes]`.
+    /// Payloads, each encoded as `[u32 little-endian length][bytes]`.
     #[default]
     Plain,
-    /// Whole record batches of Kafka, one behind the other: see [`kafka`].
+    /// Concatenated Kafka record batches. See [`kafka`].
     Kafka,
 }

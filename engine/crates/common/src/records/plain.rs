@@ -1,27 +1,27 @@
-//! Lists of payloads, each `[u32 little-endian: length][bytes]`, as `APPEND` and `FETCH` carry them.
+//! The plain record format, used by `APPEND` and `FETCH`: a list of `[u32 little-endian length][payload]`.
 
 use bytes::BufMut;
 
-/// Bytes of the length in front of a record, as in front of a frame.
+/// Size of the length prefix of a record or a frame.
 pub const PREFIX_BYTES: usize = 4;
 
-/// A list that was checked from end to end, so that walking over it cannot fail.
+/// A validated list of records. Iterating over it cannot fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Records<'a> {
     bytes: &'a [u8],
     count: u64,
 }
 
-/// A list whose lengths do not add up to its bytes.
+/// The last record of a list is truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("record {index} of the list is cut short")]
 pub struct BadRecords {
-    /// Which record, from 0.
+    /// Zero-based index of the truncated record.
     pub index: u64,
 }
 
 impl<'a> Records<'a> {
-    /// Checks that `bytes` is a whole number of records.
+    /// Checks that `bytes` consists of complete records.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BadRecords> {
         let mut rest = bytes;
         let mut count = 0;
@@ -33,27 +33,27 @@ impl<'a> Records<'a> {
         Ok(Records { bytes, count })
     }
 
-    /// How many records.
+    /// Returns the number of records.
     pub fn len(&self) -> u64 {
         self.count
     }
 
-    /// Is the list empty?
+    /// Returns true if the list has no records.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The list as it came, lengths included.
+    /// Returns the encoded list, including the length prefixes.
     pub fn as_bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// Bytes of the records without their lengths.
+    /// Returns the total size of the payloads, without their length prefixes.
     pub fn payload_bytes(&self) -> u64 {
         self.bytes.len() as u64 - self.count * PREFIX_BYTES as u64
     }
 
-    /// The records in order.
+    /// Returns an iterator over the payloads.
     pub fn iter(&self) -> RecordIter<'a> {
         RecordIter { rest: self.bytes }
     }
@@ -77,14 +77,14 @@ impl<'a> IntoIterator for &Records<'a> {
     }
 }
 
-/// Walks over [`Records`].
+/// An iterator over the payloads of [`Records`].
 #[derive(Debug, Clone)]
 pub struct RecordIter<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> RecordIter<'a> {
-    /// Over a list that was checked elsewhere; ends where a record is cut short.
+    /// Iterates over a list that was validated elsewhere. Stops at a truncated record.
     pub(super) fn of(list: &'a [u8]) -> Self {
         RecordIter { rest: list }
     }
@@ -101,17 +101,17 @@ impl<'a> Iterator for RecordIter<'a> {
     }
 }
 
-/// Writes the length in front of a record, or of the body of a frame; the caller writes what it is the length of.
+/// Writes the length prefix of a record or frame. The caller then writes the body.
 ///
 /// # Panics
-/// If the length does not fit. Callers check against a limit far below it.
+/// Panics if the length does not fit in a `u32`. Callers enforce a much lower limit.
 #[inline]
 pub fn put_prefix(out: &mut impl BufMut, bytes: usize) {
-    assert!(u32::try_from(bytes).is_ok(), "a record, or a frame, is smaller than 4 GiB");
+    assert!(u32::try_from(bytes).is_ok(), "a record or frame must be smaller than 4 GiB");
     out.put_u32_le(bytes as u32);
 }
 
-/// Adds one record to a list.
+/// Appends one record to a list.
 #[inline]
 pub fn put_record(out: &mut impl BufMut, record: &[u8]) {
     put_prefix(out, record.len());

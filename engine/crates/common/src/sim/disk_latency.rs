@@ -1,7 +1,7 @@
-//! What operations take on a simulated disk, and whether they end at all.
+//! Latency and stalls of simulated disks.
 //!
-//! There is one thread, so no call can wait for a disk. What waits are the tasks that are about to make
-//! the calls: the store's and the log's writers, with their writes under way, and whatever else may block.
+//! The simulation has one thread, so a disk call cannot block. Instead, a task sleeps before it makes the call. This
+//! applies to the writers of the store and the Raft log, and to all work passed to `spawn_blocking`.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -14,48 +14,49 @@ use tokio::time::sleep;
 
 use super::random;
 
-/// What a write to a slow disk takes, in milliseconds.
+/// Write latency of a [`Pace::Slow`] disk, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 5..150;
 
-/// The same to a late one: an election needs four, one after the other, and a voter may stand again after 150 ms.
+/// Write latency of a [`Pace::Late`] disk, in milliseconds. It is chosen to disrupt elections, which need four
+/// sequential writes while a voter may start a new election after 150 ms.
 const LATE_MS: std::ops::Range<u64> = 110..130;
 
-/// How a disk works.
+/// The latency profile of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Pace {
-    /// As a disk should.
+    /// Normal latency.
     #[default]
     Usual,
-    /// Every write takes its time.
+    /// High and widely varying latency.
     Slow,
-    /// All take about the same, and long.
+    /// High and nearly constant latency.
     Late,
-    /// Nothing that is asked of it ends.
+    /// Stalled: no operation completes.
     Hanging,
 }
 
-/// The pace of one disk; clones share it.
+/// The pace of one disk, shared by all clones.
 #[derive(Debug, Clone, Default)]
 pub struct DiskTime(Arc<(Mutex<Pace>, Notify)>);
 
 thread_local! {
-    /// Each machine has a runtime of its own.
+    /// Disks by runtime. Each simulated machine has its own runtime.
     static DISKS: RefCell<HashMap<Id, DiskTime>> = RefCell::default();
 }
 
 impl DiskTime {
-    /// From now on this is how the disk works.
+    /// Changes the pace.
     pub fn set(&self, pace: Pace) {
         *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = pace;
         self.0.1.notify_waiters();
     }
 
-    /// How it works now.
+    /// Returns the current pace.
     pub fn get(&self) -> Pace {
         *self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This disk is in the machine whose runtime this is.
+    /// Attaches this disk to the simulated machine that runs the calling task.
     pub fn plug_in(&self) {
         DISKS.with_borrow_mut(|disks| disks.insert(Handle::current().id(), self.clone()));
     }
@@ -71,15 +72,15 @@ impl DiskTime {
     }
 }
 
-/// The disk of the machine on which this runs.
+/// Returns the disk of the current simulated machine.
 fn here() -> DiskTime {
-    // What a node does while it is dropped, it does outside of its runtime.
+    // A crashed node is dropped outside its runtime.
     let id = Handle::try_current().map(|runtime| runtime.id()).ok();
     DISKS.with_borrow(|disks| id.and_then(|id| disks.get(&id).cloned())).unwrap_or_default()
 }
 
-/// The time of a write, which is at most `usual_us` microseconds on a disk that works as it should.
-pub(crate) async fn write(usual_us: u64) {
+/// Sleeps for the duration of one write: at most `usual_us` microseconds at the usual pace.
+pub async fn write(usual_us: u64) {
     let disk = here();
     let between = |ms: std::ops::Range<u64>| Duration::from_millis(ms.start + random::next() % (ms.end - ms.start));
     sleep(match disk.get() {
@@ -91,12 +92,12 @@ pub(crate) async fn write(usual_us: u64) {
     disk.answers().await;
 }
 
-/// Waits while the disk hangs.
-pub(crate) async fn answer() {
+/// Waits while the disk is stalled.
+pub async fn answer() {
     here().answers().await;
 }
 
-/// Does a write into the page cache take long?
-pub(crate) fn holds_writers_back() -> bool {
+/// Returns true if the simulated kernel throttles page-cache writes.
+pub fn holds_writers_back() -> bool {
     here().get() != Pace::Usual
 }

@@ -1,5 +1,9 @@
-//! S7: what a disk has promised to a recovery, it keeps, across restarts too. Disks are told from each other by
-//! their addresses, see [`crate::platform::disk::address`]. And S3: a recovery decides once where its segment ends.
+//! Checks two safety properties during a simulation:
+//!
+//! - S7: once a replica has confirmed a fence, it accepts no records from an older epoch, even after a restart.
+//! - S3: within one epoch, a recovery chooses only one end for its segment.
+//!
+//! Disks are identified by [`crate::platform::disk::address`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,69 +12,72 @@ use super::trace;
 use crate::types::SegmentUid;
 
 #[derive(Default)]
-struct Promises {
-    /// The newest epoch that a recovery was told of, by disk and segment.
-    told: BTreeMap<(usize, SegmentUid), u64>,
-    /// The disk that has promised something last, until somebody asks.
+struct Checker {
+    /// The highest fence epoch confirmed to a recovery, by disk and segment.
+    fenced: BTreeMap<(usize, SegmentUid), u64>,
+    /// The disk that was fenced most recently, until [`take_newest`] is called.
     newest: Option<usize>,
-    /// Where segments are to end, by the epoch of the recovery.
+    /// The end that each recovery chose, by segment and epoch.
     ends: BTreeMap<(SegmentUid, u64), u64>,
     broken: Option<String>,
 }
 
 thread_local! {
-    static PROMISES: RefCell<Promises> = RefCell::default();
+    static CHECKER: RefCell<Checker> = RefCell::default();
 }
 
-/// The disk that has made the newest promise since the last call.
+/// Returns the disk that was fenced most recently, if any was since the last call.
 pub fn take_newest() -> Option<usize> {
-    PROMISES.with_borrow_mut(|promises| promises.newest.take())
+    CHECKER.with_borrow_mut(|checker| checker.newest.take())
 }
 
-/// A recovery is about to hear that nothing older than `epoch` will be taken.
-pub(crate) fn told(disk: usize, uid: SegmentUid, epoch: u64) {
-    PROMISES.with_borrow_mut(|promises| {
-        let told = promises.told.entry((disk, uid)).or_default();
-        *told = epoch.max(*told);
-        promises.newest = Some(disk);
+/// Records that a replica is about to confirm a fence at `epoch`.
+pub fn fenced(disk: usize, uid: SegmentUid, epoch: u64) {
+    CHECKER.with_borrow_mut(|checker| {
+        let fenced = checker.fenced.entry((disk, uid)).or_default();
+        *fenced = epoch.max(*fenced);
+        checker.newest = Some(disk);
     });
-    trace::note("fence", format!("segment {uid}: nothing older than epoch {epoch} is taken"));
+    trace::note(
+        "segment {uid}: fenced at epoch {epoch}",
+        format!("segment {uid}: nothing older than epoch {epoch} is taken"),
+    );
 }
 
-/// Records of this epoch were taken.
-pub(crate) fn taken(disk: usize, uid: SegmentUid, epoch: u64) {
-    PROMISES.with_borrow_mut(|promises| {
-        if let Some(told) = promises.told.get(&(disk, uid)).filter(|told| **told > epoch) {
-            let broken = format!("S7: segment {uid}: records of epoch {epoch} were taken, and {told} was promised");
-            promises.broken.get_or_insert(broken);
+/// Checks that a replica was allowed to accept records from `epoch`.
+pub fn accepted(disk: usize, uid: SegmentUid, epoch: u64) {
+    CHECKER.with_borrow_mut(|checker| {
+        if let Some(fenced) = checker.fenced.get(&(disk, uid)).filter(|fenced| **fenced > epoch) {
+            let broken = format!("S7: segment {uid}: accepted records of epoch {epoch} after a fence at {fenced}");
+            checker.broken.get_or_insert(broken);
         }
     });
 }
 
-/// The recovery in this epoch wants the segment to end behind so many records.
-pub(crate) fn decided(uid: SegmentUid, epoch: u64, count: u64) {
-    PROMISES.with_borrow_mut(|promises| {
-        let before = *promises.ends.entry((uid, epoch)).or_insert(count);
+/// Checks that the recovery in `epoch` has not previously chosen an end other than `count`.
+pub fn decided(uid: SegmentUid, epoch: u64, count: u64) {
+    CHECKER.with_borrow_mut(|checker| {
+        let before = *checker.ends.entry((uid, epoch)).or_insert(count);
         if before != count {
-            let broken = format!("S3: segment {uid} is to end at {before} and at {count} in epoch {epoch}");
-            promises.broken.get_or_insert(broken);
+            let broken = format!("S3: segment {uid}: epoch {epoch} chose two ends, {before} and {count}");
+            checker.broken.get_or_insert(broken);
         }
     });
 }
 
-/// Topics of which this disk takes part in a recovery that has not ended.
+/// Returns the partitions for which this disk takes part in an unfinished recovery.
 pub fn in_recovery(disk: usize) -> Vec<u64> {
-    PROMISES.with_borrow(|promises| {
-        promises.told.keys().filter(|(address, _)| *address == disk).map(|(_, uid)| uid.partition_id).collect()
+    CHECKER.with_borrow(|checker| {
+        checker.fenced.keys().filter(|(address, _)| *address == disk).map(|(_, uid)| uid.partition_id).collect()
     })
 }
 
-/// The segment is closed and whole: nothing that was promised for it matters any more.
-pub(crate) fn forgotten(disk: usize, uid: SegmentUid) {
-    PROMISES.with_borrow_mut(|promises| promises.told.remove(&(disk, uid)));
+/// Stops checking a replica whose fence entry was removed.
+pub fn forgotten(disk: usize, uid: SegmentUid) {
+    CHECKER.with_borrow_mut(|checker| checker.fenced.remove(&(disk, uid)));
 }
 
-/// The first promise that was not kept.
+/// Returns the first violation, if there was one.
 pub fn broken() -> Option<String> {
-    PROMISES.with_borrow(|promises| promises.broken.clone())
+    CHECKER.with_borrow(|checker| checker.broken.clone())
 }

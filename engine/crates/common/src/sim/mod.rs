@@ -1,16 +1,16 @@
-//! What takes the place of the operating system in the deterministic simulation (feature `sim`,
-//! driven by `tests/sim`).
+//! Replacements for the operating system in the deterministic simulation. They are enabled by the `sim` feature and
+//! driven by `engine/tests/sim`.
 //!
 //! ```text
-//!            a node as it is                    what is under it
-//!  server · log · store · metadata ──▶ net      turmoil's network: delays, partitions
-//!                                  ──▶ exec     no threads: one task after the other
-//!                                  ──▶ random   numbers from the seed
-//!                                  ──▶ clock    turmoil's time
-//!                                  ──▶ Machine  clock and disk of the test
+//!         production code                         replacement
+//!  server · log · store · metadata ──▶ net       turmoil's network, with delays and partitions
+//!                                  ──▶ exec      tasks instead of threads
+//!                                  ──▶ random    numbers derived from the seed
+//!                                  ──▶ clock     turmoil's time
+//!                                  ──▶ Platform  the test's clock and disk
 //! ```
-//! Everything is on one thread, and nothing here asks the system for time or chance. So one seed is
-//! one run, and [`trace`] proves it.
+//! Everything runs on one thread and uses neither the system clock nor system randomness. A seed therefore always
+//! produces the same run, which [`trace`] makes it possible to verify.
 
 pub mod disk_latency;
 pub mod fence_check;
@@ -23,29 +23,28 @@ use std::cell::Cell;
 use std::time::Duration;
 
 thread_local! {
-    /// For who looks at a node from outside.
+    /// The simulated time for code that runs outside a node's runtime.
     static DRIVER_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// How long the simulation has been running, the same on all nodes.
+/// Returns the simulated time since the start, which is the same on all nodes.
 pub fn elapsed() -> Duration {
-    // What a node does while it is dropped, as in a crash, it does outside of its runtime: there the clock on the
-    // wall would count.
+    // A crashed node is dropped outside its runtime, where turmoil would fall back to the real clock.
     let inside = tokio::runtime::Handle::try_current().is_ok();
     turmoil::sim_elapsed().filter(|_| inside).unwrap_or_else(|| DRIVER_TIME.get())
 }
 
-/// The driver of the simulation has come to this time.
+/// Sets the time that [`elapsed`] returns outside a node's runtime.
 pub fn set_elapsed(time: Duration) {
     DRIVER_TIME.set(time);
 }
 
-/// What the clock on the wall shows.
+/// The simulated wall clock.
 pub mod clock {
-    /// When the simulation begins, in milliseconds since 1970.
+    /// Unix time at the start of the simulation, in milliseconds.
     const EPOCH_MS: u64 = 1_600_000_000_000;
 
-    /// Milliseconds since 1970 in the simulation.
+    /// Returns the simulated Unix time in milliseconds.
     pub fn now_ms() -> u64 {
         EPOCH_MS + super::elapsed().as_millis() as u64
     }

@@ -1,4 +1,4 @@
-//! Sockets of turmoil's network with the methods of tokio's that a node uses.
+//! Simulated sockets: turmoil's network behind the subset of Tokio's API that a node uses.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -14,12 +14,12 @@ pub use turmoil::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::trace;
 
-/// A listener without a runtime: in the simulation it is one like any other.
+/// Simulated sockets are not tied to a runtime, so detaching a listener changes nothing.
 pub type DetachedListener = TcpListener;
-/// A stream without a runtime.
+/// See [`DetachedListener`].
 pub type DetachedStream = TcpStream;
 
-/// Bytes taken from the network, or given to it, at once.
+/// Maximum size of one read or write.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Listens at `host:port`.
@@ -37,21 +37,20 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
     TcpStream::connect(address).await
 }
 
-/// Takes a listener over to the current runtime.
+/// Returns the listener unchanged.
 pub fn attach_listener(listener: DetachedListener) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// Takes a stream from its runtime.
+/// Returns the stream unchanged.
 pub fn detach(stream: TcpStream) -> io::Result<DetachedStream> {
     Ok(stream)
 }
 
-/// Reads what is there, as far as `buffer` has room; fails with `WouldBlock` if there is nothing. Never says that it was
-/// all.
+/// Reads the available bytes into `buffer`, or fails with `WouldBlock`. Never reports the socket as drained.
 pub fn read_into(stream: &TcpStream, buffer: &mut impl BufMut) -> io::Result<(usize, bool)> {
-    let room = buffer.chunk_mut().len().min(PIECE_BYTES);
-    Ok((stream.try_read_limited(buffer, room)?, false))
+    let capacity = buffer.chunk_mut().len().min(PIECE_BYTES);
+    Ok((stream.try_read_limited(buffer, capacity)?, false))
 }
 
 /// Returns false: the simulated network does not report queued bytes, like a system with small receive buffers.
@@ -62,12 +61,12 @@ pub fn has_received(_stream: &TcpStream, _bytes: usize) -> bool {
 /// Does nothing: simulated clients treat a reset and an orderly close alike.
 pub fn reset_on_close(_stream: &TcpStream) {}
 
-/// Takes a stream over to the current runtime.
+/// Returns the stream unchanged.
 pub fn attach(stream: DetachedStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// As tokio's.
+/// The simulated `tokio::net::TcpListener`.
 pub struct TcpListener(turmoil::net::TcpListener);
 
 impl TcpListener {
@@ -76,20 +75,19 @@ impl TcpListener {
         turmoil::net::TcpListener::bind(address).await.map(TcpListener)
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         let (stream, from) = self.0.accept().await?;
         Ok((TcpStream::new(stream), from))
     }
 
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }
 }
 
-/// As tokio's, with readiness: what has come is taken from the network when somebody asks whether
-/// there is something to read.
+/// The simulated `tokio::net::TcpStream`. It emulates read readiness by moving incoming data to an internal buffer.
 #[derive(Debug)]
 pub struct TcpStream {
     inner: Mutex<Inner>,
@@ -99,7 +97,7 @@ pub struct TcpStream {
 struct Inner {
     stream: turmoil::net::TcpStream,
     input: BytesMut,
-    /// No more will come.
+    /// Why the input ended, if it has.
     ended: Option<io::ErrorKind>,
     ends: [u64; 2],
 }
@@ -116,63 +114,63 @@ impl TcpStream {
         turmoil::net::TcpStream::connect(address).await.map(Self::new)
     }
 
-    /// Nothing is ever held back here.
+    /// Does nothing, because the simulated network has no Nagle algorithm.
     pub fn set_nodelay(&self, _nodelay: bool) -> io::Result<()> {
         Ok(())
     }
 
-    /// The other end.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.lock().stream.peer_addr()
     }
 
-    /// Both directions by themselves.
+    /// Splits the stream into its read and write halves.
     pub fn into_split(self) -> (OwnedReadHalf, OwnedWriteHalf) {
         let inner = self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
-        assert!(inner.input.is_empty(), "a stream that was asked for readiness is not split");
+        assert!(inner.input.is_empty(), "cannot split a stream that has buffered input");
         inner.stream.into_split()
     }
 
-    /// Ready once there is something to read, or the end.
+    /// Polls until data is available or the input has ended.
     pub fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.lock().poll_fill(cx).map(Ok)
     }
 
-    /// Ready once there is room to write.
+    /// Polls until the stream can accept data.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let inner = self.lock();
         let writable = pin!(inner.stream.writable());
         writable.poll(cx)
     }
 
-    /// Returns once there is something to read, or the end.
+    /// Waits until data is available or the input has ended.
     pub async fn readable(&self) -> io::Result<()> {
         poll_fn(|cx| self.poll_read_ready(cx)).await
     }
 
-    /// Returns once there is room to write.
+    /// Waits until the stream can accept data.
     pub async fn writable(&self) -> io::Result<()> {
         poll_fn(|cx| self.poll_write_ready(cx)).await
     }
 
-    /// Reads what is there.
+    /// Reads the available bytes without waiting.
     pub fn try_read(&self, mut buffer: &mut [u8]) -> io::Result<usize> {
-        let room = buffer.len();
-        self.try_read_limited(&mut buffer, room)
+        let capacity = buffer.len();
+        self.try_read_limited(&mut buffer, capacity)
     }
 
-    fn try_read_limited(&self, buffer: &mut impl BufMut, room: usize) -> io::Result<usize> {
+    fn try_read_limited(&self, buffer: &mut impl BufMut, capacity: usize) -> io::Result<usize> {
         let mut inner = self.lock();
-        // Nobody waits for it at the moment, else the caller would not be here.
+        // A no-op waker is safe, because the only reader is the caller and it is not waiting.
         if inner.poll_fill(&mut Context::from_waker(Waker::noop())).is_pending() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        inner.take(buffer, room)
+        inner.take(buffer, capacity)
     }
 
-    /// Writes what there is room for.
+    /// Writes as much as the stream accepts without waiting.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
-        // What a node does while it is dropped, it does outside of its runtime, and who has crashed sends nothing.
+        // A crashed node is dropped outside its runtime and must not send anything.
         if Handle::try_current().is_err() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
@@ -182,7 +180,7 @@ impl TcpStream {
         Ok(written)
     }
 
-    /// Writes what there is room for, as one message.
+    /// Like [`TcpStream::try_write`], and sends the slices as one message.
     pub fn try_write_vectored(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         let all: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).take(PIECE_BYTES).collect();
         self.try_write(&all)
@@ -198,7 +196,7 @@ impl TcpStream {
 }
 
 impl Inner {
-    /// Ready if there is something to read, or the end.
+    /// Moves incoming data to `input`. Returns `Ready` if data is available or the input has ended.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut piece = [0; 4096];
         while self.ended.is_none() {
@@ -214,10 +212,10 @@ impl Inner {
         Poll::Ready(())
     }
 
-    /// Hands out what was filled in.
-    fn take(&mut self, buffer: &mut impl BufMut, room: usize) -> io::Result<usize> {
-        let bytes = room.min(self.input.len());
-        if bytes == 0 && room > 0 {
+    /// Moves up to `capacity` bytes from `input` to `buffer`.
+    fn take(&mut self, buffer: &mut impl BufMut, capacity: usize) -> io::Result<usize> {
+        let bytes = capacity.min(self.input.len());
+        if bytes == 0 && capacity > 0 {
             return match self.ended {
                 Some(io::ErrorKind::UnexpectedEof) | None => Ok(0),
                 Some(kind) => Err(kind.into()),
@@ -238,8 +236,8 @@ impl AsyncRead for TcpStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let inner = self.get_mut().get_mut();
         if !inner.input.is_empty() || inner.ended.is_some() {
-            let room = buffer.remaining();
-            return Poll::Ready(inner.take(buffer, room).map(drop));
+            let capacity = buffer.remaining();
+            return Poll::Ready(inner.take(buffer, capacity).map(drop));
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut inner.stream).poll_read(cx, buffer))?;
@@ -265,7 +263,7 @@ impl AsyncWrite for TcpStream {
     }
 }
 
-/// The host's part of an address and the port, in one number.
+/// Packs the last byte of the IP address and the port into one number for the trace.
 fn number_of(addr: SocketAddr) -> u64 {
     let host = match addr {
         SocketAddr::V4(addr) => u64::from(addr.ip().octets()[3]),

@@ -1,4 +1,4 @@
-//! Numbers that look random and follow from the seed: splitmix64.
+//! Deterministic pseudorandom numbers, generated with splitmix64.
 
 use std::cell::Cell;
 
@@ -6,26 +6,26 @@ thread_local! {
     static STATE: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Everything that is drawn on this thread from now on follows from `seed`.
+/// Seeds this thread's generator.
 pub fn seed(seed: u64) {
     STATE.set(seed);
 }
 
-/// The next number.
+/// Returns the next pseudorandom number.
 pub fn next() -> u64 {
     let state = STATE.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
     STATE.set(state);
     mix(state)
 }
 
-/// Fills `bytes`.
+/// Fills `bytes` with pseudorandom data.
 pub fn fill(bytes: &mut [u8]) {
     for chunk in bytes.chunks_mut(8) {
         chunk.copy_from_slice(&next().to_le_bytes()[..chunk.len()]);
     }
 }
 
-/// Spreads what is in `word` over all of its bits.
+/// Scrambles `word` so that every input bit affects every output bit.
 pub(super) fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,8 +1,8 @@
-//! The steps of the replication protocol, one JSON object a line, as `make trace-check` wants them: TLC
-//! then decides whether `tla/Replication.tla` and `tla/SegmentChain.tla` allow what the code has done.
+//! Records the steps of the replication protocol as JSON lines. `make trace-check` passes them to TLC, which checks
+//! that `tla/Replication.tla` and `tla/SegmentChain.tla` allow what the code did.
 //!
-//! There is one thread, so the lines stand in the order in which the steps were taken. What a step of
-//! each kind is in the specifications say `scripts/tlc_tool/steps.py` (one segment) and `topics.py`.
+//! The simulation has one thread, so the lines are in execution order. The scripts in `scripts/tlc_tool` map each step
+//! to an action of the specifications and depend on the serialized names.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,150 +14,125 @@ use serde::Serialize;
 
 use crate::types::SegmentUid;
 
-/// What happened. Lengths and counts are in records, from the first one of the segment.
+/// A protocol step. Lengths, counts and ranges are in records, relative to the start of the segment.
 #[derive(Debug, Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step<'a> {
-    /// The node's process begins to run.
+    /// The node's process starts.
     Start,
-    /// It ends without warning, and `loss` with it.
+    /// The node crashes.
     Crash {
-        /// `process`, `power` or `disk`.
+        /// What is lost: `process`, `power` or `disk`.
         loss: &'a str,
     },
-    /// That process has drawn this id.
+    /// The process has chosen its incarnation id.
     Run {
-        /// Run id.
+        /// The incarnation id.
         run: u64,
     },
-    /// Metadata: the node is a member, with this disk.
-    Registered {
-        /// Disk id.
-        disk: &'a str,
-    },
-    /// Metadata: the segment is opened, for this node to lead it.
+    /// Metadata: the node is registered with this disk.
+    Registered { disk: &'a str },
+    /// Metadata: the segment is opened with this node as its leader.
     Open {
-        /// The run that leads.
+        /// The leader's incarnation.
         run: u64,
-        /// Its first epoch.
+        /// The segment's initial epoch.
         epoch: u64,
-        /// Offset of its first record in the topic.
+        /// Offset of the segment's first record in the partition.
         base: u64,
-        /// Its set.
         replicas: Vec<Holder<'a>>,
-        /// Copies that hold every acknowledged record.
+        /// Number of replicas that must store a record before it is acknowledged.
         write_quorum: u32,
-        /// Does a copy count only once it is flushed?
+        /// Whether a replica must fsync a record before it counts.
         synced: bool,
     },
-    /// Metadata: the segment is to be recovered, in this new epoch.
+    /// Metadata: recovery of the segment starts in a new epoch.
     BeginSeal {
-        /// The recovery's.
         epoch: u64,
-        /// Node that is to recover it.
+        /// The node that runs the recovery.
         recoverer: u64,
-        /// Run of that node.
+        /// That node's incarnation.
         run: u64,
     },
-    /// Metadata: the segment is closed.
+    /// Metadata: the segment is sealed.
     Sealed {
-        /// The newest one.
+        /// The segment's latest epoch.
         epoch: u64,
-        /// Its final number of records.
+        /// The final number of records.
         count: u64,
-        /// Acknowledged records may be missing past it.
+        /// Acknowledged records past `count` may have been lost.
         possible_loss: bool,
     },
-    /// Metadata: of a closed segment no copy holds more than the first records.
+    /// Metadata: no replica holds the end of a sealed segment.
     Lost {
-        /// Records that are left.
+        /// Number of records that remain.
         left: u64,
     },
-    /// The leader sends the records `from..to` to the whole set.
-    Send {
-        /// First record.
-        from: u64,
-        /// After the last one.
-        to: u64,
-    },
-    /// The leader may acknowledge everything below this.
+    /// The leader sends the records `from..to` to all replicas.
+    Send { from: u64, to: u64 },
+    /// The leader advances the high watermark.
     Ack {
-        /// The committed tail.
+        /// The new high watermark.
         to: u64,
     },
-    /// The leader has found that a copy which was in doubt holds everything, and says so to it.
+    /// The leader notifies a suspect replica that it is complete again.
     Whole {
-        /// Node of that copy.
+        /// The replica's node id.
         copy: u64,
     },
-    /// The leader is about to propose that the segment ends here.
-    Close {
-        /// Records in it.
-        count: u64,
-    },
-    /// A copy holds the records `from..to`, in the segment's tier.
-    Store {
-        /// First record.
-        from: u64,
-        /// After the last one.
-        to: u64,
-    },
-    /// What a copy holds when a new run of its node looks at it.
+    /// The leader is about to propose sealing the segment.
+    Close { count: u64 },
+    /// A replica has stored the records `from..to` with the segment's durability.
+    Store { from: u64, to: u64 },
+    /// A node reopens its replica.
     Found {
-        /// Records.
         length: u64,
-        /// The newest epoch that it has promised; 0 if none.
+        /// The replica's fence epoch, or 0 if it was never fenced.
         epoch: u64,
     },
-    /// A copy promises an epoch, and tells its length.
+    /// A replica is fenced and reports its length.
     Fence {
-        /// The recovery's.
+        /// The recovery's epoch.
         epoch: u64,
-        /// Records that it holds; `None` if it is another disk than the set names, or lost.
+        /// `None` if the replica is lost or the node's disk is not the one in the replica set.
         length: Option<u64>,
-        /// It never acknowledged more.
+        /// The replica never acknowledged a record past `length`.
         exact: bool,
     },
-    /// A copy has taken from a recovery what it had not before.
+    /// A replica has received missing records from a recovery.
     Copied {
-        /// The recovery's.
+        /// The recovery's epoch.
         epoch: u64,
-        /// First record that it lacked.
+        /// The first record that the replica was missing.
         from: u64,
     },
-    /// What the node has made durable about a copy.
+    /// The node has persisted a replica's fence entry.
     Noted {
-        /// All of it is on the device, and nothing is being appended.
+        /// The entry has a clean marker.
         settled: bool,
     },
-    /// A copy is no longer in doubt.
+    /// A replica is no longer suspect.
     Cleared,
-    /// A copy could not be written or flushed.
+    /// A write or fsync of a replica has failed.
     Failed,
-    /// The node's metadata show the end of the segment: its copy is cut there.
-    End {
-        /// Records in it.
-        count: u64,
-    },
-    /// The recoverer proposes to close the segment.
+    /// The node applies the seal from its metadata and truncates its replica.
+    End { count: u64 },
+    /// The recovering node proposes to seal the segment.
     Propose {
-        /// The recovery's.
+        /// The recovery's epoch.
         epoch: u64,
-        /// Records in it.
         count: u64,
-        /// Acknowledged records may be missing past it.
+        /// Acknowledged records past `count` may have been lost.
         possible_loss: bool,
-        /// Nodes that hold all of it.
+        /// The nodes that have a complete replica.
         holders: Vec<u64>,
     },
 }
 
-/// A node that holds a copy, and the disk that it is on.
+/// A member of a replica set.
 #[derive(Debug, Serialize)]
 pub struct Holder<'a> {
-    /// Node id.
     pub node_id: u64,
-    /// Disk id.
     pub disk_id: &'a str,
 }
 
@@ -175,9 +150,9 @@ struct Line<'a> {
 #[derive(Default)]
 struct Steps {
     out: Option<BufWriter<File>>,
-    /// Whose disk is where.
+    /// Node ids by disk address.
     disks: BTreeMap<usize, u64>,
-    /// Commands of the metadata that some node has applied.
+    /// The highest number of metadata commands that any node has applied.
     commands: u64,
 }
 
@@ -185,25 +160,25 @@ thread_local! {
     static STEPS: RefCell<Steps> = RefCell::default();
 }
 
-/// From now on steps are written to this file.
+/// Starts to record steps in the file at `path`.
 pub fn write_to(path: &Path) -> io::Result<()> {
     let out = BufWriter::new(File::create(path)?);
     STEPS.with_borrow_mut(|steps| steps.out = Some(out));
     Ok(())
 }
 
-/// Nothing more is to come.
+/// Flushes and closes the file.
 pub fn finish() -> io::Result<()> {
     STEPS.with_borrow_mut(|steps| steps.out.take()).map_or(Ok(()), |mut out| out.flush())
 }
 
-/// The disk with this address is in this node's machine.
+/// Associates a disk address with a node.
 pub fn plug_in(disk: usize, node: u64) {
     STEPS.with_borrow_mut(|steps| steps.disks.insert(disk, node));
 }
 
-/// Is this the first node to have applied so many commands of the metadata, and are steps wanted?
-pub(crate) fn leads_to_news(commands: u64) -> bool {
+/// Returns true if steps are being recorded and the caller is the first node to apply `commands` metadata commands.
+pub fn is_first_to_apply(commands: u64) -> bool {
     STEPS.with_borrow_mut(|steps| {
         let first = steps.out.is_some() && commands > steps.commands;
         steps.commands = commands.max(steps.commands);
@@ -211,18 +186,18 @@ pub(crate) fn leads_to_news(commands: u64) -> bool {
     })
 }
 
-/// A step of a whole node.
+/// Records a step of a node.
 pub fn node(node: u64, step: Step<'_>) {
     write(&Line { node, topic: None, segment: None, step });
 }
 
-/// A step of a node with one segment.
-pub(crate) fn segment(node: u64, uid: SegmentUid, step: Step<'_>) {
+/// Records a step of a node that concerns one segment.
+pub fn segment(node: u64, uid: SegmentUid, step: Step<'_>) {
     write(&Line { node, topic: Some(uid.partition_id), segment: Some(uid.number), step });
 }
 
-/// A step of the copy on this disk.
-pub(crate) fn copy(disk: usize, uid: SegmentUid, step: Step<'_>) {
+/// Records a step of the replica on `disk`.
+pub fn replica(disk: usize, uid: SegmentUid, step: Step<'_>) {
     let node = STEPS.with_borrow(|steps| steps.disks.get(&disk).copied());
     segment(node.unwrap_or(0), uid, step);
 }
@@ -231,6 +206,6 @@ fn write(line: &Line<'_>) {
     STEPS.with_borrow_mut(|steps| {
         let Some(out) = &mut steps.out else { return };
         let written = serde_json::to_writer(&mut *out, line).map_err(io::Error::from).and_then(|()| writeln!(out));
-        written.expect("a line can be written to the file that was asked for");
+        written.expect("failed to write to the step trace file");
     });
 }

@@ -1,5 +1,5 @@
-//! What happened, in order: every message, every write to a disk, every reply to a client goes into
-//! one hash, so that two runs of a seed can be compared. What a reader wants to see is kept as text.
+//! The event trace of a simulation. Every message, disk write and client response is folded into one hash, so that two
+//! runs of a seed can be compared. The most recent notable events are also kept as text.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -9,17 +9,16 @@ use std::time::Duration;
 use super::elapsed;
 use super::random::mix;
 
-/// Notes that are kept; older ones go.
+/// Maximum number of notes. Older ones are dropped.
 const NOTES_MAX: usize = 400;
 
-/// Something that a person may want to read about.
+/// A human-readable event.
 #[derive(Debug, Clone)]
 pub struct Note {
-    /// When, since the start of the simulation.
+    /// Time since the start of the simulation.
     pub at: Duration,
-    /// On which node, or whatever else did it.
+    /// The node or component that caused the event.
     pub place: String,
-    /// What happened.
     pub what: String,
 }
 
@@ -41,22 +40,22 @@ thread_local! {
     static TRACE: RefCell<Trace> = RefCell::default();
 }
 
-/// Begins anew. `print`: everything goes to the standard output as well.
+/// Resets the trace. With `print`, every event is also written to standard output.
 pub fn start(print: bool) {
     TRACE.replace(Trace { print, ..Trace::default() });
 }
 
-/// The hash over everything so far, and the number of events in it.
+/// Returns the hash of all events so far, and their number.
 pub fn digest() -> (u64, u64) {
     TRACE.with_borrow(|trace| (trace.hash, trace.events))
 }
 
-/// The newest notes.
+/// Returns the most recent notes.
 pub fn notes() -> Vec<Note> {
     TRACE.with_borrow(|trace| trace.notes.iter().cloned().collect())
 }
 
-/// Something happened. `bytes` and `numbers` go into the hash, `what` is told only if somebody reads.
+/// Adds an event to the hash. `what` is only a label for printing and is not hashed.
 pub fn event(what: &str, numbers: &[u64], bytes: &[u8]) {
     let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes);
     TRACE.with_borrow_mut(|trace| {
@@ -72,7 +71,7 @@ pub fn event(what: &str, numbers: &[u64], bytes: &[u8]) {
     });
 }
 
-/// As [`event`], for what a person may want to read about.
+/// Like [`event`], but also keeps the text for failure reports.
 pub fn note(place: impl Into<String>, what: impl Into<String>) {
     let (place, what) = (place.into(), what.into());
     event("note", &[], format!("{place} {what}").as_bytes());

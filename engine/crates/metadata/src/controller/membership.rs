@@ -1,5 +1,5 @@
-//! Becoming and staying a member: joining, registering, and what the Raft leader does so that the
-//! voters are the registered nodes.
+//! Cluster membership: joining, registering, and keeping the Raft voters equal to the registered nodes. Also has two
+//! Raft maintenance tasks, which break election ties and compact the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,19 +18,19 @@ use crate::raft::types::{NodeId, node_of, raft_id};
 use crate::rpc::{Joined, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
 
-/// Between two tries to join, register, or change the members.
+/// Delay before retrying a join, a registration or a membership change.
 const RETRY: Duration = Duration::from_millis(100);
-/// How often the members are compared even if nothing seems to have changed.
-const RECONCILE: Duration = Duration::from_secs(1);
-/// A learner that lags by no more entries may vote.
+/// How often the Raft membership is checked when nothing seems to have changed.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// A learner is promoted once it lags by at most this many entries.
 const LAG_MAX: u64 = 100;
-/// Longest wait for a change of the members.
+/// Timeout for a join request or a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the log's size is looked at.
-const COMPACT: Duration = Duration::from_secs(1);
+/// How often the log size is checked.
+const COMPACT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Asks the nodes at `addresses` in turn to let this one in, until one does. `last`: the cluster whose
-/// records it has, if there are any; no other one will do.
+/// Asks the nodes at `addresses` in turn to admit this node, until one does. If the store holds records, `last` names
+/// their cluster, and only that cluster is joined.
 pub(crate) async fn join(
     peers: &Peers,
     addresses: &[String],
@@ -38,16 +38,16 @@ pub(crate) async fn join(
     info: &NodeInfo,
     last: Option<&Member>,
 ) -> Result<Joined, MetadataError> {
-    let mut said = vec![String::new(); addresses.len()];
+    let mut last_problem = vec![String::new(); addresses.len()];
     loop {
-        for (address, said) in addresses.iter().zip(&mut said) {
+        for (address, last_problem) in addresses.iter().zip(&mut last_problem) {
             let problem = match ask_to_join(peers, address, node_id, info, last).await {
                 Ok(joined) => return Ok(joined),
                 Err(problem) => problem,
             };
-            if problem != *said {
+            if problem != *last_problem {
                 tracing::info!(%address, %problem, "not joined yet");
-                *said = problem;
+                *last_problem = problem;
             }
         }
         sleep(RETRY).await;
@@ -63,69 +63,71 @@ async fn ask_to_join(
 ) -> Result<Joined, String> {
     let (stream, answer) = peers.connect_to(address, 0, Purpose::Join).await.map_err(|error| error.to_string())?;
     if last.is_some_and(|last| last.cluster_id != format!("{:032x}", answer.membership.cluster_id)) {
-        return Err("it is of another cluster than the records here; use another --data-dir to join it".into());
+        return Err(
+            "it belongs to a different cluster than the local records; use another --data-dir to join it".into()
+        );
     }
     let request = Request::Join { node_id, info: info.clone() };
-    let asked = timeout(CHANGE_TIMEOUT, control::ask_once(stream, &request.encode())).await;
+    let asked = timeout(CHANGE_TIMEOUT, control::call_once(stream, &request.encode())).await;
     let body = asked.map_err(|_| "no reply")?.map_err(|error| error.to_string())?;
     match Reply::decode(&body)? {
         Reply::Join(Ok(joined)) => Ok(joined),
-        Reply::Join(Err(refused)) => Err(refused.to_string()),
-        _ => Err("the reply does not fit".into()),
+        Reply::Join(Err(rejection)) => Err(rejection.to_string()),
+        _ => Err("unexpected reply".into()),
     }
 }
 
-/// Tells the nodes at `addresses` where this one listens, and learns who they are, until it has a
-/// lease: all addresses may have changed since the last run.
-pub(crate) async fn introduce(agent: Arc<RaftNode>, addresses: Vec<String>) {
-    while !agent.lease.is_valid() {
+/// Exchanges addresses with the nodes at `addresses` until this node has a lease. Every address in the metadata may
+/// have changed since the last start.
+pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
+    while !raft_node.lease.is_valid() {
         for address in &addresses {
-            if let Ok((_, answer)) = agent.peers.connect_to(address, 0, Purpose::Control).await
-                && answer.node_id != agent.node_id
+            if let Ok((_, answer)) = raft_node.peers.connect_to(address, 0, Purpose::Control).await
+                && answer.node_id != raft_node.node_id
             {
-                agent.peers.learn(answer.node_id, address);
+                raft_node.peers.learn(answer.node_id, address);
             }
         }
         sleep(RETRY).await;
     }
 }
 
-/// Registers this run, and again whenever the metadata say otherwise.
-pub(crate) async fn register(agent: Arc<RaftNode>) {
-    let mut applied = agent.view.index();
-    let mut complained = false;
+/// Registers this incarnation, and registers it again whenever the metadata disagrees.
+pub(crate) async fn register(raft_node: Arc<RaftNode>) {
+    let mut applied = raft_node.view.index();
+    let mut logged = false;
     loop {
         applied.borrow_and_update();
-        let registered = agent.view.read(|state| state.nodes.get(&agent.node_id) == Some(&agent.info));
+        let registered = raft_node.view.read(|state| state.nodes.get(&raft_node.node_id) == Some(&raft_node.info));
         if registered {
             if applied.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        let command = Command::RegisterNode { node_id: agent.node_id, info: agent.info.clone() };
-        let outcome = agent.propose(command).await;
-        // A node that has left may never hear what became of its proposals.
-        let has_left = agent.view.read(|state| {
-            let is_known = state.generation(agent.node_id) >= Some(agent.info.generation);
-            is_known && !state.nodes.contains_key(&agent.node_id)
+        let command = Command::RegisterNode { node_id: raft_node.node_id, info: raft_node.info.clone() };
+        let outcome = raft_node.propose(command).await;
+        // A removed node may never learn the outcome of its proposals, so check the state.
+        let has_left = raft_node.view.read(|state| {
+            let is_known = state.generation(raft_node.node_id) >= Some(raft_node.info.generation);
+            is_known && !state.nodes.contains_key(&raft_node.node_id)
         });
         match outcome {
             Ok(Outcome::Registered(_)) => {}
             _ if has_left => {
                 tracing::info!(
-                    node_id = agent.node_id,
-                    "this node has left the cluster and can be stopped; with an empty --data-dir and --join it comes back"
+                    node_id = raft_node.node_id,
+                    "this node has left the cluster and can be stopped; to rejoin, use an empty --data-dir and --join"
                 );
-                sleep(RECONCILE).await;
+                sleep(RECONCILE_INTERVAL).await;
             }
             Ok(_) => {
-                tracing::error!(node_id = agent.node_id, "{REPLACED}");
-                sleep(RECONCILE).await;
+                tracing::error!(node_id = raft_node.node_id, "{REPLACED}");
+                sleep(RECONCILE_INTERVAL).await;
             }
             Err(error) => {
-                if matches!(error, MetadataError::OutOfReach(_)) && !std::mem::replace(&mut complained, true) {
-                    tracing::error!(node_id = agent.node_id, "{error}");
+                if matches!(error, MetadataError::OutOfReach(_)) && !std::mem::replace(&mut logged, true) {
+                    tracing::error!(node_id = raft_node.node_id, "{error}");
                 }
                 sleep(RETRY).await;
             }
@@ -133,33 +135,33 @@ pub(crate) async fn register(agent: Arc<RaftNode>) {
     }
 }
 
-/// As the Raft leader: makes the voters what the registered nodes are.
-pub(crate) async fn reconcile(agent: Arc<RaftNode>) {
-    let mut metrics = agent.raft.metrics();
+/// Changes the Raft membership to match the registered nodes, while this node is the Raft leader.
+pub(crate) async fn reconcile(raft_node: Arc<RaftNode>) {
+    let mut metrics = raft_node.raft.metrics();
     loop {
-        if agent.leads()
-            && let Some(change) = next_change(&agent)
+        if raft_node.leads()
+            && let Some(change) = next_change(&raft_node)
         {
-            tracing::info!(?change, "the members of the metadata group change");
+            tracing::info!(?change, "changing the Raft membership");
             if matches!(change, ChangeMembers::RemoveNodes(_)) {
-                // From here on the node is sent nothing more. Before that, it is to hear that it has left.
+                // A removed node receives no further entries, so give it time to learn of its removal.
                 sleep(RETRY).await;
             }
-            // Who votes no more goes on to learn until it is a member no more, and so hears of that.
-            let changed = timeout(CHANGE_TIMEOUT, agent.raft.change_membership(change, true)).await;
+            // Retain demoted voters as learners, so that they still receive the entry that removes them.
+            let changed = timeout(CHANGE_TIMEOUT, raft_node.raft.change_membership(change, true)).await;
             if !matches!(changed, Ok(Ok(_))) {
                 sleep(RETRY).await;
             }
             continue;
         }
         let changed = async {
-            // What moves often (entries, heartbeats) need not be looked at more often than this.
-            let looked = Instant::now();
+            // The metrics change with every entry and heartbeat, so limit the rate of checks.
+            let last_check = Instant::now();
             let closed = metrics.changed().await.is_err();
-            tokio::time::sleep_until(looked + RETRY).await;
+            tokio::time::sleep_until(last_check + RETRY).await;
             closed
         };
-        if timeout(RECONCILE, changed).await == Ok(true) {
+        if timeout(RECONCILE_INTERVAL, changed).await == Ok(true) {
             return;
         }
     }
@@ -167,41 +169,40 @@ pub(crate) async fn reconcile(agent: Arc<RaftNode>) {
 
 type Change = ChangeMembers<NodeId, BasicNode>;
 
-/// The next step from the members that there are to those that there should be.
-fn next_change(agent: &RaftNode) -> Option<Change> {
-    let live = agent.granter().live(agent.clock.now());
-    let metrics = agent.raft.metrics().borrow().clone();
+/// Returns the next step from the current Raft membership towards the desired one.
+fn next_change(raft_node: &RaftNode) -> Option<Change> {
+    let live = raft_node.granter().live(raft_node.clock.now());
+    let metrics = raft_node.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
     let caught_up = |id: &NodeId| {
         let replicated = metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten());
-        // One that has died since would only be missing as a voter.
+        // Promoting a learner that has since died would only make a quorum harder to reach.
         let is_live = live.contains_key(&node_of(*id));
         is_live && replicated.is_some_and(|log_id| log_id.index + LAG_MAX >= metrics.last_log_index.unwrap_or(0))
     };
     let members: BTreeSet<NodeId> = membership.nodes().map(|(id, _)| *id).collect();
     let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-    let (wanted, mut parting, others_suffice) = agent.view.read(|state| {
+    let (wanted, mut departing, remaining_have_quorum) = raft_node.view.read(|state| {
         let id = |node_id: &u64, info: &NodeInfo| raft_id(info.generation, *node_id);
         let nodes = state.nodes.iter();
         let wanted = nodes.clone().map(|(it, info)| (id(it, info), BasicNode::new(info.peer_address.clone())));
-        let parting = nodes.filter(|(it, _)| state.may_go(**it)).map(|(it, info)| id(it, info));
-        let others_suffice = state.others_suffice(&live, |id| voters.contains(&id) || caught_up(&id));
-        (wanted.collect(), parting.collect::<BTreeSet<NodeId>>(), others_suffice)
+        let departing = nodes.filter(|(it, _)| state.is_removable(**it)).map(|(it, info)| id(it, info));
+        let remaining_have_quorum = state.remaining_have_quorum(&live, |id| voters.contains(&id) || caught_up(&id));
+        (wanted.collect(), departing.collect::<BTreeSet<NodeId>>(), remaining_have_quorum)
     });
-    if !others_suffice {
-        // Whoever is about to leave goes on voting. If one of the others has lost its disk, nobody could ever decide
-        // anything again without that vote.
-        parting.retain(|id| !voters.contains(id));
+    if !remaining_have_quorum {
+        // Leaving nodes keep their vote. If a remaining node has lost its disk, no quorum could ever form without them.
+        departing.retain(|id| !voters.contains(id));
     }
     let is_joint = membership.get_joint_config().len() > 1;
-    plan(&wanted, &parting, &members, &voters, is_joint, caught_up)
+    plan(&wanted, &departing, &members, &voters, is_joint, caught_up)
 }
 
-/// `parting`: those of the wanted members that hold nothing any more and are about to leave. They stop voting
-/// before anybody hears that they may be stopped, since the others may need their votes until then.
+/// Computes the next membership change. `departing` are the members of `wanted` that are leaving and hold no replicas.
+/// They are demoted before they are removed, because an operator may stop a removed node at once.
 fn plan(
     wanted: &BTreeMap<NodeId, BasicNode>,
-    parting: &BTreeSet<NodeId>,
+    departing: &BTreeSet<NodeId>,
     members: &BTreeSet<NodeId>,
     voters: &BTreeSet<NodeId>,
     is_joint: bool,
@@ -212,16 +213,16 @@ fn plan(
     if !new.is_empty() {
         return Some(ChangeMembers::AddNodes(new));
     }
-    let stays = |id: &&NodeId| !parting.contains(id) && (voters.contains(id) || caught_up(id));
+    let stays = |id: &&NodeId| !departing.contains(id) && (voters.contains(id) || caught_up(id));
     let ready: BTreeSet<NodeId> = wanted.keys().filter(stays).copied().collect();
-    // The old id of a node that came back empty votes until the new one can.
+    // When a node rejoins with an empty directory, its old Raft id stays a voter until the new one can replace it.
     let replaced = |old: &NodeId| {
         let successor = wanted.keys().find(|id| node_of(**id) == node_of(*old));
         successor.is_none_or(|id| ready.contains(id))
     };
     let kept = voters.iter().filter(|id| !wanted.contains_key(id) && !replaced(id));
     let target: BTreeSet<NodeId> = ready.iter().chain(kept).copied().collect();
-    // A leader that was lost between the two steps of a change leaves both quorums needed.
+    // A leader that failed in the middle of a change leaves a joint configuration, which must be completed.
     if (target != *voters || is_joint) && !target.is_empty() {
         return Some(ChangeMembers::ReplaceAllVoters(target));
     }
@@ -230,56 +231,60 @@ fn plan(
     (!gone.is_empty()).then_some(ChangeMembers::RemoveNodes(gone))
 }
 
-/// Two nodes that are left can tie in elections for ever, because each draws one timeout for its
-/// whole life: without a leader for too long, this one tries at a time that is drawn anew.
-pub(crate) async fn watch_elections(agent: Arc<RaftNode>, patience: Duration) {
-    let mut metrics = agent.raft.server_metrics();
-    let leaderless = |agent: &RaftNode| {
-        let metrics = agent.raft.server_metrics();
+/// Breaks election ties. openraft draws its election timeout once per process, so two surviving nodes can split the
+/// vote forever. After too long without a leader, this task starts an election after a random delay.
+pub(crate) async fn watch_elections(raft_node: Arc<RaftNode>, leaderless_timeout: Duration) {
+    let mut metrics = raft_node.raft.server_metrics();
+    let leaderless = |raft_node: &RaftNode| {
+        let metrics = raft_node.raft.server_metrics();
         let metrics = metrics.borrow();
         metrics.current_leader.is_none()
             && matches!(metrics.state, ServerState::Follower | ServerState::Candidate)
-            && metrics.membership_config.voter_ids().any(|id| id == agent.raft_id)
+            && metrics.membership_config.voter_ids().any(|id| id == raft_node.raft_id)
     };
     loop {
-        if !leaderless(&agent) {
+        if !leaderless(&raft_node) {
             if metrics.changed().await.is_err() {
                 return;
             }
             continue;
         }
         let found = metrics.wait_for(|metrics| metrics.current_leader.is_some());
-        let found = timeout(patience + agent.log.elections().time(), found).await.map(|found| found.map(drop));
+        let found = timeout(leaderless_timeout + raft_node.log.election_timer().time(), found)
+            .await
+            .map(|found| found.map(drop));
         if matches!(found, Ok(Err(_))) {
-            // Raft has stopped, and nothing will ever change.
+            // Raft has stopped.
             return;
         }
         if found.is_err() {
             let pause = random_u64().unwrap_or(0) % 300;
             sleep(Duration::from_millis(pause)).await;
-            if leaderless(&agent) {
-                // It fails only if Raft has stopped.
-                let _ = agent.raft.trigger().elect().await;
+            if leaderless(&raft_node) {
+                // Fails only if Raft has stopped.
+                let _ = raft_node.raft.trigger().elect().await;
             }
         }
     }
 }
 
-/// Snapshots and purges, by the size of the log.
-pub(crate) async fn compact(agent: Arc<RaftNode>) {
+/// Triggers snapshots and log purges according to the size of the log.
+pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
     loop {
-        // Whichever comes first.
-        let _ = timeout(COMPACT, agent.log.grown()).await;
-        let index = agent.view.snapshot_index();
-        if let Some(upto) = agent.log.purge_upto(index) {
-            // It fails only if Raft has stopped.
-            let _ = agent.raft.trigger().purge_log(upto).await;
+        // Wake up when the log has grown, or after the interval.
+        let _ = timeout(COMPACT_INTERVAL, raft_node.log.grown()).await;
+        let index = raft_node.view.snapshot_index();
+        if let Some(upto) = raft_node.log.purge_upto(index) {
+            // Fails only if Raft has stopped.
+            let _ = raft_node.raft.trigger().purge_log(upto).await;
         }
-        if (agent.log.wants_snapshot() || agent.view.snapshot_failed()) && *agent.view.index().borrow() > index {
-            let _ = agent.raft.trigger().snapshot().await;
+        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed())
+            && *raft_node.view.index().borrow() > index
+        {
+            let _ = raft_node.raft.trigger().snapshot().await;
             // The purge follows once the snapshot is durable.
-            let _ = timeout(COMPACT, agent.view.wait_snapshot(index)).await;
-            agent.log.look_again();
+            let _ = timeout(COMPACT_INTERVAL, raft_node.view.wait_snapshot(index)).await;
+            raft_node.log.wake_compaction();
         }
     }
 }
@@ -310,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_id_of_an_empty_node_leaves_in_the_step_in_which_the_new_one_votes() {
+    fn the_old_and_new_raft_ids_of_a_rejoined_node_swap_in_one_step() {
         let new = raft_id(1, 3);
         let (wanted, members, voters) = (nodes(&[1, 2, new]), set(&[1, 2, 3, new]), set(&[1, 2, 3]));
         assert_eq!(plan(&wanted, &set(&[]), &members, &voters, false, |_| false), None);
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_stopped_half_way_is_ended() {
+    fn an_interrupted_joint_configuration_is_completed() {
         let (wanted, all) = (nodes(&[1, 2, 3]), set(&[1, 2, 3]));
         assert_eq!(
             plan(&wanted, &set(&[]), &all, &all, true, |_| true),
@@ -329,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_about_to_leave_stops_voting_and_goes_on_to_learn() {
+    fn a_departing_node_is_demoted_to_learner() {
         let (wanted, all, last) = (nodes(&[1, 2, 3]), set(&[1, 2, 3]), set(&[3]));
         let fewer = plan(&wanted, &last, &all, &all, false, |_| true);
         assert_eq!(fewer, Some(ChangeMembers::ReplaceAllVoters(set(&[1, 2]))));

@@ -1,15 +1,15 @@
-//! Leases: who may believe, by its own clock, that its segments are still its own.
+//! Leases, which let a node trust by its own clock that it still leads its segments.
 //!
 //! ```text
 //!      node (own clock)                          Raft leader (its own clock)        its quorum
-//!   t_send │── request ────────────────────────────▶│── round that begins now ──────────▶│
+//!   t_send │── request ────────────────────────────▶│── new ReadIndex round ────────────▶│
 //!          │                                        │◀────────────── still your term ────│
 //!          │◀─ grant{last index of the log} ────────│ t_grant
-//!          │  once that index is applied: valid     │ gives the node's segments away only
+//!          │  once that index is applied: valid     │ reassigns the node's segments only
 //!          ▼  while now < t_send + L(1−ρ)           ▼ when now ≥ t_grant + L(1+ρ)
 //! ```
-//! The two sides, [`valid_until`] and [`Granter`], are pure: the time is handed to them, so that
-//! tests try every mixture of clocks. L is [`LENGTH`]; ρ, by how much a clock may run wrong, 1 %.
+//! L is [`LENGTH`], and ρ is the tolerated clock drift of 1 %. Both sides, [`valid_until`] and [`Granter`], take the
+//! time as a parameter, so that tests can try any combination of clock rates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::{Clock, Instant};
 
-use crate::controller::placement::Live;
+use crate::controller::placement::LiveNodes;
 
-/// L: the length of a lease.
+/// L: the nominal length of a lease.
 pub const LENGTH: Duration = Duration::from_millis(1000);
-/// A node asks again after this much of it.
+/// Interval between renewal requests.
 pub(crate) const RENEWAL: Duration = Duration::from_millis(250);
-/// L(1−ρ): how long its holder counts on it.
+/// L(1−ρ): how long the holder relies on a lease.
 const HELD: Duration = Duration::from_millis(990);
-/// L(1+ρ): how long its granter waits.
+/// L(1+ρ): how long the granter waits before it treats a lease as expired.
 pub const WAITED: Duration = Duration::from_millis(1010);
 // Each margin covers the drift of two clocks.
 const _: () = assert!(HELD.as_millis() < LENGTH.as_millis() && LENGTH.as_millis() < WAITED.as_millis());
@@ -37,92 +37,93 @@ const _: () = assert!(HELD.as_millis() < LENGTH.as_millis() && LENGTH.as_millis(
 /// node. Well above the gap that an election causes, and short enough for clients to fail over within 10 s.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A node that was let in has its first lease by then, also with a slow disk.
+/// Time within which a newly admitted node gets its first lease, even with a slow disk.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// When a lease ends whose request left at `sent`, by the holder's clock. It runs *before* that.
+/// Returns the exclusive end, by the holder's clock, of a lease that was requested at `sent`.
 pub(crate) fn valid_until(sent: Instant) -> Instant {
     sent.plus(HELD)
 }
 
-/// The Raft leader's side: what it has granted, and what it may give away.
+/// The Raft leader's side of the protocol. Tracks the granted leases and decides when they have expired.
 #[derive(Debug, Default)]
 pub(crate) struct Granter {
-    /// While this node leads.
+    /// Set while this node is the Raft leader.
     leading: Option<Leading>,
 }
 
 #[derive(Debug)]
 struct Leading {
     term: u64,
-    /// Every node may hold a lease of an earlier leader until then.
+    /// Until this time, any node may hold a lease from an earlier leader.
     floor: Instant,
-    /// A quorum has confirmed this leader, and so an entry of its own term is committed.
+    /// True once a quorum has confirmed this leader, which implies that an entry of its term is committed.
     confirmed: bool,
     nodes: BTreeMap<u64, Granted>,
-    /// Nodes whose disks take no records, as they said last.
+    /// Nodes that last reported a full disk.
     full: BTreeSet<u64>,
-    /// Nodes that get no lease until theirs is over.
+    /// Nodes whose renewals are rejected, so that their leases expire.
     withheld: BTreeSet<u64>,
-    /// Runs that were let in under a node id, and until when each may be without its first lease.
+    /// By node id: the incarnation that was last admitted, and the deadline for its first lease.
     admitted: BTreeMap<u64, (u64, Instant)>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Granted {
     incarnation_id: u64,
-    /// Nothing of the node is given away before this.
+    /// The node's segments must not be reassigned before this time.
     not_before: Instant,
-    /// Its segments are being given away; the entry may not be in the log yet.
-    giving_away: bool,
+    /// True while the node's segments are being reassigned and the entry may not be in the log yet.
+    reassigning: bool,
 }
 
 impl Granter {
-    /// This node became the Raft leader, or its process has started as one: as if every node had
-    /// just been granted a lease.
+    /// Starts a leadership, after an election or after restarting as leader. Assumes that every node has just been
+    /// granted a lease.
     pub(crate) fn enter(&mut self, term: u64, now: Instant) {
         let floor = if injected_bugs::is_on(Bug::LeasesForgotten) { now } else { now.plus(WAITED) };
         let (nodes, full, withheld, admitted) = Default::default();
         self.leading = Some(Leading { term, floor, confirmed: false, nodes, full, withheld, admitted });
     }
 
-    /// This node leads no more.
+    /// Ends the leadership and forgets its grants.
     pub(crate) fn leave(&mut self) {
         self.leading = None;
     }
 
-    /// The term of the leadership that was entered.
+    /// Returns the term of the current leadership, if any.
     pub(crate) fn term(&self) -> Option<u64> {
         self.leading.as_ref().map(|leading| leading.term)
     }
 
-    /// A round of a quorum, begun in this leadership, has ended well.
+    /// Records that a quorum confirmed this leader in a round that began in `term`.
     pub(crate) fn confirm(&mut self, term: u64) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             leading.confirmed = true;
         }
     }
 
-    /// Grants a lease, after a round that began when the request was here already. The last index
-    /// of the log must be read *after* this. `false`: no grant.
+    /// Grants a lease, or returns false. Call it only after a `ReadIndex` round that began after the request arrived,
+    /// and read the last log index *afterwards*.
     pub(crate) fn grant(&mut self, node_id: u64, incarnation_id: u64, now: Instant) -> bool {
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.confirmed) else { return false };
         let granted = leading.nodes.entry(node_id).or_default();
-        if granted.giving_away || leading.withheld.contains(&node_id) {
+        if granted.reassigning || leading.withheld.contains(&node_id) {
             return false;
         }
-        *granted = Granted { incarnation_id, not_before: granted.not_before.max(now.plus(WAITED)), giving_away: false };
+        *granted = Granted { incarnation_id, not_before: granted.not_before.max(now.plus(WAITED)), reassigning: false };
         true
     }
 
-    /// May the segments of this node be given away?
-    pub(crate) fn is_lost(&self, node_id: u64, now: Instant) -> bool {
+    /// Returns true if the node's lease has certainly expired, so that its segments may be reassigned.
+    pub(crate) fn is_expired(&self, node_id: u64, now: Instant) -> bool {
         let Some(leading) = self.leading.as_ref().filter(|leading| leading.confirmed) else { return false };
         let granted = leading.nodes.get(&node_id).copied().unwrap_or_default();
         now >= leading.floor.max(granted.not_before)
     }
 
-    /// Lets a run in under a node id. `false`: another run was let in under it just now, and has had no time to get a lease.
+    /// Reserves a node id for a joining incarnation. Returns false if another incarnation was just admitted under that
+    /// id and has not had time to get a lease.
     pub(crate) fn admit(&mut self, node_id: u64, incarnation_id: u64, now: Instant) -> bool {
         let Some(leading) = &mut self.leading else { return true };
         if leading.admitted.get(&node_id).is_some_and(|(run, until)| *run != incarnation_id && now < *until) {
@@ -132,35 +133,35 @@ impl Granter {
         true
     }
 
-    /// These nodes, and no others, get no lease from now on: once theirs is over they are lost, and what they lead can
-    /// be given away.
+    /// Replaces the set of nodes whose renewals are rejected. Once their leases expire, their segments can be
+    /// reassigned.
     pub(crate) fn withhold(&mut self, nodes: BTreeSet<u64>) {
         if let Some(leading) = &mut self.leading {
             leading.withheld = nodes;
         }
     }
 
-    /// The segments of lost nodes are about to be given away: until [`Granter::given_away`] these
-    /// nodes get no lease, because the entry that a grant has to name is not in the log yet.
-    pub(crate) fn give_away(&mut self, nodes: &[u64]) {
+    /// Blocks grants to `nodes` until [`Granter::end_reassignment`]. A grant must name the entry that reassigns their
+    /// segments, and that entry is not in the log yet.
+    pub(crate) fn begin_reassignment(&mut self, nodes: &[u64]) {
         for node_id in nodes {
             if let Some(leading) = &mut self.leading {
-                leading.nodes.entry(*node_id).or_default().giving_away = true;
+                leading.nodes.entry(*node_id).or_default().reassigning = true;
             }
         }
     }
 
-    /// What [`Granter::give_away`] announced is in the log, or will never be in this leader's.
-    pub(crate) fn given_away(&mut self, nodes: &[u64]) {
+    /// Allows grants again, once the entry is in the log or can no longer enter this leader's log.
+    pub(crate) fn end_reassignment(&mut self, nodes: &[u64]) {
         for node_id in nodes {
             if let Some(granted) = self.leading.as_mut().and_then(|leading| leading.nodes.get_mut(node_id)) {
-                granted.giving_away = false;
+                granted.reassigning = false;
             }
         }
     }
 
-    /// A node says whether its disk takes records.
-    pub(crate) fn note_disk(&mut self, node_id: u64, full: bool) {
+    /// Records whether a node's disk is full.
+    pub(crate) fn record_disk_state(&mut self, node_id: u64, full: bool) {
         let Some(leading) = &mut self.leading else { return };
         if full {
             leading.full.insert(node_id);
@@ -169,13 +170,13 @@ impl Granter {
         }
     }
 
-    /// Nodes whose disks take no records.
+    /// Returns the nodes that last reported a full disk.
     pub(crate) fn full(&self) -> BTreeSet<u64> {
         self.leading.as_ref().map(|leading| leading.full.clone()).unwrap_or_default()
     }
 
-    /// Nodes that hold a lease of this leader.
-    pub(crate) fn live(&self, now: Instant) -> Live {
+    /// Returns the nodes that hold an unexpired lease from this leader.
+    pub(crate) fn live(&self, now: Instant) -> LiveNodes {
         let nodes = self.leading.iter().flat_map(|leading| &leading.nodes);
         nodes
             .filter(|(_, granted)| now < granted.not_before)
@@ -184,11 +185,11 @@ impl Granter {
     }
 }
 
-/// This node's lease, as everyone on the node asks for it. Cheap to clone and to ask.
+/// This node's lease. Cheap to clone and to check.
 ///
-/// A write is checked when it is accepted and again after it is durable, before its
-/// acknowledgement; a tail read before and after. The second check asks two things: that the lease
-/// runs, and that the metadata still show *this* segment as this run's own.
+/// A write checks the lease when it is accepted, and again when it is durable, before the acknowledgement. A read of
+/// the high watermark also checks before and after. The second check must verify both that the lease is valid and that
+/// the metadata still assigns *this* segment to this incarnation.
 #[derive(Clone)]
 pub struct Lease {
     clock: Arc<dyn Clock>,
@@ -197,9 +198,9 @@ pub struct Lease {
 
 #[derive(Default)]
 struct Shared {
-    /// Valid while the clock shows less than this many nanoseconds.
+    /// Exclusive end of the lease, in nanoseconds of the clock.
     valid_until: AtomicU64,
-    /// Never valid again in this process.
+    /// If set, the lease is never valid again in this process.
     revoked: AtomicBool,
     /// When this process began to wait for its first lease.
     created: Instant,
@@ -208,13 +209,13 @@ struct Shared {
 }
 
 impl Lease {
-    /// A lease that is not held yet.
+    /// Creates a lease that is not valid yet.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         let shared = Arc::new(Shared { created: clock.now(), ..Shared::default() });
         Lease { clock, shared }
     }
 
-    /// A lease that never ends.
+    /// Creates a lease that never expires, for tests.
     #[doc(hidden)]
     pub fn endless() -> Self {
         let lease = Lease::new(walrus_common::platform::clock::BootClock::shared());
@@ -222,12 +223,12 @@ impl Lease {
         lease
     }
 
-    /// Does it run now?
+    /// Returns true if the lease is currently valid.
     pub fn is_valid(&self) -> bool {
         self.clock.now() < self.end()
     }
 
-    /// Milliseconds until it ends, rounded down; 0 if it does not run.
+    /// Returns the remaining time in whole milliseconds, or 0 if the lease is not valid.
     pub fn remaining_ms(&self) -> u64 {
         self.end().since(self.clock.now()).as_millis() as u64
     }
@@ -266,12 +267,12 @@ impl Lease {
         self.end().max(self.shared.created).plus(ISOLATION_TIMEOUT).since(now)
     }
 
-    /// A newer grant counts from now on. An older one never shortens it.
+    /// Extends the lease to `until`. A late, older grant never shortens it.
     pub(crate) fn extend(&self, until: Instant) {
         self.shared.valid_until.fetch_max(until.0, Ordering::AcqRel);
     }
 
-    /// Ends it now, for as long as the process lives.
+    /// Invalidates the lease for the rest of this process's life.
     pub fn revoke(&self) {
         self.shared.revoked.store(true, Ordering::Release);
     }

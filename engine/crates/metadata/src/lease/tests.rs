@@ -6,7 +6,7 @@ fn at(ms: u64) -> Instant {
     Instant(ms * 1_000_000)
 }
 
-/// A granter that leads in term 1 since 0 and is confirmed.
+/// Returns a granter that has been the confirmed leader of term 1 since time 0.
 fn leading() -> Granter {
     let mut granter = Granter::default();
     granter.enter(1, at(0));
@@ -17,30 +17,30 @@ fn leading() -> Granter {
 #[test]
 fn a_new_leader_waits_as_if_everyone_held_a_lease() {
     let granter = leading();
-    assert!(!granter.is_lost(7, at(1009)));
-    assert!(granter.is_lost(7, at(1010)));
+    assert!(!granter.is_expired(7, at(1009)));
+    assert!(granter.is_expired(7, at(1010)));
 }
 
 #[test]
-fn a_grant_puts_the_loss_off() {
+fn a_grant_postpones_expiry() {
     let mut granter = leading();
     assert!(granter.grant(7, 70, at(500)));
-    assert_eq!(granter.live(at(600)), Live::from([(7, 70)]));
-    assert!(!granter.is_lost(7, at(1509)) && granter.is_lost(8, at(1509)));
-    assert!(granter.is_lost(7, at(1510)) && granter.live(at(1510)).is_empty());
+    assert_eq!(granter.live(at(600)), LiveNodes::from([(7, 70)]));
+    assert!(!granter.is_expired(7, at(1509)) && granter.is_expired(8, at(1509)));
+    assert!(granter.is_expired(7, at(1510)) && granter.live(at(1510)).is_empty());
 }
 
 #[test]
-fn without_a_confirmed_leadership_nothing_is_granted_or_lost() {
+fn an_unconfirmed_leader_neither_grants_nor_expires_leases() {
     let mut granter = Granter::default();
-    assert!(!granter.grant(7, 70, at(0)) && !granter.is_lost(7, at(9999)));
+    assert!(!granter.grant(7, 70, at(0)) && !granter.is_expired(7, at(9999)));
     granter.enter(2, at(0));
     granter.confirm(1);
-    assert!(!granter.grant(7, 70, at(0)) && !granter.is_lost(7, at(9999)));
+    assert!(!granter.grant(7, 70, at(0)) && !granter.is_expired(7, at(9999)));
     granter.confirm(2);
     assert!(granter.grant(7, 70, at(0)));
     granter.leave();
-    assert!(!granter.grant(7, 70, at(0)) && !granter.is_lost(7, at(9999)));
+    assert!(!granter.grant(7, 70, at(0)) && !granter.is_expired(7, at(9999)));
 }
 
 #[test]
@@ -49,31 +49,31 @@ fn entering_again_forgets_every_grant_and_waits_again() {
     granter.grant(7, 70, at(0));
     granter.enter(1, at(2000));
     granter.confirm(1);
-    assert!(granter.live(at(2000)).is_empty() && !granter.is_lost(7, at(3009)) && granter.is_lost(7, at(3010)));
+    assert!(granter.live(at(2000)).is_empty() && !granter.is_expired(7, at(3009)) && granter.is_expired(7, at(3010)));
 }
 
 #[test]
-fn a_node_whose_segments_are_being_given_away_gets_no_lease() {
+fn a_node_whose_segments_are_being_reassigned_gets_no_lease() {
     let mut granter = leading();
-    granter.give_away(&[7]);
+    granter.begin_reassignment(&[7]);
     assert!(!granter.grant(7, 70, at(1500)) && granter.grant(8, 80, at(1500)));
-    granter.given_away(&[7]);
+    granter.end_reassignment(&[7]);
     assert!(granter.grant(7, 70, at(1500)));
 }
 
 #[test]
-fn a_node_whose_lease_is_withheld_is_lost_when_that_is_over_and_not_before() {
+fn a_withheld_lease_expires_on_time_and_not_earlier() {
     let mut granter = leading();
     assert!(granter.grant(7, 70, at(1000)));
     granter.withhold(BTreeSet::from([7]));
     assert!(!granter.grant(7, 70, at(1500)) && granter.grant(8, 80, at(1500)));
-    assert!(!granter.is_lost(7, at(2009)) && granter.is_lost(7, at(2010)));
+    assert!(!granter.is_expired(7, at(2009)) && granter.is_expired(7, at(2010)));
     granter.withhold(BTreeSet::new());
     assert!(granter.grant(7, 70, at(2010)));
 }
 
 #[test]
-fn a_lease_counts_until_its_end_and_not_when_it_was_revoked() {
+fn a_lease_is_valid_until_it_expires_or_is_revoked() {
     struct Fixed(Instant);
     impl Clock for Fixed {
         fn now(&self) -> Instant {
@@ -92,28 +92,28 @@ fn a_lease_counts_until_its_end_and_not_when_it_was_revoked() {
     assert!(!lease.is_valid());
 }
 
-// ---- S9: no two valid leases for one segment in real time, whatever the clocks do ----
+// ---- S9: no two valid leases for one segment in real time, for any clock drift within ρ ----
 
-/// One step of the world. Times in milliseconds of real time.
+/// One step of the model. Times are in milliseconds of real time.
 #[derive(Debug, Clone)]
 enum Step {
-    /// Real time goes on; each clock at its own rate, within ρ.
+    /// Real time passes, and each clock advances at its own rate, within ρ.
     Pass { ms: u64, rates: [u64; 3] },
     /// Broker 0 or 1 sends a request.
     Ask(usize),
-    /// Its oldest request on the way arrives, after a round, at a leader (1 or 2 lead in turn).
+    /// The broker's oldest request in flight reaches the Raft leader and completes its quorum round.
     Arrive(usize),
-    /// The grant for it arrives.
+    /// A grant reaches the broker.
     Deliver(usize),
     /// A broker applies everything.
     Apply(usize),
-    /// The leader looks whether it may give the segment away.
-    Look,
+    /// The Raft leader reassigns the segment if its owner's lease has expired.
+    Check,
     /// The other node becomes Raft leader.
     Elect,
 }
 
-/// Clocks of brokers 0 and 1 and of the granters run between 99 % and 101 %.
+/// Generates a step. All clocks run at 99 % to 101 % of real time.
 fn any_step() -> impl Strategy<Value = Step> {
     let rate = 990..=1010u64;
     let broker = 0..2usize;
@@ -124,19 +124,19 @@ fn any_step() -> impl Strategy<Value = Step> {
         5 => broker.clone().prop_map(Step::Arrive),
         5 => broker.clone().prop_map(Step::Deliver),
         5 => broker.prop_map(Step::Apply),
-        5 => Just(Step::Look),
+        5 => Just(Step::Check),
         1 => Just(Step::Elect),
     ]
 }
 
-/// Microseconds, so that rates of one in a thousand count.
+/// A model of two brokers, one segment and the Raft leader. Clocks count nanoseconds.
 #[derive(Default)]
 struct World {
     /// Clocks: broker 0, broker 1, both granters.
     clocks: [u64; 3],
     granter: Granter,
     term: u64,
-    /// Owner of the segment after each entry of the (one) log.
+    /// Owner of the segment after each log entry.
     log: Vec<usize>,
     applied: [usize; 2],
     sent: [Vec<Instant>; 2],
@@ -166,7 +166,7 @@ impl World {
     fn step(&mut self, step: &Step) {
         match step {
             Step::Pass { ms, rates } => {
-                // In nanoseconds: a millisecond at rate 1000 is a million of them.
+                // A rate of 1000 is real time: one million nanoseconds per millisecond.
                 for (clock, rate) in self.clocks.iter_mut().zip(rates) {
                     *clock += ms * rate * 1000;
                 }
@@ -184,9 +184,9 @@ impl World {
                 }
             }
             Step::Apply(broker) => self.applied[*broker] = self.log.len(),
-            Step::Look => {
+            Step::Check => {
                 let owner = self.log[self.log.len() - 1];
-                if self.granter.is_lost(owner as u64, self.now(2)) {
+                if self.granter.is_expired(owner as u64, self.now(2)) {
                     self.log.push(1 - owner);
                 }
             }
@@ -204,7 +204,7 @@ impl World {
         }
     }
 
-    /// Has a running lease and a view that shows the segment as its own.
+    /// Returns true if the broker has a valid lease and its applied state says that it owns the segment.
     fn believes(&self, broker: usize) -> bool {
         let view = self.applied[broker].checked_sub(1).map(|last| self.log[last]);
         self.now(broker) < self.until[broker] && view == Some(broker)
@@ -214,19 +214,19 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn no_two_nodes_believe_at_once_and_who_believes_is_the_owner(steps in prop::collection::vec(any_step(), 0..80)) {
+    fn only_the_owner_ever_believes_that_it_leads(steps in prop::collection::vec(any_step(), 0..80)) {
         let mut world = World::new();
         for step in &steps {
             world.step(step);
             prop_assert!(!(world.believes(0) && world.believes(1)), "both believe after {step:?}");
             let owner = world.log[world.log.len() - 1];
-            prop_assert!(!world.believes(1 - owner), "not the owner believes after {step:?}");
+            prop_assert!(!world.believes(1 - owner), "a non-owner believes that it leads after {step:?}");
         }
     }
 }
 
 #[test]
-fn the_world_of_the_property_has_leases_and_giveaways() {
+fn the_model_reaches_grants_and_reassignments() {
     let mut world = World::new();
     let pass = |ms| Step::Pass { ms, rates: [1000; 3] };
     for step in [Step::Apply(0), Step::Ask(0), Step::Arrive(0), Step::Deliver(0)] {
@@ -236,7 +236,7 @@ fn the_world_of_the_property_has_leases_and_giveaways() {
     world.step(&Step::Apply(0));
     assert!(world.believes(0));
     world.step(&pass(1010));
-    world.step(&Step::Look);
+    world.step(&Step::Check);
     assert_eq!(world.log, [0, 1]);
     for step in [Step::Ask(1), Step::Arrive(1), Step::Deliver(1)] {
         world.step(&step);

@@ -1,8 +1,9 @@
-//! Gives each election the time that disks need for it.
+//! Extends the election timeout on slow disks.
 //!
-//! Once a vote is written, openraft has a node stand again after 150 to 300 ms. An election takes four flushes, one after the
-//! other: the candidate's vote, the voter's, the leader's, and its first entry. Where a flush takes 100 ms, the next candidate
-//! always interrupts it, and nobody is ever elected. So a node does not stand by itself for as long as its own disk suggests.
+//! openraft starts another election 150 to 300 ms after a vote is written. An election takes four sequential fsyncs:
+//! the candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an fsync takes 100 ms,
+//! the next candidate always interrupts the election and no leader is ever chosen. A node therefore suspends its
+//! election timer after each vote, for a time derived from its own fsync latency.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -12,36 +13,38 @@ use tokio::time::{Instant, sleep};
 
 use super::types::Raft;
 
-/// Flushes that follow a node's own vote, and one to spare. Other disks are taken to be as slow as its own.
-const FLUSHES: u32 = 4;
-/// The longest wait for them: a disk that has hung for a moment is no measure.
+/// The fsyncs that follow a node's own vote, plus one as a margin. Other disks are assumed to be as slow as the local
+/// one.
+const FSYNCS: u32 = 4;
+/// Upper bound on the delay, so that one stalled write does not postpone elections for long.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Says when this node may stand for election by itself.
+/// Controls when this node's election timer may fire.
 #[derive(Default)]
-pub(crate) struct Elections {
-    /// Set once it runs.
+pub(crate) struct ElectionTimer {
+    /// Set once Raft is running.
     raft: OnceLock<Raft>,
-    /// How often it was said. Only the last one counts.
+    /// Counts changes to the timer, so that a delayed [`Self::allow`] can tell that it is outdated.
     decisions: AtomicU64,
-    /// What the last vote took to be written, in microseconds.
+    /// Duration of the last vote write, in microseconds.
     vote_us: AtomicU64,
 }
 
-impl Elections {
-    /// From now on this Raft is paced.
+impl ElectionTimer {
+    /// Starts controlling the election timer of `raft`.
     pub(crate) fn pace(&self, raft: Raft) {
-        // There is one Raft a node.
+        // Only the first call takes effect; a node has one Raft instance.
         let _ = self.raft.set(raft);
     }
 
-    /// What disks need for an election beyond the messages, going by the last vote.
+    /// Returns the time that an election needs for disk writes, estimated from the last vote.
     pub(crate) fn time(&self) -> Duration {
-        let flush = Duration::from_micros(self.vote_us.load(Ordering::Acquire));
-        (FLUSHES * flush).min(TIME_MAX)
+        let fsync = Duration::from_micros(self.vote_us.load(Ordering::Acquire));
+        (FSYNCS * fsync).min(TIME_MAX)
     }
 
-    /// Waits until a vote is `written`. `is_elected`: it is for a leader, so that the election is over.
+    /// Awaits and times the write of a vote. Suspends the election timer, unless `is_elected` says that the vote is for
+    /// an established leader.
     pub(crate) async fn vote<R>(self: &Arc<Self>, is_elected: bool, written: impl Future<Output = R>) -> R {
         let (decision, began) = (self.decide(is_elected), Instant::now());
         let result = written.await;
@@ -52,13 +55,13 @@ impl Elections {
         result
     }
 
-    /// A snapshot of the leader is written until `durable` ends; with false, it never will be. Meanwhile this node answers nobody,
-    /// and hears the leader so seldom that it would stand again and again.
+    /// Suspends the election timer until a snapshot from the leader is `durable`, and permanently if that yields false.
+    /// While it installs a snapshot, the node processes so few heartbeats that it would keep starting elections.
     pub(crate) fn await_snapshot(self: &Arc<Self>, durable: impl Future<Output = bool> + Send + 'static) {
         let (this, decision) = (Arc::clone(self), self.decide(false));
         tokio::spawn(async move {
             if durable.await {
-                // It hears the leader once more first.
+                // Leave time to receive another heartbeat.
                 this.allow(decision, TIME_MAX).await;
             }
         });
@@ -71,7 +74,7 @@ impl Elections {
         self.decisions.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Lets it stand after a while, unless something else was decided since.
+    /// Resumes the election timer after `wait`, unless a newer decision was made.
     async fn allow(self: Arc<Self>, decision: u64, wait: Duration) {
         sleep(wait).await;
         if let Some(raft) = self.raft.get().filter(|_| self.decisions.load(Ordering::Acquire) == decision) {

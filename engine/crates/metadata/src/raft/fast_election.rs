@@ -1,15 +1,16 @@
-//! Standing for election at once when the process of the Raft leader is gone.
+//! Starts an election early when the Raft leader's process has died.
 //!
 //! ```text
 //!   leader killed   connection ends    port refuses      election timeouts would end
-//!        ├────────────────┤──── loyalty ─────┤ stands                │
+//!        ├────────────────┤─── stickiness ───┤ election              │
 //!        0 ms           < 1               320 (next voter: 370)   450 … 600
 //! ```
-//! A follower that hears nothing cannot know why, and waits for its election timeout. A process that
-//! was killed is different: its system ends its connections and then refuses new ones. Voters still
-//! refuse everyone until they have heard nothing for the longest election timeout, so that is waited
-//! out first. Nothing rests on this but speed: an election is safe at any time, and the new leader
-//! waits for the leases of the old one as always.
+//! A follower that hears nothing cannot tell why, and must wait for its election timeout. A killed process is
+//! detectable: its kernel closes its connections and refuses new ones. Voters still reject candidates until the leader
+//! stickiness period has passed, so the follower waits for that first.
+//!
+//! This is only an optimization. An election is safe at any time, and the new leader still waits for the old leases to
+//! expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,19 +20,19 @@ use tokio::time::sleep;
 use super::RaftNode;
 use super::types::{NodeId, node_of};
 
-/// More than voters wait, for clocks and ticks.
+/// Added to the stickiness period to allow for clock drift and tick granularity.
 const MARGIN: Duration = Duration::from_millis(20);
-/// Between the voters, so that they do not all stand at the same time.
-const APART: Duration = Duration::from_millis(50);
+/// Staggers the voters, so that they do not all become candidates at once.
+const STAGGER: Duration = Duration::from_millis(50);
 
-/// Watches the connection to whoever leads.
-pub(crate) async fn stand(agent: Arc<RaftNode>) {
-    let mut metrics = agent.raft.server_metrics();
+/// Watches the connection to the current leader, and starts an election if its process is gone.
+pub(crate) async fn run(raft_node: Arc<RaftNode>) {
+    let mut metrics = raft_node.raft.server_metrics();
     loop {
-        let leader = metrics.borrow_and_update().current_leader.filter(|leader| *leader != agent.raft_id);
+        let leader = metrics.borrow_and_update().current_leader.filter(|leader| *leader != raft_node.raft_id);
         let lost = async {
             match leader {
-                Some(leader) => agent.nodes.control(node_of(leader)).lost().await,
+                Some(leader) => raft_node.nodes.control(node_of(leader)).lost().await,
                 None => std::future::pending().await,
             }
         };
@@ -39,25 +40,24 @@ pub(crate) async fn stand(agent: Arc<RaftNode>) {
             changed = metrics.changed() => if changed.is_err() { return } else { continue },
             () = lost => {}
         }
-        let Some((leader, turn)) = leader.and_then(|leader| Some((leader, turn(&agent, leader)?))) else { continue };
-        sleep(agent.loyalty + MARGIN + APART * turn).await;
-        let is_still_leader = agent.raft.server_metrics().borrow().current_leader == Some(leader);
-        if is_still_leader && agent.peers.is_gone(node_of(leader)).await {
-            tracing::info!(
-                leader = node_of(leader),
-                "the Raft leader's process is gone: this node stands for election"
-            );
-            // It fails only if Raft has stopped.
-            let _ = agent.raft.trigger().elect().await;
+        let Some((leader, turn)) = leader.and_then(|leader| Some((leader, turn(&raft_node, leader)?))) else {
+            continue;
+        };
+        sleep(raft_node.leader_stickiness + MARGIN + STAGGER * turn).await;
+        let is_still_leader = raft_node.raft.server_metrics().borrow().current_leader == Some(leader);
+        if is_still_leader && raft_node.peers.is_gone(node_of(leader)).await {
+            tracing::info!(leader = node_of(leader), "the Raft leader's process is gone; starting an election");
+            // Fails only if Raft has stopped.
+            let _ = raft_node.raft.trigger().elect().await;
         }
     }
 }
 
-/// This node's place among the voters that are left; `None`: it does not vote.
-fn turn(agent: &RaftNode, leader: NodeId) -> Option<u32> {
-    let metrics = agent.raft.server_metrics();
+/// Returns this node's rank among the voters other than `leader`, or `None` if it is not a voter.
+fn turn(raft_node: &RaftNode, leader: NodeId) -> Option<u32> {
+    let metrics = raft_node.raft.server_metrics();
     let metrics = metrics.borrow();
     let mut voters: Vec<NodeId> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
     voters.sort_unstable();
-    voters.iter().position(|id| *id == agent.raft_id).map(|place| place as u32)
+    voters.iter().position(|id| *id == raft_node.raft_id).map(|place| place as u32)
 }

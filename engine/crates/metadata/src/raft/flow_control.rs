@@ -1,8 +1,8 @@
-//! What a follower takes of the entries that it is sent.
+//! Flow control for the entries that a follower accepts.
 //!
-//! The leader refuses commands while its own log is full, but it does not know how far a follower
-//! has got with its snapshots: one with a slow disk would let its log outgrow the file. So a follower
-//! takes what it has room for, says so, and the leader goes on from there.
+//! The leader rejects commands while its own log is full, but does not know how far a follower has compacted. A
+//! follower with a slow disk could outgrow its log file. It therefore accepts only the entries that fit and reports a
+//! partial success, and the leader resumes from there.
 //!
 //! **Invariant:** no follower keeps the leader from purging its log, or one full disk would stop the cluster.
 //! openraft does not purge entries that are in flight to a follower, and keeps them in flight after a partial
@@ -15,23 +15,23 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use super::log::RaftLog;
 use super::types::{NodeId, Raft, TypeConfig};
 
-/// Hands a leader's request to Raft, without the entries that there is no room for now.
+/// Passes the leader's request to Raft, dropping the entries that do not fit in the log.
 pub(crate) async fn append(
     raft: &Raft,
     log: &RaftLog,
     mut request: AppendEntriesRequest<TypeConfig>,
 ) -> Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>> {
-    let room = log.room_for(&request.entries);
-    if room == request.entries.len() {
+    let count = log.count_that_fit(&request.entries);
+    if count == request.entries.len() {
         return raft.append_entries(request).await;
     }
-    // Room comes with a snapshot and the purge after it.
-    log.look_again();
-    request.entries.truncate(room);
+    // Wake the compaction task, which frees space with a snapshot and a purge.
+    log.wake_compaction();
+    request.entries.truncate(count);
     let taken = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     let response = raft.append_entries(request).await?;
     Ok(match response {
         AppendEntriesResponse::Success => AppendEntriesResponse::PartialSuccess(taken),
-        refused => refused,
+        rejection => rejection,
     })
 }

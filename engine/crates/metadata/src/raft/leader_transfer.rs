@@ -1,9 +1,9 @@
-//! A Raft leader that is about to stop, or whose disk hangs, has another node elected first, so that
-//! leases and proposals wait no longer than they must.
+//! Raft leadership transfer. A leader that is shutting down or has a failing disk gets a successor elected first, to
+//! minimize the interruption of leases and proposals.
 //!
-//! Followers refuse to vote while they have heard from a leader within the longest election timeout.
-//! So it falls silent, waits that out, and then has the best follower stand for election. A lease
-//! lasts three times as long.
+//! Followers reject candidates for the longest election timeout after they last heard from a leader (leader
+//! stickiness). The leader therefore stops its heartbeats, waits for that period, and then asks the best follower to
+//! start an election. A lease lasts three times as long as that wait.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,36 +15,37 @@ use super::types::{NodeId, node_of};
 use crate::rpc;
 use crate::rpc::Request;
 
-/// Longest wait for the successor to be elected.
+/// Timeout for the successor's election.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
-/// More than followers wait, for clocks and ticks.
+/// Added to the stickiness period to allow for clock drift and tick granularity.
 const MARGIN: Duration = Duration::from_millis(20);
 
 impl RaftNode {
-    /// Gives the leadership away for good, if this node has it.
-    pub(crate) async fn resign(&self) {
+    /// Transfers leadership permanently, if this node is the leader.
+    pub(crate) async fn transfer_leadership(&self) {
         self.stopping.store(true, Ordering::Release);
-        let successors = self.fall_silent().await;
+        let successors = self.stop_leading().await;
         let mut metrics = self.raft.server_metrics();
         for successor in successors {
             let control = self.nodes.control(node_of(successor));
             let elected = async {
-                // What counts is that somebody leads, not what was replied.
+                // Ignore the reply; success means that another node becomes leader.
                 let _ = rpc::call(&control, Request::Elect { target: successor }).await;
                 let other = |leader: Option<NodeId>| leader.is_some_and(|leader| leader != self.raft_id);
                 let _ = metrics.wait_for(|metrics| other(metrics.current_leader)).await;
             };
-            if timeout(ELECTION_TIMEOUT + self.log.elections().time(), elected).await.is_ok() {
+            if timeout(ELECTION_TIMEOUT + self.log.election_timer().time(), elected).await.is_ok() {
                 return;
             }
         }
     }
 
-    /// Gives the leadership away, if this node has it, until [`RaftNode::step_back`]. Its own part of Raft may
-    /// wait for a disk that hangs, and then it does not hear who was elected: so only the best follower is
-    /// asked to stand, and if that comes to nothing the others do so by themselves.
-    pub(crate) async fn step_aside(&self) {
-        for successor in self.fall_silent().await {
+    /// Transfers leadership, if this node is the leader, and stays passive until [`RaftNode::resume_leading`].
+    ///
+    /// The local Raft core may be blocked on a stalled disk and never see the election's result. This therefore returns
+    /// once one follower has accepted the request. If that election fails, the others' timeouts start another.
+    pub(crate) async fn step_down(&self) {
+        for successor in self.stop_leading().await {
             let control = self.nodes.control(node_of(successor));
             let asked = timeout(ELECTION_TIMEOUT, rpc::call(&control, Request::Elect { target: successor })).await;
             if matches!(asked, Ok(Ok(_))) {
@@ -53,22 +54,22 @@ impl RaftNode {
         }
     }
 
-    /// This node may lead again, unless it is stopping.
-    pub(crate) fn step_back(&self) {
+    /// Allows this node to act as leader again, unless it is shutting down.
+    pub(crate) fn resume_leading(&self) {
         if !self.stopping.load(Ordering::Acquire) && self.resigned.swap(false, Ordering::AcqRel) {
             self.raft.runtime_config().heartbeat(true);
         }
     }
 
-    /// If this node leads: has it decide and say nothing more, and waits until followers are free to vote.
-    /// Returns who may succeed it.
-    async fn fall_silent(&self) -> Vec<NodeId> {
+    /// Stops acting as leader and waits until the followers are free to vote. Returns the possible successors, best
+    /// first. Does nothing if this node is not the leader or has no successor.
+    async fn stop_leading(&self) -> Vec<NodeId> {
         let successors = if self.leads() { self.successors() } else { Vec::new() };
         if !successors.is_empty() {
-            // From here on it decides and grants nothing: what is asked of it waits for the successor.
+            // From now on this node accepts no proposals and grants no leases. Callers retry with the successor.
             self.resigned.store(true, Ordering::Release);
             self.raft.runtime_config().heartbeat(false);
-            sleep(self.loyalty + MARGIN).await;
+            sleep(self.leader_stickiness + MARGIN).await;
         }
         successors
     }

@@ -1,4 +1,4 @@
-//! How openraft reaches the other nodes: requests on the control connection to each.
+//! openraft's network layer, implemented on one control connection per peer.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,47 +20,46 @@ use super::types::{NodeId, TypeConfig, node_of};
 use crate::rpc;
 use crate::rpc::{Reply, Request};
 
-/// How long a node that cannot be reached is left alone. Short, because a restarted node wants to
-/// hear of the cluster at once.
+/// Delay before retrying an unreachable node. It is short, so that a restarted node hears from the cluster quickly.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// The control connections of this node, one a node.
+/// This node's control connections, one per peer.
 #[derive(Clone)]
-pub(crate) struct Nodes {
+pub(crate) struct RaftConnections {
     peers: Peers,
     controls: Arc<Mutex<HashMap<u64, Control>>>,
 }
 
-impl Nodes {
+impl RaftConnections {
     pub(crate) fn new(peers: Peers) -> Self {
-        Nodes { peers, controls: Arc::default() }
+        RaftConnections { peers, controls: Arc::default() }
     }
 
-    /// The connection to a node. Must be called on the runtime of the Raft thread.
+    /// Returns the connection to a node. Must be called on the Raft thread's runtime.
     pub(crate) fn control(&self, node_id: u64) -> Control {
         let mut controls = lock(&self.controls);
         controls.entry(node_id).or_insert_with(|| Control::spawn(self.peers.clone(), node_id)).clone()
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Nodes {
-    type Network = Link;
+impl RaftNetworkFactory<TypeConfig> for RaftConnections {
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> Link {
-        Link { target, control: self.control(node_of(target)) }
+    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> RaftClient {
+        RaftClient { target, control: self.control(node_of(target)) }
     }
 }
 
-/// openraft's way to one Raft id.
-pub(crate) struct Link {
+/// openraft's client for one Raft id.
+pub(crate) struct RaftClient {
     target: NodeId,
     control: Control,
 }
 
 type Failed<E> = RPCError<NodeId, BasicNode, RaftError<NodeId, E>>;
 
-impl Link {
-    /// One request and its reply, for which openraft waits as long as it likes.
+impl RaftClient {
+    /// Sends a request and waits for the reply. openraft applies the timeout.
     async fn ask<T, E: std::error::Error>(
         &self,
         request: Request,
@@ -73,14 +72,14 @@ impl Link {
         };
         match unpack(reply) {
             Some(result) => result.map_err(|error| RemoteError::new(self.target, error).into()),
-            // Most likely another Raft id answers there: this one is gone.
-            None => Err(Unreachable::new(&AnyError::error("the reply does not fit")).into()),
+            // Most likely the node has rejoined under another Raft id, and the target no longer exists.
+            None => Err(Unreachable::new(&AnyError::error("unexpected reply")).into()),
         }
     }
 }
 
 // The futures are spelled out because openraft wants them to be `Send`.
-impl RaftNetwork<TypeConfig> for Link {
+impl RaftNetwork<TypeConfig> for RaftClient {
     fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -94,7 +93,7 @@ impl RaftNetwork<TypeConfig> for Link {
                 _ => None,
             });
             match response.await? {
-                // Only an error makes openraft release the entries in flight and back off. See `intake`.
+                // Only an error makes openraft release the entries in flight and back off. See `flow_control`.
                 AppendEntriesResponse::PartialSuccess(matching) if matching == prev_log_id => {
                     Err(Unreachable::new(&AnyError::error("the follower's log is full")).into())
                 }

@@ -1,5 +1,5 @@
-//! Rounds in which a quorum confirms the Raft leader: one round serves everyone who asked before it
-//! began.
+//! Batches Raft `ReadIndex` rounds, in which a quorum confirms that this node is still the leader. One round serves all
+//! callers that arrived before it began.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,14 +10,14 @@ use tokio::time::timeout;
 use walrus_common::platform::lock::lock;
 
 use super::RaftNode;
-use crate::rpc::Refused;
+use crate::rpc::Rejection;
 
-/// Longest wait for a quorum.
+/// Timeout for a quorum to respond.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 
-type Waiting = oneshot::Sender<Result<u64, Refused>>;
+type Waiting = oneshot::Sender<Result<u64, Rejection>>;
 
-/// The queue for the next round.
+/// The callers waiting for the next round.
 #[derive(Default)]
 pub(crate) struct ReadIndexBatcher {
     waiting: Mutex<Vec<Waiting>>,
@@ -25,13 +25,13 @@ pub(crate) struct ReadIndexBatcher {
 }
 
 impl ReadIndexBatcher {
-    /// Returns the read index once a round that begins after this call has found that this node
-    /// leads and that an entry of its own term is applied.
-    pub(crate) async fn confirm(&self) -> Result<u64, Refused> {
+    /// Returns the read index, after a round that starts after this call has confirmed that this node is the leader and
+    /// has applied an entry of its own term.
+    pub(crate) async fn confirm(&self) -> Result<u64, Rejection> {
         let (sender, confirmed) = oneshot::channel();
         lock(&self.waiting).push(sender);
         self.wanted.notify_one();
-        confirmed.await.unwrap_or(Err(Refused::NotLeader))
+        confirmed.await.unwrap_or(Err(Rejection::NotLeader))
     }
 
     fn take(&self) -> Vec<Waiting> {
@@ -39,32 +39,32 @@ impl ReadIndexBatcher {
     }
 }
 
-/// Holds the rounds, one after the other, as they are wanted.
-pub(crate) async fn run(agent: Arc<RaftNode>) {
+/// Runs rounds on demand, one at a time.
+pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     loop {
-        agent.rounds.wanted.notified().await;
-        let waiting = agent.rounds.take();
+        raft_node.read_index_batcher.wanted.notified().await;
+        let waiting = raft_node.read_index_batcher.take();
         if waiting.is_empty() {
             continue;
         }
-        // Before the round: the leadership that it confirms is this one or a later one.
-        let term = agent.granter().term();
-        // A leader that restarts within its term leads on, and openraft does not know at first how much of its log was
-        // committed before.
-        let held = agent.log.last_index().min(agent.inherited);
-        let result = if agent.leads() {
-            let round = timeout(ROUND_TIMEOUT, agent.raft.ensure_linearizable()).await;
-            let index = round.ok().and_then(Result::ok).ok_or(Refused::NotLeader);
+        // Read the term first, so that the round confirms this leadership or a later one.
+        let term = raft_node.granter().term();
+        // A leader that restarts within its term remains leader, but openraft does not initially know how much of its
+        // log was committed. The read index must therefore cover all inherited entries.
+        let held = raft_node.log.last_index().min(raft_node.inherited);
+        let result = if raft_node.leads() {
+            let round = timeout(ROUND_TIMEOUT, raft_node.raft.ensure_linearizable()).await;
+            let index = round.ok().and_then(Result::ok).ok_or(Rejection::NotLeader);
             index.map(|index| index.index().unwrap_or(0).max(held))
         } else {
-            // A question to a quorum would also keep it loyal to a leader that resigns.
-            Err(Refused::NotLeader)
+            // A round acts as a heartbeat, which would delay a leadership transfer.
+            Err(Rejection::NotLeader)
         };
         if let (Some(term), Ok(_)) = (term, &result) {
-            agent.granter().confirm(term);
+            raft_node.granter().confirm(term);
         }
         for sender in waiting {
-            // Whoever no longer waits does not mind.
+            // The caller may have stopped waiting.
             let _ = sender.send(result.clone());
         }
     }

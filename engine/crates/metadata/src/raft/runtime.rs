@@ -1,8 +1,7 @@
-//! tokio as openraft sees it, with more patience for replies and after pauses.
+//! A Tokio runtime adapter for openraft that tolerates slow replies and process pauses.
 //!
-//! openraft gives up on a reply after one heartbeat's interval, asks again, and has no setting for that. Where
-//! *every* reply takes longer (two busy cores, a distant node), nothing is ever replicated, although each request
-//! arrives and is answered.
+//! openraft abandons a request after one heartbeat interval and retries, and this is not configurable. If *every* reply
+//! takes longer, as on busy cores or with a distant node, replication never progresses although each request succeeds.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,22 +9,22 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 
-/// Shortest time that another node has to answer. A connection that is lost ends the wait at once, so this is for
-/// nodes that are there and slow. A vote is flushed before it is given, and a disk may take most of a second for that
-/// before it counts as one that hangs.
+/// Minimum timeout for a reply. A lost connection fails a request immediately, so this matters only for slow nodes. A
+/// vote is fsynced before it is sent, which may take almost a second before the disk counts as stalled.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// A tick that comes so late tells of a pause of this process ...
-const PAUSED: Duration = Duration::from_millis(150);
-/// ... and waits so long. What the leader said meanwhile is heard first: it must not be taken for silent.
-const HEAR_FIRST: Duration = Duration::from_millis(50);
+/// A tick that is this late indicates that the process was paused.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
+/// Delay of a tick after a pause. Pending heartbeats are processed first, so that a healthy leader is not presumed
+/// dead.
+const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(50);
 
 type Tokio = TokioRuntime;
 
-/// tokio, but no [`AsyncRuntime::timeout`] is shorter than [`REPLY_TIMEOUT`].
+/// Tokio, except that no [`AsyncRuntime::timeout`] is shorter than [`REPLY_TIMEOUT`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PatientRuntime;
+pub struct TolerantRuntime;
 
-impl AsyncRuntime for PatientRuntime {
+impl AsyncRuntime for TolerantRuntime {
     type JoinError = <Tokio as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::JoinHandle<T>;
     type Sleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
@@ -57,12 +56,12 @@ impl AsyncRuntime for PatientRuntime {
         Box::pin(Tokio::sleep(duration))
     }
 
-    /// Only openraft's tick sleeps so, by which followers stand for election.
+    /// Sleeps longer after a process pause. openraft calls this only for the tick that drives election timeouts.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         Box::pin(async move {
             Tokio::sleep_until(deadline).await;
-            if deadline.elapsed() > PAUSED {
-                Tokio::sleep(HEAR_FIRST).await;
+            if deadline.elapsed() > PAUSE_THRESHOLD {
+                Tokio::sleep(DELAY_AFTER_PAUSE).await;
             }
         })
     }

@@ -1,11 +1,12 @@
-//! What the simulation notes as the metadata change: for its own checks, and for the specifications.
+//! Simulation hooks that observe metadata changes, for invariant checks and for validating traces against the TLA+
+//! specifications.
 
 pub mod replicas;
 mod steps;
 
 use crate::state::{Command, Outcome, State};
 
-/// A node has applied a command, which has led to this state.
+/// Reports that a node has applied `command`, resulting in `state`.
 pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
     steps::applied(state, command, outcome);
     replicas::applied(state, command, outcome);

@@ -1,13 +1,13 @@
-//! The steps of the replication protocol that are changes of the metadata, for [`walrus_common::sim::steps`].
+//! Reports the metadata changes that are steps of the replication protocol to [`walrus_common::sim::steps`].
 
-use walrus_common::sim::steps::{Holder, Step, leads_to_news, node, segment};
+use walrus_common::sim::steps::{Holder, Step, is_first_to_apply, node, segment};
 use walrus_common::types::{Durability, SegmentUid};
 
 use crate::state::{Command, Outcome, State};
 
-/// A node has applied a command, which has led to this state. What the first one does counts.
+/// Records the steps of `command`. Only the first node to apply it is recorded.
 pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
-    if !leads_to_news(state.commands) {
+    if !is_first_to_apply(state.commands) {
         return;
     }
     match (command, outcome) {
@@ -36,8 +36,8 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
 }
 
 fn opened(state: &State, partition_id: u64) {
-    let Some((_, topic)) = state.partition_by_id(partition_id) else { return };
-    let last = topic.last();
+    let Some((_, partition)) = state.partition_by_id(partition_id) else { return };
+    let last = partition.last();
     let holders = last.replicas.iter().map(|replica| Holder { node_id: replica.node_id, disk_id: &replica.disk_id });
     let step = Step::Open {
         run: last.leader_incarnation,
@@ -45,7 +45,7 @@ fn opened(state: &State, partition_id: u64) {
         base: last.base_offset.0,
         replicas: holders.collect(),
         write_quorum: last.write_quorum,
-        synced: topic.config.durability == Durability::Synced,
+        synced: partition.config.durability == Durability::Synced,
     };
     segment(last.leader, SegmentUid { partition_id, number: last.number }, step);
 }

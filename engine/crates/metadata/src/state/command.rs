@@ -1,4 +1,4 @@
-//! What can be asked of the metadata, and what became of it.
+//! The commands that change the metadata, and their outcomes.
 
 use std::collections::BTreeSet;
 
@@ -7,78 +7,76 @@ use walrus_common::types::{Offset, SegmentUid};
 
 use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
-/// Names one segment as the caller believes it to be.
+/// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SegmentAt {
-    /// Which segment.
     pub uid: SegmentUid,
-    /// The epoch that the caller knows.
+    /// The segment's epoch as the proposer last saw it.
     pub epoch: u64,
 }
 
-/// Who will hold a segment that is about to be opened. Proposers leave it empty
-/// (`Placement::default()`): the Raft leader knows who is alive and fills it in.
+/// The leader and replica set of a new segment. Proposers pass `Placement::default()`; the Raft leader, which knows the
+/// live nodes, fills it in.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Placement {
     /// The node that appends.
     pub leader: u64,
-    /// The run of that node.
+    /// The only incarnation of the leader that may append.
     #[serde(rename = "leader_run")]
     pub leader_incarnation: u64,
-    /// The copies, leader included.
+    /// The replica set, including the leader.
     pub replicas: Vec<Replica>,
-    /// Copies needed for an acknowledgement.
+    /// Number of replicas that must store a record before it is acknowledged.
     pub write_quorum: u32,
 }
 
-/// One closing and opening (see [`Command::SealAndOpen`]).
+/// One rollover: seals a segment and opens its successor. See [`Command::SealAndOpen`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
-    /// The segment, with the newest epoch.
+    /// The segment to seal, at its current epoch.
     pub segment: SegmentAt,
-    /// Its final number of records.
+    /// Final number of records.
     pub count: u64,
-    /// Bytes in its file.
+    /// Size of the segment file in bytes.
     pub bytes: u64,
-    /// Acknowledged records may be missing past `count`.
+    /// True if acknowledged records beyond `count` may have been lost.
     pub possible_loss: bool,
-    /// The copies that are known to hold everything below `count`: after a recovery they become
-    /// the segment's set. `None`: the set stays as it is.
+    /// After a recovery, the replicas known to hold all `count` records. They become the segment's replica set. `None`
+    /// keeps the current set.
     pub holders: Option<Vec<Replica>>,
-    /// Who holds the next segment.
+    /// Placement of the next segment.
     pub next: Placement,
-    /// Positions that moved since the last commit.
+    /// Cursors that moved since they were last committed.
     pub cursors: Vec<CursorMove>,
-    /// The node that leads it is about to stop, and wants another one to lead the next.
+    /// True if the leader is shutting down or cannot make progress, so that another node should lead the next segment.
     #[serde(default)]
     pub hands_over: bool,
-    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms); only its leader knows.
+    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms). Only the segment's leader knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
-    /// See [`SegmentInfo::short`](crate::state::SegmentInfo::short).
+    /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::short).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub short: Vec<u64>,
+    #[serde(rename = "short")]
+    pub incomplete: Vec<u64>,
 }
 
-/// A new position of one group.
+/// The cursor of one consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorMove {
-    /// The group.
     pub group: String,
-    /// Where it is and in which generation.
     pub cursor: CursorInfo,
 }
 
-/// The positions of one topic's groups (see [`Command::CommitCursors`]).
+/// The cursor updates of one partition. See [`Command::CommitCursors`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorCommit {
-    /// The open segment of the topic, whose leader owns the cursors.
+    /// The partition's open segment, whose leader owns the cursors.
     pub segment: SegmentAt,
-    /// The moves.
     pub moves: Vec<CursorMove>,
 }
 
-/// A setting that can be changed. (The number of records in a segment cannot: after a loss the next offsets are found with it.)
+/// A change to one topic setting. `segment_entries` cannot change, because the size of the offset gap after a possible
+/// data loss is derived from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfigChange {
     /// See [`TopicConfig::retention_ms`].
@@ -91,182 +89,146 @@ pub enum ConfigChange {
     Compact(bool),
 }
 
-/// Everything that can change the state. Lists are applied item by item: a stale item changes
-/// nothing, the others count.
+/// A change to the metadata. Lists are applied item by item: a stale item is skipped and does not affect the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// A node joins or comes back: a known one with its generation and its disk, an unknown or
-    /// empty one with the next generation.
-    RegisterNode {
-        /// Node id.
-        node_id: u64,
-        /// Its addresses, disk and run.
-        info: NodeInfo,
-    },
-    /// A node is to leave, if it still has this generation: it gets no new segments.
+    /// Registers a node. A restarted node presents its current generation and disk id. A new node, or one with an empty
+    /// data directory, must present the next generation.
+    RegisterNode { node_id: u64, info: NodeInfo },
+    /// Starts decommissioning a node, which then gets no new segments. Stale if `generation` is outdated.
     LeaveNode {
-        /// Node id.
         node_id: u64,
-        /// Generation that the caller means.
         generation: u64,
-        /// Its disk is lost: see [`State::declared_dead`](crate::state::State::given_up).
+        /// True if the node's disk is lost. See [`State::declared_dead`](crate::state::State::declared_dead).
         #[serde(default)]
         lost: bool,
     },
-    /// A node that was to leave is gone, if no segment names it any more. The Raft leader proposes it.
-    RemoveNode {
-        /// Node id.
-        node_id: u64,
-        /// Generation that the caller means.
-        generation: u64,
-    },
-    /// Creates a topic with segment 1 of each partition open, unless the name is taken.
+    /// Removes a leaving node that is no longer in any replica set. Proposed by the Raft leader.
+    RemoveNode { node_id: u64, generation: u64 },
+    /// Creates a topic and opens segment 1 of each partition, unless the name is in use.
     CreateTopic {
-        /// Name.
         name: String,
-        /// Settings.
         config: TopicConfig,
-        /// Who holds segment 1 of the first partition.
+        /// Placement of the first partition.
         placement: Placement,
-        /// Who holds those of the next ones; then it is the first one's turn again.
+        /// Placements of the following partitions. `placement` and `others` are assigned round-robin.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         others: Vec<Placement>,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         at_ms: u64,
     },
-    /// Adds partitions to a topic, if it still has this id.
+    /// Adds partitions to a topic. Stale if the topic's id is no longer `id`.
     AddPartitions {
-        /// Name.
         name: String,
-        /// Id that the caller means.
         id: u64,
-        /// How many there are to be; with fewer than there are, nothing changes.
+        /// The new total. Stale unless it exceeds the current number.
         partitions: u32,
-        /// Who holds segment 1 of the first new one, and of those after it in turn. Proposers leave it empty.
+        /// Placements of the new partitions, assigned round-robin. Filled in by the Raft leader.
         placements: Vec<Placement>,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         at_ms: u64,
     },
-    /// Changes settings of a topic, if it still has this id, and nobody has changed them since: a change that comes late
-    /// must not undo a newer one, since retention deletes records by it.
+    /// Changes a topic's settings. Stale if `id` or `configured` is outdated: a delayed change must not undo a newer
+    /// one, because retention deletes records according to these settings.
     ConfigureTopic {
-        /// Name.
         name: String,
-        /// Id that the caller means.
         id: u64,
-        /// Number of the command that last changed the settings, as far as the caller knows. Older logs don't have it.
+        /// The expected [`PartitionInfo::configured`](crate::state::PartitionInfo::configured). Absent in entries
+        /// written by older versions.
         #[serde(default)]
         configured: Option<u64>,
-        /// What is to be otherwise.
         changes: Vec<ConfigChange>,
     },
-    /// Forgets the records of a partition before an offset, which its leader has checked.
+    /// Advances a partition's log start offset. The partition's leader has validated `upto`.
     DeleteRecords {
-        /// Id of the partition.
         #[serde(rename = "topic_id")]
         partition_id: u64,
         /// First offset to keep.
         upto: Offset,
     },
-    /// Removes a topic, if it still has this id.
-    DeleteTopic {
-        /// Name.
-        name: String,
-        /// Id that the caller means.
-        id: u64,
-    },
-    /// `Open(e)` or `Sealing(e)` → `Sealing(e+1)`.
+    /// Deletes a topic. Stale if the topic's id is no longer `id`.
+    DeleteTopic { name: String, id: u64 },
+    /// Fences segments and starts their recovery: `Open(e)` or `Sealing(e)` → `Sealing(e+1)`.
     BeginSeal {
-        /// The segments.
         segments: Vec<SegmentAt>,
-        /// Who recovers each of them. Proposers leave it empty, the Raft leader fills it in.
+        /// The recoverer of each segment. Filled in by the Raft leader.
         recoverers: Vec<Incarnation>,
     },
-    /// Closes N at its count and opens N+1 at epoch+1 in one step.
+    /// Atomically seals segment N at its final count and opens segment N+1 at the next epoch.
     SealAndOpen {
-        /// The segments.
         closings: Vec<Closing>,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         at_ms: u64,
     },
-    /// Changes the copies of a sealed segment (repair).
+    /// Changes the replica set of a sealed segment, as the last step of a repair.
     SetReplicas {
-        /// The run that asks. Refused once its node has started anew: the next run may have removed by then what
-        /// this one had fetched.
+        /// The proposer's incarnation. The command is stale once that node has restarted, because the new incarnation
+        /// may have deleted the replica that the old one fetched.
         #[serde(rename = "run_id")]
         incarnation_id: u64,
-        /// The segment.
         uid: SegmentUid,
-        /// The copies that the caller knows.
+        /// The expected current replica set.
         from: Vec<Replica>,
-        /// The copies that there are now: each holds everything, verified and flushed.
+        /// The new replica set. Each replica is complete, verified and fsynced.
         to: Vec<Replica>,
     },
-    /// Every copy of a sealed segment was looked at, and none holds more than the first records.
+    /// Records that no replica of a sealed segment holds more than its first `left` records.
     RecordLoss {
-        /// The segment.
         uid: SegmentUid,
-        /// The copies that were looked at.
+        /// The replicas that were inspected. Must equal the segment's replica set.
         replicas: Vec<Replica>,
-        /// Records in it, as far as the caller knows.
+        /// The expected current record count.
         count: u64,
-        /// Records that are left, from the first one on.
+        /// Number of surviving records, counted from the start of the segment.
         left: u64,
     },
-    /// Forgets sealed segments that end at or below an offset.
+    /// Removes the sealed segments that end at or below an offset.
     Trim {
-        /// Topic id.
         #[serde(rename = "topic_id")]
         partition_id: u64,
         /// First offset to keep (rounded down to a segment's start).
         upto: Offset,
-        /// Number of the command that last changed the settings by which the segments are to go: newer ones may keep
-        /// them. `None`: they go whatever the settings are.
+        /// Version of the settings on which the decision was based. The command is stale if they have changed since,
+        /// because the new retention may keep the segments. `None` trims unconditionally.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         configured: Option<u64>,
     },
-    /// Moves cursors forward within their generation.
-    CommitCursors {
-        /// Topics with moves.
-        commits: Vec<CursorCommit>,
-    },
-    /// Deletes groups, each if its cursor is exactly as the caller knows it: then nobody has used it since.
+    /// Advances cursors within their current generation.
+    CommitCursors { commits: Vec<CursorCommit> },
+    /// Deletes consumer groups. A group whose cursor differs from the given one has been used since, and is kept.
     DeleteGroups {
-        /// The open segment of the topic.
+        /// The partition's open segment.
         segment: SegmentAt,
-        /// The groups, with their cursors.
+        /// The groups, with their expected cursors.
         groups: Vec<CursorMove>,
     },
-    /// Sets a cursor anywhere and starts a new generation. Only the leader of the open segment
-    /// proposes it.
+    /// Moves a cursor to any offset and increments its generation. Proposed only by the leader of the open segment.
     Seek {
-        /// The open segment of the topic.
+        /// The partition's open segment.
         segment: SegmentAt,
-        /// Group.
         group: String,
-        /// Generation that the caller knows.
+        /// The expected current generation of the cursor.
         generation: u64,
-        /// New position.
         offset: Offset,
     },
 }
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It was applied as asked (lists: item by item, `true` for applied).
+    /// One flag per item of the command, true if the item was applied.
     Applied(Vec<bool>),
     /// The node is registered with this generation.
     Registered(u64),
     /// The topic was created with this id.
     Created(u64),
-    /// The name is taken by the topic with this id; nothing changed.
+    /// A topic with this name exists and has this id. Nothing changed.
     Exists(u64),
-    /// The topic is gone. These nodes led its partitions, and may not have heard of it yet.
+    /// The topic was deleted.
     Deleted {
-        /// Node ids.
+        /// The nodes that led its partitions. They may not have applied the deletion yet.
         leaders: BTreeSet<u64>,
     },
-    /// The caller's picture is out of date; nothing changed.
+    /// The command was based on outdated state. Nothing changed.
     Stale,
 }

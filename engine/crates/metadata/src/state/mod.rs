@@ -1,16 +1,14 @@
-//! The metadata state machine: nodes, topics with their chains of segments, cursors.
+//! The metadata state machine: nodes, partitions with their segment chains, and consumer cursors.
 //!
-//! Pure and deterministic: the same commands in the same order give the same state on every
-//! node, so nothing here asks for the time, the disk or chance (a command carries what it needs).
-//! Every change is compare-and-set: a caller whose picture is out of date changes nothing and is
-//! told so by [`Outcome::Stale`].
+//! The state machine is deterministic: the same commands in the same order produce the same state on every node. It
+//! uses no clock, disk or randomness; commands carry such inputs. Every change is a compare-and-set, so a command based
+//! on outdated state changes nothing and returns [`Outcome::Stale`].
 //!
 //! ```text
-//! topic "logs"   chain:  [1: Sealed{100}] [2: Sealed{80}] [4: Open]        (3 was empty and left)
+//! partition      chain:  [1: Sealed{100}] [2: Sealed{80}] [4: Open]        (3 was empty and was dropped)
 //!                offset:  0 ……………………… 100 ………………… 180 ………▶ tail
 //! ```
-//! A segment begins where the one before it ended, or behind a gap if that one has lost records
-//! (see [`Loss`]).
+//! A segment begins where its predecessor ended, or after a gap if the predecessor lost records (see [`Loss`]).
 
 mod command;
 mod gaps;
@@ -30,30 +28,30 @@ pub use self::gaps::Loss;
 /// Settings of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicConfig {
-    /// Partitions of the topic.
+    /// Number of partitions.
     #[serde(default = "one")]
     pub partitions: u32,
-    /// Who leads the next segment of each.
+    /// How the leader of a partition's next segment is chosen.
     #[serde(default)]
     pub rotation: Rotation,
-    /// Made to keep the last record of each key. So far it keeps all.
+    /// True for a compacted topic. Compaction is not implemented yet, so all records are kept.
     #[serde(default)]
     pub compact: bool,
-    /// Copies asked for; an opening takes at most as many as there are nodes.
+    /// Replication factor. It is capped at the number of nodes when a segment is opened.
     pub replicas: u32,
-    /// What an acknowledgement promises.
+    /// Whether records are fsynced before they are acknowledged.
     #[serde(rename = "tier")]
     pub durability: Durability,
-    /// How many copies it waits for.
+    /// How many replicas an acknowledgement waits for.
     #[serde(default)]
     pub acks: AckPolicy,
-    /// Records in a segment.
+    /// Number of records at which a segment rolls over.
     pub segment_entries: u64,
-    /// Bytes in a segment, batch headers included.
+    /// Size in bytes, including batch headers, at which a segment rolls over.
     pub segment_bytes: u64,
-    /// Oldest sealed segments go while the topic is larger than this. `None`: kept for ever.
+    /// The oldest sealed segments are deleted while a partition is larger than this. `None`: no limit.
     pub retention_bytes: Option<u64>,
-    /// Sealed segments go when they are older than this. `None`: kept for ever.
+    /// Sealed segments older than this are deleted. `None`: no limit.
     pub retention_ms: Option<u64>,
 }
 
@@ -61,26 +59,25 @@ fn one() -> u32 {
     1
 }
 
-/// One run of one node's process. A process draws its run id when it starts, so what an earlier
-/// run led or was recovering does not belong to a later one.
+/// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
+/// segments that its predecessor led or was recovering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// Node id; 0 while nobody is chosen.
+    /// 0 until a node has been chosen.
     pub node_id: u64,
-    /// Random id of the run.
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
 }
 
-/// A node as the cluster knows it.
+/// A registered node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// How often this node id came with an empty directory before. Its Raft id is
-    /// `generation * 65536 + node id`.
+    /// Number of times this node id has rejoined with an empty data directory. The node's Raft id is `generation *
+    /// 65536 + node id`.
     pub generation: u64,
     /// Disk id of its data directory, in hexadecimal.
     pub disk_id: String,
-    /// Run id of its last start.
+    /// Id of its latest incarnation.
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
     /// `host:port` for other nodes.
@@ -89,110 +86,108 @@ pub struct NodeInfo {
     pub client_address: String,
 }
 
-/// One copy of a segment: a node and the very disk that it is on.
+/// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
+/// data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// Node id.
     pub node_id: u64,
     /// Disk id, in hexadecimal.
     pub disk_id: String,
 }
 
-/// Where a segment is in its life.
+/// The lifecycle state of a segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// The leader may append.
     Open,
-    /// Fenced; `recoverer` finds out where it ends.
+    /// The segment is fenced, and `recoverer` is determining where it ends.
     Sealing {
-        /// Node that recovers it.
         recoverer: u64,
-        /// Run of that node which may do so.
+        /// The only incarnation of `recoverer` that may complete the recovery.
         #[serde(rename = "recoverer_run")]
         recoverer_incarnation: u64,
     },
-    /// Ends for ever after `count` records.
+    /// The segment is immutable.
     Sealed {
-        /// Records in it; less than at first only after a loss that was recorded.
+        /// Number of records. Only [`Command::RecordLoss`] can reduce it.
         count: u64,
-        /// Bytes in its file when it was sealed.
+        /// Size of the segment file in bytes when it was sealed.
         bytes: u64,
-        /// When, in milliseconds since 1970, by the proposer's clock.
+        /// Seal time in milliseconds since the Unix epoch, by the proposer's clock.
         at_ms: u64,
     },
 }
 
-/// One link of a topic's chain.
+/// One segment in a partition's chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentInfo {
-    /// Position in the chain, from 1; never used twice within a topic.
+    /// Position in the chain, starting at 1. Never reused within a partition.
     pub number: u64,
-    /// Offset of its first record in the topic.
+    /// Offset of the first record.
     pub base_offset: Offset,
-    /// Fences writers; rises along the chain and with every `BeginSeal`.
+    /// Fences stale writers. Increases with each new segment and with every `BeginSeal`.
     pub epoch: u64,
-    /// The one node that appends.
+    /// The only node that may append.
     pub leader: u64,
-    /// The one run of that node which may do so.
+    /// The only incarnation of the leader that may append.
     #[serde(rename = "leader_run")]
     pub leader_incarnation: u64,
-    /// The copies, leader included.
+    /// The replica set, including the leader.
     pub replicas: Vec<Replica>,
-    /// Copies that must store a record before it is acknowledged (with [`AckPolicy::All`] the others
-    /// as well); recovery counts on these.
+    /// Number of replicas that must store a record before it is acknowledged. Recovery relies on this number, even
+    /// though [`AckPolicy::All`] waits for the other replicas too.
     pub write_quorum: u32,
-    /// Open, sealing or sealed.
     pub phase: Phase,
-    /// When it was opened, in milliseconds since 1970, by the proposer's clock.
+    /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
-    /// How far the times of its records are ahead of its leader's clock at most, in milliseconds. `None`: nobody knows,
-    /// or not yet.
+    /// Upper bound, in milliseconds, on how far the record timestamps are ahead of the leader's clock. `None` if
+    /// unknown or not yet sealed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
-    /// Nodes of the set that lacked records when it was sealed, and have not said since that they have them all.
+    /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub short: Vec<u64>,
+    #[serde(rename = "short")]
+    pub incomplete: Vec<u64>,
 }
 
-/// A reader's durable position.
+/// The committed position of a consumer group in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CursorInfo {
     /// Next offset to deliver.
     pub offset: Offset,
-    /// Rises with every `Seek`; within one generation the offset only advances.
+    /// Incremented by every `Seek`. Within a generation the offset only advances.
     pub generation: u64,
-    /// When the group was last known to be in use, in milliseconds since 1970, by the clock of the topic's
-    /// leader; 0 if that is not known.
+    /// When the group was last seen in use, in milliseconds since the Unix epoch by the partition leader's clock. 0 if
+    /// unknown.
     #[serde(default)]
     pub used_ms: u64,
 }
 
-/// A partition, with the settings of its topic: its chain, its cursors. (A topic of one partition is the same as that.)
+/// A partition: its segment chain, its cursors and the settings of its topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionInfo {
-    /// Number of the command that created it; never reused.
+    /// Number of the command that created the partition. Never reused.
     pub id: u64,
-    /// Settings.
     pub config: TopicConfig,
-    /// Number of the command that last changed them; 0 if none has.
+    /// Version of `config`: the number of the command that last changed it, or 0.
     #[serde(default)]
     pub configured: u64,
-    /// The chain in order. The last one is never sealed.
+    /// The chain, oldest first. The last segment is never sealed.
     pub segments: Vec<SegmentInfo>,
-    /// Positions by group.
+    /// Cursors by group name.
     pub cursors: BTreeMap<String, CursorInfo>,
-    /// Generation in which the cursor of a new group begins: above that of every group that was deleted, so
-    /// that a commit that comes late moves nothing.
+    /// Initial generation of a new group's cursor. It exceeds the generation of every deleted group, so that a delayed
+    /// commit for a deleted group has no effect.
     #[serde(default)]
     pub first_generation: u64,
-    /// Records before this offset were deleted one by one, so to speak: their segment may still be there.
+    /// Records below this offset were deleted by `DeleteRecords`, although their segment may still exist.
     #[serde(default)]
     #[serde(rename = "kept_from")]
     pub log_start_offset: Offset,
-    /// What is missing, in order, as far as retention has not passed it.
+    /// The gaps that retention has not passed yet, in offset order.
     #[serde(default)]
     pub lost: Vec<Loss>,
-    /// How often records were lost, or may have been; what retention has passed included.
+    /// Number of certain or possible data loss events, including those that retention has passed.
     pub losses: u64,
     /// Number of the command that last changed the chain.
     #[serde(default)]
@@ -200,38 +195,41 @@ pub struct PartitionInfo {
 }
 
 impl PartitionInfo {
-    /// The last segment: open, or being sealed.
+    /// Returns the last segment, which is open or being sealed.
     pub fn last(&self) -> &SegmentInfo {
-        // A topic is created with a segment, and closing one opens the next in the same step.
+        // The chain is never empty: a partition starts with one segment, and sealing atomically opens the next.
         &self.segments[self.segments.len() - 1]
     }
 
-    /// The cursor of a group, also of one that is new.
+    /// Returns the cursor of a group, or the initial cursor if the group is new.
     pub fn cursor(&self, group: &str) -> CursorInfo {
         let new = CursorInfo { generation: self.first_generation, ..CursorInfo::default() };
         self.cursors.get(group).copied().unwrap_or(new)
     }
 }
 
-/// The whole metadata.
+/// The complete metadata of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct State {
-    /// Numbers that commands have taken so far: one each, and one for each partition that they create, whose id it is.
+    /// The last command number used. Each command takes one number. A command that creates partitions takes one per
+    /// partition, which becomes the partition's id.
     pub commands: u64,
     /// Nodes by id.
     pub nodes: BTreeMap<u64, NodeInfo>,
-    /// Nodes that are to leave.
+    /// Nodes that are being decommissioned.
     #[serde(default)]
     pub leaving: BTreeSet<u64>,
-    /// Those of them whose disks are lost, as an operator says. If they are silent as well, nobody waits for them.
+    /// Leaving nodes whose disks an operator has declared lost. Recovery and repair do not wait for them while they are
+    /// unreachable.
     #[serde(default)]
     #[serde(rename = "given_up")]
     pub declared_dead: BTreeSet<u64>,
-    /// Newest generation of every node id that was ever registered, also of those that left.
+    /// Latest generation of every node id ever registered, including removed nodes.
     pub(crate) generations: BTreeMap<u64, u64>,
-    /// Partitions by name: see [`partition_name`].
-    pub topics: BTreeMap<String, PartitionInfo>,
-    /// Name by topic id.
+    /// Partitions by name. See [`walrus_common::types::partition_name`].
+    #[serde(rename = "topics")]
+    pub partitions: BTreeMap<String, PartitionInfo>,
+    /// Partition names by partition id.
     pub(crate) names: BTreeMap<u64, String>,
 }
 
@@ -273,7 +271,7 @@ impl State {
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
             Command::Trim { partition_id, upto, configured } => {
                 let is_meant =
-                    |(_, topic): (_, &PartitionInfo)| configured.is_none_or(|known| known == topic.configured);
+                    |(_, partition): (_, &PartitionInfo)| configured.is_none_or(|known| known == partition.configured);
                 if self.partition_by_id(*partition_id).is_some_and(is_meant) {
                     self.trim(*partition_id, *upto)
                 } else {
@@ -288,39 +286,38 @@ impl State {
         }
     }
 
-    /// Copies that a segment of a topic is to have: as many as were asked for, if there are so many nodes.
-    pub fn wanted_copies(&self, config: &TopicConfig) -> usize {
+    /// Returns the target number of replicas: the replication factor, capped at the number of members.
+    pub fn target_replicas(&self, config: &TopicConfig) -> usize {
         (config.replicas as usize).min(self.members()).max(1)
     }
 
-    /// Is the disk of this copy still there, as far as is known? A node that came back with an empty directory has
-    /// another one.
+    /// Returns true if the replica's node is still registered with the same disk.
     pub fn exists(&self, replica: &Replica) -> bool {
         self.nodes.get(&replica.node_id).is_some_and(|node| node.disk_id == replica.disk_id)
     }
 
-    /// The topic with this id, and its name.
+    /// Returns the name and state of the partition with this id.
     pub fn partition_by_id(&self, id: u64) -> Option<(&str, &PartitionInfo)> {
         let name = self.names.get(&id)?;
-        self.topics.get(name).map(|topic| (name.as_str(), topic))
+        self.partitions.get(name).map(|partition| (name.as_str(), partition))
     }
 
     pub(crate) fn partition_by_id_mut(&mut self, id: u64) -> Option<&mut PartitionInfo> {
-        self.topics.get_mut(self.names.get(&id)?)
+        self.partitions.get_mut(self.names.get(&id)?)
     }
 
-    /// The last segment of a topic, if it is the one meant and at that epoch.
+    /// Returns the partition if `at` names its last segment at the current epoch.
     fn last_at(&mut self, at: SegmentAt) -> Option<&mut PartitionInfo> {
-        let topic = self.partition_by_id_mut(at.uid.partition_id)?;
-        let last = topic.last();
-        (last.number == at.uid.number && last.epoch == at.epoch).then_some(topic)
+        let partition = self.partition_by_id_mut(at.uid.partition_id)?;
+        let last = partition.last();
+        (last.number == at.uid.number && last.epoch == at.epoch).then_some(partition)
     }
 
     fn begin_seal(&mut self, at: SegmentAt, recoverer: Incarnation) -> bool {
         let changed = self.commands;
-        let Some(topic) = self.last_at(at) else { return false };
-        topic.changed = changed;
-        let Some(last) = topic.segments.last_mut() else { return false };
+        let Some(partition) = self.last_at(at) else { return false };
+        partition.changed = changed;
+        let Some(last) = partition.segments.last_mut() else { return false };
         last.epoch += 1;
         last.phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_incarnation: recoverer.incarnation_id };
         true
@@ -328,40 +325,42 @@ impl State {
 
     fn seal_and_open(&mut self, closing: &Closing, at_ms: u64) -> bool {
         let changed = self.commands;
-        let Some(topic) = self.last_at(closing.segment) else { return false };
-        topic.changed = changed;
-        let Some(mut last) = topic.segments.pop() else { return false };
-        // Who recovers a segment knows nothing of its readers.
+        let Some(partition) = self.last_at(closing.segment) else { return false };
+        partition.changed = changed;
+        let Some(mut last) = partition.segments.pop() else { return false };
+        // Only the leader knows the cursors; a recoverer does not.
         let by_leader = last.phase == Phase::Open;
-        let tail = topic.end_segment(last.base_offset, closing.count, closing.possible_loss);
+        let tail = partition.end_segment(last.base_offset, closing.count, closing.possible_loss);
         let next = open_segment(last.number + 1, tail, last.epoch + 1, &closing.next, at_ms);
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
             last.ahead_ms = closing.ahead_ms;
-            last.short.clone_from(&closing.short);
+            last.incomplete.clone_from(&closing.incomplete);
             if let Some(holders) = &closing.holders {
                 last.replicas = holders.clone();
             }
-            topic.segments.push(last);
+            partition.segments.push(last);
         }
-        topic.segments.push(next);
+        partition.segments.push(next);
         if by_leader {
-            move_cursors(topic, &closing.cursors, tail);
+            move_cursors(partition, &closing.cursors, tail);
         }
         true
     }
 
-    /// `proposer`: has a whole copy, if it is named.
+    /// Replaces the replica set. If `proposer` is in the new set, its replica is known to be complete.
     fn set_replicas(&mut self, proposer: u64, uid: SegmentUid, from: &[Replica], to: &[Replica]) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
-        let segment = topic.segments.iter_mut().find(|segment| segment.number == uid.number);
+        let Some(partition) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
+        let segment = partition.segments.iter_mut().find(|segment| segment.number == uid.number);
         match segment {
             Some(segment) if matches!(segment.phase, Phase::Sealed { .. }) && segment.replicas == from => {
                 segment.replicas = to.to_vec();
-                segment.short.retain(|node_id| *node_id != proposer && to.iter().any(|copy| copy.node_id == *node_id));
-                // The same names again change nothing that anybody follows.
-                topic.changed = if from == to { topic.changed } else { changed };
+                segment
+                    .incomplete
+                    .retain(|node_id| *node_id != proposer && to.iter().any(|replica| replica.node_id == *node_id));
+                // An unchanged replica set needs no action from the tasks that watch `changed`.
+                partition.changed = if from == to { partition.changed } else { changed };
                 Outcome::Applied(vec![true])
             }
             _ => Outcome::Stale,
@@ -370,21 +369,21 @@ impl State {
 
     fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
-        let meant = topic.segments.iter().position(|segment| {
+        let Some(partition) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
+        let meant = partition.segments.iter().position(|segment| {
             let as_known = matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count);
             segment.number == uid.number && as_known && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
-        topic.cut_sealed(index, left);
-        topic.changed = changed;
+        partition.truncate_sealed(index, left);
+        partition.changed = changed;
         Outcome::Applied(vec![true])
     }
 
     pub(crate) fn trim(&mut self, partition_id: u64, upto: Offset) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
-        let expired = topic
+        let Some(partition) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
+        let expired = partition
             .segments
             .iter()
             .take_while(
@@ -394,32 +393,32 @@ impl State {
         if expired == 0 {
             return Outcome::Stale;
         }
-        topic.segments.drain(..expired);
-        topic.forget_losses();
-        topic.changed = changed;
+        partition.segments.drain(..expired);
+        partition.drop_passed_gaps();
+        partition.changed = changed;
         Outcome::Applied(vec![true])
     }
 
     fn commit_cursors(&mut self, commit: &CursorCommit) -> bool {
-        let Some(topic) = self.last_at(commit.segment) else { return false };
-        if topic.last().phase != Phase::Open {
+        let Some(partition) = self.last_at(commit.segment) else { return false };
+        if partition.last().phase != Phase::Open {
             return false;
         }
-        // How far the open segment is only its leader knows, so there is no upper bound here.
-        move_cursors(topic, &commit.moves, Offset(u64::MAX));
-        // A cursor that somebody has set meanwhile is not where the leader believes it to be.
-        commit.moves.iter().all(|moved| topic.cursor(&moved.group).generation == moved.cursor.generation)
+        // Only the leader knows where the open segment ends, so no upper bound can be checked here.
+        move_cursors(partition, &commit.moves, Offset(u64::MAX));
+        // Report failure if a `Seek` has changed a cursor's generation, so that the leader reloads it.
+        commit.moves.iter().all(|moved| partition.cursor(&moved.group).generation == moved.cursor.generation)
     }
 
     fn delete_groups(&mut self, segment: SegmentAt, groups: &[CursorMove]) -> Outcome {
-        let Some(topic) = self.last_at(segment).filter(|topic| topic.last().phase == Phase::Open) else {
+        let Some(partition) = self.last_at(segment).filter(|partition| partition.last().phase == Phase::Open) else {
             return Outcome::Stale;
         };
         let delete = |CursorMove { group, cursor }: &CursorMove| {
-            let meant = topic.cursors.get(group) == Some(cursor);
+            let meant = partition.cursors.get(group) == Some(cursor);
             if meant {
-                topic.cursors.remove(group);
-                topic.first_generation = topic.first_generation.max(cursor.generation + 1);
+                partition.cursors.remove(group);
+                partition.first_generation = partition.first_generation.max(cursor.generation + 1);
             }
             meant
         };
@@ -427,12 +426,12 @@ impl State {
     }
 
     fn seek(&mut self, segment: SegmentAt, group: &str, generation: u64, offset: Offset) -> Outcome {
-        let Some(topic) = self.last_at(segment) else { return Outcome::Stale };
-        let current = topic.cursor(group);
-        if topic.last().phase != Phase::Open || current.generation != generation {
+        let Some(partition) = self.last_at(segment) else { return Outcome::Stale };
+        let current = partition.cursor(group);
+        if partition.last().phase != Phase::Open || current.generation != generation {
             return Outcome::Stale;
         }
-        topic.cursors.insert(group.to_owned(), CursorInfo { offset, generation: generation + 1, ..current });
+        partition.cursors.insert(group.to_owned(), CursorInfo { offset, generation: generation + 1, ..current });
         Outcome::Applied(vec![true])
     }
 }
@@ -455,19 +454,19 @@ pub(crate) fn open_segment(
         phase: Phase::Open,
         opened_at_ms: at_ms,
         ahead_ms: None,
-        short: Vec::new(),
+        incomplete: Vec::new(),
     }
 }
 
-/// Within its generation a cursor only advances, and never past `limit`. One that stays where it is may have
-/// been used all the same.
-fn move_cursors(topic: &mut PartitionInfo, moves: &[CursorMove], limit: Offset) {
+/// Applies cursor updates. Within its generation a cursor only advances, and never beyond `limit`. An update with an
+/// unchanged offset still refreshes `used_ms`.
+fn move_cursors(partition: &mut PartitionInfo, moves: &[CursorMove], limit: Offset) {
     for CursorMove { group, cursor } in moves {
-        let current = topic.cursor(group);
+        let current = partition.cursor(group);
         let advances = cursor.offset > current.offset && cursor.offset <= limit;
-        let stays = cursor.offset == current.offset && topic.cursors.contains_key(group);
+        let stays = cursor.offset == current.offset && partition.cursors.contains_key(group);
         if cursor.generation == current.generation && (advances || stays) {
-            topic.cursors.insert(group.clone(), *cursor);
+            partition.cursors.insert(group.clone(), *cursor);
         }
     }
 }

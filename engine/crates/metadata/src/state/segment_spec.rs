@@ -1,4 +1,4 @@
-//! A segment of a chain as the store needs to know it.
+//! Translates a segment's metadata into the [`SegmentSpec`] that the store needs.
 
 use walrus_common::types::SegmentUid;
 use walrus_store::SegmentSpec;
@@ -6,15 +6,16 @@ use walrus_store::format::DATA_START;
 
 use super::{SegmentInfo, TopicConfig};
 
-/// Segments that make up as much as a topic is to keep: whole ones go, so they must be much smaller.
+/// Minimum number of segments that fit in `retention_bytes`. Retention deletes whole segments, so each must be much
+/// smaller than the limit.
 const SEGMENTS_KEPT_MIN: u64 = 8;
 
-/// Bytes of a segment's records: a file begins with a header, which would count for much in small ones.
+/// Returns the size of a segment file without its header, which would dominate in small segments.
 pub fn record_bytes(file_bytes: u64) -> u64 {
     file_bytes.saturating_sub(DATA_START)
 }
 
-/// What the store needs to know about a segment.
+/// Builds the store's description of a segment, capping its size at a fraction of `retention_bytes`.
 pub fn segment_spec(partition_id: u64, config: &TopicConfig, segment: &SegmentInfo) -> SegmentSpec {
     let share_of_kept = config.retention_bytes.map_or(u64::MAX, |kept| DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1));
     SegmentSpec {

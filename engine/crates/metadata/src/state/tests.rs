@@ -46,14 +46,16 @@ fn seal(segment: SegmentAt, count: u64) -> Command {
         cursors: Vec::new(),
         hands_over: false,
         ahead_ms: None,
-        short: Vec::new(),
+        incomplete: Vec::new(),
     };
     Command::SealAndOpen { closings: vec![closing], at_ms: 6 }
 }
 
-/// A recovery closes the segment, and acknowledged records may be missing.
+/// Returns the command with which a recovery seals a segment that may have lost acknowledged records.
 fn seal_with_loss(segment: SegmentAt, count: u64) -> Command {
-    let Command::SealAndOpen { mut closings, at_ms } = seal(segment, count) else { unreachable!("it is one") };
+    let Command::SealAndOpen { mut closings, at_ms } = seal(segment, count) else {
+        unreachable!("`seal` returns `SealAndOpen`")
+    };
     closings[0].possible_loss = true;
     Command::SealAndOpen { closings, at_ms }
 }
@@ -89,23 +91,25 @@ pub(crate) fn run(commands: &[Command]) -> (State, Vec<Outcome>) {
 #[test]
 fn a_chain_grows_and_its_offsets_follow_the_sealed_counts() {
     let (state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 7)]);
-    let topic = &state.topics["t"];
-    let bases: Vec<_> = topic.segments.iter().map(|s| (s.number, s.base_offset.0, s.epoch)).collect();
+    let partition = &state.partitions["t"];
+    let bases: Vec<_> = partition.segments.iter().map(|s| (s.number, s.base_offset.0, s.epoch)).collect();
     assert_eq!(bases, [(1, 0, 1), (2, 10, 2), (3, 17, 3)]);
-    assert_eq!(topic.last().phase, Phase::Open);
+    assert_eq!(partition.last().phase, Phase::Open);
 }
 
 #[test]
-fn a_search_by_time_leaves_out_segments_that_were_sealed_well_before() {
+fn a_search_by_time_skips_segments_sealed_long_before() {
     let sealed = |segment, ms, ahead_ms| {
-        let Command::SealAndOpen { mut closings, .. } = seal(segment, 10) else { unreachable!("it is one") };
+        let Command::SealAndOpen { mut closings, .. } = seal(segment, 10) else {
+            unreachable!("`seal` returns `SealAndOpen`")
+        };
         closings[0].ahead_ms = ahead_ms;
         Command::SealAndOpen { closings, at_ms: ms }
     };
     let candidates = |second_ms, ahead_ms, time_ms| {
         let seals = [sealed(at(1, 1, 1), 1_000_000, Some(0)), sealed(at(1, 2, 2), second_ms, ahead_ms)];
         let (state, _) = run(&[&[create("t")][..], &seals].concat());
-        let all = Candidate::all(&state.topics["t"], 10_000_000, time_ms);
+        let all = Candidate::all(&state.partitions["t"], 10_000_000, time_ms);
         all.iter().map(|found| (found.number, found.appended_ms)).collect::<Vec<_>>()
     };
     let (hour, some_seconds) = (3_600_000, 10_000);
@@ -114,32 +118,36 @@ fn a_search_by_time_leaves_out_segments_that_were_sealed_well_before() {
     assert_eq!(first(1_070_001), (2, 1_070_001 - 5 - some_seconds));
     assert_eq!(candidates(2_000_000, Some(5), 3_000_000), [(3, 0)]);
     let appended_ms = 5_000_000 - hour - some_seconds;
-    assert_eq!(candidates(2_000_000, None, 5_000_000), [(2, appended_ms), (3, appended_ms)], "as far as can be");
-    assert_eq!(candidates(7, Some(0), 3_000_000), [(2, 2_990_000), (3, 0)], "a clock that was wrong tells nothing");
+    assert_eq!(
+        candidates(2_000_000, None, 5_000_000),
+        [(2, appended_ms), (3, appended_ms)],
+        "an unknown lead is assumed to be the maximum"
+    );
+    assert_eq!(candidates(7, Some(0), 3_000_000), [(2, 2_990_000), (3, 0)], "an implausible seal time is ignored");
 }
 
 #[test]
-fn partitions_have_ids_of_their_own_and_come_and_go_with_their_topic() {
+fn partitions_have_distinct_ids_and_are_deleted_with_their_topic() {
     let other = Placement { leader: 2, ..placement() };
     let config = TopicConfig { partitions: 5, ..config() };
     let several =
         Command::CreateTopic { name: "t".into(), config, placement: placement(), others: vec![other], at_ms: 5 };
     let (mut state, _) = run(&[create("a"), several, create("b")]);
-    let found: Vec<_> = state.partitions("t").map(|(name, info)| (name, info.id, info.last().leader)).collect();
+    let found: Vec<_> = state.partitions_of("t").map(|(name, info)| (name, info.id, info.last().leader)).collect();
     let expected = [("t", 2, 1), ("t/1", 3, 2), ("t/2", 4, 1), ("t/3", 5, 2), ("t/4", 6, 1)];
     assert_eq!(found, expected.map(|(name, id, leader)| (name.to_owned(), id, leader)));
-    assert_eq!(state.topics["b"].id, 7, "no id is given twice");
+    assert_eq!(state.partitions["b"].id, 7, "ids are not reused");
     let gone = state.apply(&Command::DeleteTopic { name: "t".into(), id: 2 });
     assert_eq!(gone, Outcome::Deleted { leaders: BTreeSet::from([1, 2]) });
-    assert_eq!(state.topics.keys().collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(state.partitions.keys().collect::<Vec<_>>(), ["a", "b"]);
 }
 
 #[test]
 fn an_empty_segment_leaves_the_chain_and_its_number_is_not_used_again() {
     let (state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 0)]);
-    let numbers: Vec<_> = state.topics["t"].segments.iter().map(|s| s.number).collect();
+    let numbers: Vec<_> = state.partitions["t"].segments.iter().map(|s| s.number).collect();
     assert_eq!(numbers, [1, 3]);
-    assert_eq!(state.topics["t"].last().base_offset, Offset(10));
+    assert_eq!(state.partitions["t"].last().base_offset, Offset(10));
 }
 
 #[test]
@@ -148,7 +156,7 @@ fn a_fence_makes_every_older_epoch_stale() {
     let (state, outcomes) = run(&[create("t"), fence, seal(at(1, 1, 1), 10), seal(at(1, 1, 2), 9)]);
     assert_eq!(outcomes[2], Outcome::Applied(vec![false]));
     assert_eq!(outcomes[3], Outcome::Applied(vec![true]));
-    assert_eq!(state.topics["t"].last().base_offset, Offset(9));
+    assert_eq!(state.partitions["t"].last().base_offset, Offset(9));
 }
 
 #[test]
@@ -156,58 +164,58 @@ fn a_sealed_count_never_changes() {
     let (before, _) = run(&[create("t"), seal(at(1, 1, 1), 10)]);
     let (after, outcomes) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 1, 1), 3), seal(at(1, 1, 2), 3)]);
     assert_eq!(outcomes[2..], [Outcome::Applied(vec![false]), Outcome::Applied(vec![false])]);
-    assert_eq!(before.topics, after.topics);
+    assert_eq!(before.partitions, after.partitions);
 }
 
 #[test]
-fn after_a_possible_loss_no_offset_is_given_a_second_time() {
+fn offsets_are_not_reused_after_a_possible_loss() {
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
     let (state, _) = run(&[create("t"), move_to(at(1, 1, 1), 9, 0), fence, seal_with_loss(at(1, 1, 2), 4)]);
-    let topic = &state.topics["t"];
-    let next = topic.last().base_offset;
-    // Ten records fill a segment, and the last append may bring more.
+    let partition = &state.partitions["t"];
+    let next = partition.last().base_offset;
+    // Ten records fill a segment, and the last append may overshoot.
     assert!(next >= Offset(9 + (1 << 30)), "{next}");
-    assert_eq!(topic.lost, [Loss { from: Offset(4), next, exact: false }]);
-    let behind = |position| topic.records_between(Offset(position), next + 3);
-    assert_eq!((behind(1), behind(4), behind(5)), (6, 3, 3), "nobody has to read a gap");
-    assert!(topic.cursors["g"].offset <= next);
-    assert_eq!((topic.first_offset(), topic.losses), (Offset(0), 1));
+    assert_eq!(partition.lost, [Loss { from: Offset(4), next, exact: false }]);
+    let behind = |position| partition.records_between(Offset(position), next + 3);
+    assert_eq!((behind(1), behind(4), behind(5)), (6, 3, 3), "gaps do not count as lag");
+    assert!(partition.cursors["g"].offset <= next);
+    assert_eq!((partition.first_offset(), partition.losses), (Offset(0), 1));
 }
 
 #[test]
 fn losses_without_a_record_between_them_are_one_gap_and_do_not_move_the_first_offset() {
     let (state, _) = run(&[create("t"), seal_with_loss(at(1, 1, 1), 0), seal_with_loss(at(1, 2, 2), 0)]);
-    let topic = &state.topics["t"];
-    assert_eq!(topic.lost, [Loss { from: Offset(0), next: topic.last().base_offset, exact: false }]);
-    assert_eq!((topic.first_offset(), topic.losses), (Offset(0), 2));
+    let partition = &state.partitions["t"];
+    assert_eq!(partition.lost, [Loss { from: Offset(0), next: partition.last().base_offset, exact: false }]);
+    assert_eq!((partition.first_offset(), partition.losses), (Offset(0), 2));
 }
 
 #[test]
-fn what_no_copy_of_a_sealed_segment_holds_is_a_gap_and_nothing_else_moves() {
+fn records_lost_from_a_sealed_segment_become_a_gap_and_shift_no_offsets() {
     let chain = [create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10)];
     let (mut state, _) = run(&chain);
-    let before = state.topics["t"].last().clone();
+    let before = state.partitions["t"].last().clone();
     assert_eq!(state.apply(&record_loss(1, 9, 5)), Outcome::Stale);
-    assert_eq!(state.apply(&record_loss(3, 10, 5)), Outcome::Stale, "it is open");
+    assert_eq!(state.apply(&record_loss(3, 10, 5)), Outcome::Stale, "segment 3 is open");
     assert_eq!(state.apply(&record_loss(1, 10, 6)), Outcome::Applied(vec![true]));
     assert_eq!(state.apply(&record_loss(2, 10, 0)), Outcome::Applied(vec![true]));
-    let topic = &state.topics["t"];
-    assert_eq!(topic.lost, [Loss { from: Offset(6), next: Offset(20), exact: true }]);
-    assert_eq!(topic.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 3]);
-    assert_eq!(topic.last(), &before);
+    let partition = &state.partitions["t"];
+    assert_eq!(partition.lost, [Loss { from: Offset(6), next: Offset(20), exact: true }]);
+    assert_eq!(partition.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 3]);
+    assert_eq!(partition.last(), &before);
     state.apply(&Command::Trim { partition_id: 1, upto: Offset(6), configured: None });
     assert_eq!(
-        (state.topics["t"].first_offset(), state.topics["t"].lost.len()),
+        (state.partitions["t"].first_offset(), state.partitions["t"].lost.len()),
         (Offset(6), 1),
-        "readers may stand there"
+        "a consumer may be positioned at the gap"
     );
     state.apply(&seal(at(1, 3, 3), 10));
     state.apply(&Command::Trim { partition_id: 1, upto: Offset(30), configured: None });
-    assert_eq!((state.topics["t"].first_offset(), state.topics["t"].lost.len()), (Offset(30), 0));
+    assert_eq!((state.partitions["t"].first_offset(), state.partitions["t"].lost.len()), (Offset(30), 0));
 }
 
 #[test]
-fn a_name_belongs_to_one_topic_at_a_time_and_an_id_to_one_for_ever() {
+fn topic_names_can_be_reused_but_ids_cannot() {
     let delete = |id| Command::DeleteTopic { name: "t".into(), id };
     let (state, outcomes) = run(&[create("t"), create("t"), delete(9), delete(1), create("t"), delete(1)]);
     assert_eq!(outcomes[1], Outcome::Exists(1));
@@ -232,11 +240,11 @@ fn cursors_only_advance_within_a_generation_and_a_seek_begins_a_new_one() {
         move_to(open, 3, 1),
     ]);
     assert_eq!(outcomes[3], Outcome::Stale);
-    assert_eq!(state.topics["t"].cursors["g"], CursorInfo { offset: Offset(3), generation: 1, used_ms: 0 });
+    assert_eq!(state.partitions["t"].cursors["g"], CursorInfo { offset: Offset(3), generation: 1, used_ms: 0 });
 }
 
 #[test]
-fn a_commit_of_a_cursor_that_was_set_meanwhile_says_so() {
+fn a_commit_from_before_a_seek_is_reported_as_stale() {
     let seek = Command::Seek { segment: at(1, 1, 1), group: "g".into(), generation: 0, offset: Offset(3) };
     let (_, outcomes) = run(&[create("t"), seek, move_to(at(1, 1, 1), 5, 0), move_to(at(1, 1, 1), 5, 1)]);
     assert_eq!(outcomes[2..], [Outcome::Applied(vec![false]), Outcome::Applied(vec![true])]);
@@ -248,7 +256,7 @@ fn cursors_move_only_through_the_open_segment_at_its_epoch() {
     let (state, outcomes) = run(&[create("t"), move_to(at(1, 1, 7), 8, 0), fence, move_to(at(1, 1, 2), 8, 0)]);
     assert_eq!(outcomes[1], Outcome::Applied(vec![false]));
     assert_eq!(outcomes[3], Outcome::Applied(vec![false]));
-    assert!(state.topics["t"].cursors.is_empty());
+    assert!(state.partitions["t"].cursors.is_empty());
 }
 
 #[test]
@@ -265,16 +273,16 @@ fn a_recoverer_sets_no_cursors() {
         cursors: moves.clone(),
         hands_over: false,
         ahead_ms: None,
-        short: Vec::new(),
+        incomplete: Vec::new(),
     };
     let seal = |epoch| Command::SealAndOpen { closings: vec![closing(epoch)], at_ms: 6 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
-    assert_eq!(run(&[create("t"), seal(1)]).0.topics["t"].cursors["g"].offset, Offset(3));
-    assert!(run(&[create("t"), fence, seal(2)]).0.topics["t"].cursors.is_empty());
+    assert_eq!(run(&[create("t"), seal(1)]).0.partitions["t"].cursors["g"].offset, Offset(3));
+    assert!(run(&[create("t"), fence, seal(2)]).0.partitions["t"].cursors.is_empty());
 }
 
 #[test]
-fn a_deleted_group_begins_anew_and_late_commits_of_the_old_one_move_nothing() {
+fn late_commits_of_a_deleted_group_do_not_affect_its_successor() {
     let open = at(1, 1, 1);
     let delete = |offset| {
         let cursor = CursorInfo { offset: Offset(offset), ..CursorInfo::default() };
@@ -292,11 +300,11 @@ fn a_deleted_group_begins_anew_and_late_commits_of_the_old_one_move_nothing() {
     assert_eq!(outcomes[2..4], [Outcome::Applied(vec![false]), Outcome::Applied(vec![true])]);
     assert_eq!(outcomes[4..6], [Outcome::Applied(vec![false]), Outcome::Applied(vec![true])]);
     assert_eq!(outcomes[6], Outcome::Applied(vec![false]));
-    assert_eq!(state.topics["t"].cursors["g"].offset, Offset(2));
+    assert_eq!(state.partitions["t"].cursors["g"].offset, Offset(2));
 }
 
 #[test]
-fn a_group_that_stays_where_it_is_was_used_all_the_same_and_one_that_is_new_is_not_made_by_that() {
+fn an_unchanged_offset_refreshes_a_group_but_does_not_create_one() {
     let open = at(1, 1, 1);
     let used = |group: &str, offset, used_ms| {
         let moves = vec![CursorMove {
@@ -307,21 +315,21 @@ fn a_group_that_stays_where_it_is_was_used_all_the_same_and_one_that_is_new_is_n
     };
     let (state, _) = run(&[create("t"), used("g", 4, 10), used("g", 4, 20), used("g", 3, 30), used("new", 0, 40)]);
     let cursors: Vec<_> =
-        state.topics["t"].cursors.iter().map(|(group, at)| (&**group, at.offset.0, at.used_ms)).collect();
+        state.partitions["t"].cursors.iter().map(|(group, at)| (&**group, at.offset.0, at.used_ms)).collect();
     assert_eq!(cursors, [("g", 4, 20)]);
 }
 
 #[test]
-fn an_opening_and_a_recovery_name_the_run() {
+fn segments_record_the_incarnations_of_leader_and_recoverer() {
     let recoverer = Incarnation { node_id: 2, incarnation_id: 9 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: vec![recoverer] };
     let (state, _) = run(&[create("t"), fence]);
-    assert_eq!(state.topics["t"].last().leader_incarnation, 7);
-    assert_eq!(state.topics["t"].last().phase, Phase::Sealing { recoverer: 2, recoverer_incarnation: 9 });
+    assert_eq!(state.partitions["t"].last().leader_incarnation, 7);
+    assert_eq!(state.partitions["t"].last().phase, Phase::Sealing { recoverer: 2, recoverer_incarnation: 9 });
 }
 
 #[test]
-fn only_the_copies_of_a_sealed_segment_change_and_only_from_what_the_caller_knows() {
+fn set_replicas_needs_a_sealed_segment_and_the_current_replica_set() {
     let (from, to) = (placement().replicas, vec![Replica { node_id: 2, disk_id: "e".into() }]);
     let change_by = |incarnation_id, number, from: &[Replica]| Command::SetReplicas {
         incarnation_id,
@@ -342,21 +350,23 @@ fn only_the_copies_of_a_sealed_segment_change_and_only_from_what_the_caller_know
     ]);
     let stale = || Outcome::Stale;
     assert_eq!(outcomes[3..], [stale(), stale(), stale(), Outcome::Applied(vec![true]), stale()]);
-    assert_eq!(state.topics["t"].segments[0].replicas, to);
-    assert_eq!(state.topics["t"].segments[1].replicas, from);
+    assert_eq!(state.partitions["t"].segments[0].replicas, to);
+    assert_eq!(state.partitions["t"].segments[1].replicas, from);
 }
 
 #[test]
-fn a_copy_counts_as_short_until_its_own_node_says_otherwise() {
-    let Command::SealAndOpen { mut closings, at_ms } = seal(at(1, 1, 1), 10) else { unreachable!("it is one") };
-    closings[0].short = vec![1, 2];
+fn a_replica_is_incomplete_until_its_node_reports_it_complete() {
+    let Command::SealAndOpen { mut closings, at_ms } = seal(at(1, 1, 1), 10) else {
+        unreachable!("`seal` returns `SealAndOpen`")
+    };
+    closings[0].incomplete = vec![1, 2];
     let (mut state, _) = run(&[create("t"), Command::SealAndOpen { closings, at_ms }, register(1, 0, "d")]);
-    let copies = placement().replicas;
+    let replicas = placement().replicas;
     let incarnation_id = state.nodes[&1].incarnation_id;
     let uid = SegmentUid { partition_id: 1, number: 1 };
-    assert_eq!(state.topics["t"].segments[0].short, [1, 2]);
-    state.apply(&Command::SetReplicas { incarnation_id, uid, from: copies.clone(), to: copies });
-    assert!(state.topics["t"].segments[0].short.is_empty(), "node 2 is not of the set");
+    assert_eq!(state.partitions["t"].segments[0].incomplete, [1, 2]);
+    state.apply(&Command::SetReplicas { incarnation_id, uid, from: replicas.clone(), to: replicas });
+    assert!(state.partitions["t"].segments[0].incomplete.is_empty(), "node 2 is not in the replica set");
 }
 
 #[test]
@@ -366,13 +376,13 @@ fn trimming_removes_whole_sealed_segments_only() {
         run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10), trim(9), trim(19), trim(999)]);
     assert_eq!(outcomes[3], Outcome::Stale);
     assert_eq!(outcomes[4], Outcome::Applied(vec![true]));
-    assert_eq!(state.topics["t"].first_offset(), Offset(20));
-    assert_eq!(state.topics["t"].segments.len(), 1, "the open segment stays");
+    assert_eq!(state.partitions["t"].first_offset(), Offset(20));
+    assert_eq!(state.partitions["t"].segments.len(), 1, "the open segment stays");
 }
 
-/// A leader that was cut off for a while, and so does not know them.
+/// The stale trim comes from a leader that was isolated and missed the new settings.
 #[test]
-fn what_newer_settings_keep_is_not_trimmed_by_older_ones() {
+fn a_trim_based_on_outdated_settings_is_stale() {
     let keep = Command::ConfigureTopic {
         name: "t".into(),
         id: 1,
@@ -384,7 +394,7 @@ fn what_newer_settings_keep_is_not_trimmed_by_older_ones() {
     assert_eq!(outcomes[3..], [Outcome::Stale, Outcome::Applied(vec![true])]);
 }
 
-/// Commands that often hit and often miss.
+/// Generates commands from small ranges, so that both valid and stale ones are frequent.
 fn any_command() -> impl Strategy<Value = Command> {
     let segment = (1..6u64, 1..4u64, 1..5u64).prop_map(|(id, number, epoch)| at(id, number, epoch));
     prop_oneof![
@@ -429,17 +439,17 @@ proptest! {
     }
 
     #[test]
-    fn a_refused_command_changes_nothing_but_the_count(commands in prop::collection::vec(any_command(), 0..60)) {
+    fn a_rejected_command_changes_only_the_command_counter(commands in prop::collection::vec(any_command(), 0..60)) {
         let mut state = State::default();
         for (number, command) in (1..).zip(&commands) {
             let before = state.clone();
-            let refused = match state.apply(command) {
+            let rejected = match state.apply(command) {
                 Outcome::Stale | Outcome::Exists(_) => true,
                 Outcome::Applied(items) => items.iter().all(|applied| !applied),
                 Outcome::Created(_) | Outcome::Registered(_) | Outcome::Deleted { .. } => false,
             };
             prop_assert_eq!(state.commands, number);
-            if refused {
+            if rejected {
                 prop_assert_eq!(&State { commands: before.commands, ..state.clone() }, &before);
             }
         }
@@ -448,24 +458,24 @@ proptest! {
     #[test]
     fn every_chain_is_contiguous_but_for_losses_and_ends_in_one_unsealed_segment(commands in prop::collection::vec(any_command(), 0..60)) {
         let (state, _) = run(&commands);
-        for topic in state.topics.values() {
-            for pair in topic.segments.windows(2) {
+        for partition in state.partitions.values() {
+            for pair in partition.segments.windows(2) {
                 let Phase::Sealed { count, .. } = pair[0].phase else { panic!("only the last may be unsealed") };
                 prop_assert!(count > 0);
                 let (end, next) = (pair[0].base_offset + count, pair[1].base_offset);
-                let missing = topic.lost.iter().filter(|loss| end <= loss.from && loss.next <= next);
+                let missing = partition.lost.iter().filter(|loss| end <= loss.from && loss.next <= next);
                 prop_assert_eq!(end + missing.map(|loss| loss.next - loss.from).sum::<u64>(), next);
                 prop_assert!(pair[0].number < pair[1].number && pair[0].epoch < pair[1].epoch);
             }
-            let unsealed = !matches!(topic.last().phase, Phase::Sealed { .. });
+            let unsealed = !matches!(partition.last().phase, Phase::Sealed { .. });
             prop_assert!(unsealed);
         }
     }
 }
 
-/// Retention deletes records by the settings, and would do so by those that were taken back.
+/// Otherwise retention would delete records according to settings that were reverted.
 #[test]
-fn a_change_of_settings_that_comes_late_does_not_undo_a_newer_one() {
+fn a_delayed_settings_change_does_not_undo_a_newer_one() {
     let configure = |configured, retention_ms| Command::ConfigureTopic {
         name: "t".into(),
         id: 1,
@@ -476,6 +486,6 @@ fn a_change_of_settings_that_comes_late_does_not_undo_a_newer_one() {
     let by_mistake = configure(0, Some(60_000));
     assert_eq!(state.apply(&configure(0, None)), Outcome::Applied(vec![true]));
     assert_eq!(state.apply(&by_mistake), Outcome::Stale);
-    let newest = state.topics["t"].configured;
+    let newest = state.partitions["t"].configured;
     assert_eq!(state.apply(&configure(newest, Some(60_000))), Outcome::Applied(vec![true]));
 }

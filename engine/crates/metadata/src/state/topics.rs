@@ -1,6 +1,7 @@
-//! Topics come, change and go: what the commands of users and administrators do to the metadata.
+//! The commands that create, configure and delete topics.
 //!
-//! A topic of several partitions is an entry for each, with an id of its own: `orders`, `orders/1`, `orders/2` and so on.
+//! The state has one entry per partition, each with its own id. They are named `orders`, `orders/1`, `orders/2` and so
+//! on.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -21,7 +22,7 @@ impl TopicConfig {
 }
 
 impl State {
-    /// The partitions are dealt out to the leaders in turn.
+    /// Creates a topic, assigning the placements to its partitions round-robin.
     pub(crate) fn create_topic(
         &mut self,
         name: &str,
@@ -30,7 +31,7 @@ impl State {
         others: &[Placement],
         at_ms: u64,
     ) -> Outcome {
-        if let Some(topic) = self.topics.get(name) {
+        if let Some(topic) = self.partitions.get(name) {
             return Outcome::Exists(topic.id);
         }
         let id = self.commands;
@@ -42,7 +43,7 @@ impl State {
     }
 
     fn create_partition(&mut self, name: String, id: u64, config: &TopicConfig, placement: &Placement, at_ms: u64) {
-        let topic = PartitionInfo {
+        let partition = PartitionInfo {
             id,
             config: config.clone(),
             segments: vec![open_segment(1, Offset::default(), 1, placement, at_ms)],
@@ -54,15 +55,15 @@ impl State {
             losses: 0,
             changed: id,
         };
-        self.topics.insert(name.clone(), topic);
+        self.partitions.insert(name.clone(), partition);
         self.names.insert(id, name);
     }
 
-    /// The partitions of a topic, in order, with their names.
-    pub fn partitions(&self, topic: &str) -> impl Iterator<Item = (String, &PartitionInfo)> {
-        let count = self.topics.get(topic).map_or(0, |info| info.config.partitions);
+    /// Returns the name and state of each partition of a topic, in order.
+    pub fn partitions_of(&self, topic: &str) -> impl Iterator<Item = (String, &PartitionInfo)> {
+        let count = self.partitions.get(topic).map_or(0, |info| info.config.partitions);
         let names = (0..count).map(move |number| partition_name(topic, number));
-        names.filter_map(|name| self.topics.get(&name).map(|info| (name, info)))
+        names.filter_map(|name| self.partitions.get(&name).map(|info| (name, info)))
     }
 
     pub(crate) fn add_partitions(
@@ -73,13 +74,13 @@ impl State {
         placements: &[Placement],
         at_ms: u64,
     ) -> Outcome {
-        let Some(topic) = self.topics.get(name).filter(|topic| topic.id == id) else { return Outcome::Stale };
+        let Some(topic) = self.partitions.get(name).filter(|topic| topic.id == id) else { return Outcome::Stale };
         let before = topic.config.partitions;
         if partitions <= before || placements.is_empty() {
             return Outcome::Stale;
         }
         self.configure(name, |config| config.partitions = partitions);
-        let Some(config) = self.topics.get(name).map(|topic| topic.config.clone()) else { return Outcome::Stale };
+        let Some(config) = self.partitions.get(name).map(|topic| topic.config.clone()) else { return Outcome::Stale };
         let first = self.commands;
         for (number, placement) in (before..partitions).zip(placements.iter().cycle()) {
             let id = first + u64::from(number - before);
@@ -98,7 +99,7 @@ impl State {
     ) -> Outcome {
         let is_meant =
             |topic: &PartitionInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
-        if !self.topics.get(name).is_some_and(is_meant) {
+        if !self.partitions.get(name).is_some_and(is_meant) {
             return Outcome::Stale;
         }
         self.configure(name, |config| changes.iter().for_each(|change| config.change(*change)));
@@ -108,32 +109,32 @@ impl State {
     /// Changes the settings of all partitions of a topic.
     fn configure(&mut self, name: &str, change: impl Fn(&mut TopicConfig)) {
         let changed = self.commands;
-        let names: Vec<String> = self.partitions(name).map(|(name, _)| name).collect();
+        let names: Vec<String> = self.partitions_of(name).map(|(name, _)| name).collect();
         for name in names {
-            if let Some(topic) = self.topics.get_mut(&name) {
-                change(&mut topic.config);
-                (topic.configured, topic.changed) = (changed, changed);
+            if let Some(partition) = self.partitions.get_mut(&name) {
+                change(&mut partition.config);
+                (partition.configured, partition.changed) = (changed, changed);
             }
         }
     }
 
     pub(crate) fn delete_records(&mut self, partition_id: u64, upto: Offset) -> Outcome {
         let changed = self.commands;
-        let Some(topic) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
-        topic.log_start_offset = topic.log_start_offset.max(upto);
-        topic.changed = changed;
+        let Some(partition) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
+        partition.log_start_offset = partition.log_start_offset.max(upto);
+        partition.changed = changed;
         self.trim(partition_id, upto);
         Outcome::Applied(vec![true])
     }
 
     pub(crate) fn delete_topic(&mut self, name: &str, id: u64) -> Outcome {
-        if self.topics.get(name).is_none_or(|topic| topic.id != id) {
+        if self.partitions.get(name).is_none_or(|topic| topic.id != id) {
             return Outcome::Stale;
         }
         let gone: Vec<(String, u64, u64)> =
-            self.partitions(name).map(|(name, info)| (name, info.id, info.last().leader)).collect();
+            self.partitions_of(name).map(|(name, info)| (name, info.id, info.last().leader)).collect();
         for (name, id, _) in &gone {
-            self.topics.remove(name);
+            self.partitions.remove(name);
             self.names.remove(id);
         }
         Outcome::Deleted { leaders: gone.into_iter().map(|(_, _, leader)| leader).collect() }

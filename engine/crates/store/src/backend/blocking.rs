@@ -6,10 +6,10 @@ use std::thread::{self, JoinHandle};
 use crate::Shared;
 use crate::write::group_commit::write_next;
 
-/// Enough to keep a device busy; one would serialise the topics behind each flush.
+/// Enough to keep a device busy. With one thread, every partition would wait for every fsync.
 const THREADS: usize = 4;
 
-/// Starts the writers; they end when the queue is stopped and empty.
+/// Starts the writer threads. They exit when the queue is stopped and empty.
 pub(crate) fn start(shared: &Arc<Shared>) -> std::io::Result<Vec<JoinHandle<()>>> {
     (0..THREADS)
         .map(|number| {

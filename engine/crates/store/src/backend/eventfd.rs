@@ -1,9 +1,9 @@
-//! Wakes a thread that waits in the kernel: an eventfd.
+//! An eventfd, which wakes a thread that is waiting in the kernel.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
-/// Rings once for any number of rings before it was heard.
+/// Notifications that arrive before the next read are merged into one wakeup.
 #[derive(Debug)]
 pub(crate) struct EventFd(OwnedFd);
 
@@ -14,14 +14,14 @@ impl EventFd {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: `fd` was just opened and nobody else has it.
+        // SAFETY: `fd` was just opened and has no other owner.
         Ok(EventFd(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
-    pub(crate) fn ring(&self) {
+    pub(crate) fn notify(&self) {
         let one = 1u64;
-        // SAFETY: writes the 8 bytes of `one`, which live until the call returns. It cannot fail
-        // but by overflow of the counter, and then the bell is ringing anyway.
+        // SAFETY: writes the 8 bytes of `one`, which outlive the call. It can fail only if the counter overflows, and
+        // then a wakeup is already pending.
         unsafe { libc::write(self.0.as_raw_fd(), std::ptr::from_ref(&one).cast(), 8) };
     }
 

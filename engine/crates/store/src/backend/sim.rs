@@ -1,4 +1,4 @@
-//! The simulation's twin of the store's threads: the same work, in tasks, after the time that a disk takes.
+//! The simulation's backend. It does the work of the store's threads in async tasks, with simulated disk latency.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -19,27 +19,27 @@ use crate::write::group_commit::{Queue, Write, complete, prepare};
 use crate::write::{background_fsync, journal};
 use crate::{Shared, StoreConfig};
 
-/// Longest time of a write, in microseconds.
+/// Maximum latency of a normal write, in microseconds.
 const DISK_US_MAX: u64 = 4000;
-/// How often it is looked for what may happen later.
-const LATER: Duration = Duration::from_millis(20);
+/// How often the background task checks for work.
+const BACKGROUND_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Wakes the task that writes.
+/// Wakes the writer task.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EventFd(Arc<Notify>);
 
 impl EventFd {
-    pub(crate) fn ring(&self) {
+    pub(crate) fn notify(&self) {
         self.0.notify_one();
     }
 }
 
-/// Writes that the disk has not ended yet. Other nodes may have their records meanwhile.
+/// Writes that the simulated disk has not completed. Followers may already have their records.
 #[derive(Debug, Default)]
-pub(crate) struct UnderWay(Mutex<Vec<Write>>);
+pub(crate) struct InFlightWrites(Mutex<Vec<Write>>);
 
-impl UnderWay {
-    /// Somebody blocks until this segment's write has ended: the disk ends it now.
+impl InFlightWrites {
+    /// Completes the segment's in-flight write immediately, for a caller that would otherwise block the only thread.
     pub(crate) fn end_of(&self, segment: &Arc<Inner>) {
         let ended = lock(&self.0).extract_if(.., |write| Arc::ptr_eq(&write.segment, segment)).next();
         ended.into_iter().for_each(end);
@@ -50,16 +50,16 @@ impl UnderWay {
     }
 }
 
-/// How writers are woken.
+/// The handle that wakes the writer task.
 pub(crate) type Waking = EventFd;
 
-/// The queue in front of the writer.
+/// Creates the write queue.
 pub(crate) fn make_queue(_config: &StoreConfig, _disk: &dyn Disk) -> (Queue, Waking) {
-    let bell = EventFd::default();
-    (Queue::new(Some(bell.clone())), bell)
+    let event_fd = EventFd::default();
+    (Queue::new(Some(event_fd.clone())), event_fd)
 }
 
-/// Running tasks.
+/// The tasks that replace the store's threads.
 #[derive(Debug)]
 pub(crate) struct Threads {
     writer: JoinHandle<()>,
@@ -68,7 +68,7 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    /// Starts them.
+    /// Spawns the tasks.
     #[expect(clippy::unnecessary_wraps, reason = "threads may fail to start")]
     pub(crate) fn start(shared: &Arc<Shared>, waking: Waking, tasks: Receiver<Task>) -> io::Result<Self> {
         let tasks = Arc::new(Mutex::new(tasks));
@@ -77,36 +77,36 @@ impl Threads {
         Ok(Threads { writer, background, tasks })
     }
 
-    /// There is one.
-    #[expect(clippy::unused_self, reason = "threads come in kinds")]
+    /// Returns the name of the I/O backend.
+    #[expect(clippy::unused_self, reason = "the signature must match the threaded version")]
     pub(crate) fn backend(&self) -> &'static str {
         "simulated"
     }
 
-    /// Writes and flushes everything.
+    /// Stops the tasks, then writes and fsyncs everything. Returns true if no fsync failed.
     pub(crate) fn stop(self, shared: &Shared) -> bool {
         self.writer.abort();
         self.background.abort();
         loop {
             begin_all(shared);
-            let writes = shared.under_way.take();
+            let writes = shared.in_flight_writes.take();
             if writes.is_empty() {
                 break;
             }
             writes.into_iter().for_each(end);
         }
         perform_all(shared, &self.tasks);
-        background_fsync::flush_dirty(shared);
-        !shared.flush_failed.load(Ordering::Relaxed)
+        background_fsync::fsync_dirty(shared);
+        !shared.fsync_failed.load(Ordering::Relaxed)
     }
 }
 
-async fn write(shared: Arc<Shared>, bell: EventFd) {
+async fn write(shared: Arc<Shared>, event_fd: EventFd) {
     let mut journal = journal::Writer::new(Arc::clone(&shared));
     loop {
         begin_all(&shared);
         disk_latency::write(DISK_US_MAX).await;
-        for write in shared.under_way.take() {
+        for write in shared.in_flight_writes.take() {
             if write.wants_journal() {
                 shared.journal.submit(write);
             } else {
@@ -116,14 +116,14 @@ async fn write(shared: Arc<Shared>, bell: EventFd) {
         while !shared.journal.is_idle() {
             journal.write_next();
         }
-        bell.0.notified().await;
+        event_fd.0.notified().await;
     }
 }
 
-/// Whatever is there to be written is under way from now on.
+/// Starts a write for every queued segment.
 fn begin_all(shared: &Shared) {
     while let Some(segment) = shared.queue.pop_or_sleep() {
-        lock(&shared.under_way.0).extend(prepare(segment));
+        lock(&shared.in_flight_writes.0).extend(prepare(segment));
     }
 }
 
@@ -136,11 +136,11 @@ async fn work(shared: Arc<Shared>, tasks: Arc<Mutex<Receiver<Task>>>) {
     let interval = Duration::from_millis(shared.flush_interval_ms);
     let mut next_flush = Instant::now() + interval;
     loop {
-        sleep(LATER).await;
+        sleep(BACKGROUND_INTERVAL).await;
         disk_latency::answer().await;
         perform_all(&shared, &tasks);
         if Instant::now() >= next_flush {
-            background_fsync::flush_dirty(&shared);
+            background_fsync::fsync_dirty(&shared);
             next_flush = Instant::now() + interval;
         }
     }

@@ -1,4 +1,4 @@
-//! The store's threads: those that write, the journal's, and the one for what may happen later.
+//! Starts and stops the store's threads: the writers, the journal, the clean markers and the background fsync.
 
 use std::io;
 use std::sync::Arc;
@@ -19,45 +19,45 @@ use crate::write::group_commit::{Queue, write_here};
 use crate::write::{background_fsync, journal};
 use crate::{Shared, StoreConfig};
 
-/// Running threads.
+/// The handles of the store's threads.
 #[derive(Debug)]
 pub(crate) struct Threads {
     backend: &'static str,
     writers: Vec<JoinHandle<()>>,
     journal: JoinHandle<()>,
-    settling: JoinHandle<()>,
+    clean_markers: JoinHandle<()>,
     background: JoinHandle<()>,
 }
 
-/// How writers are woken: the descriptor of a bell that io_uring listens to, or not at all specially.
+/// The eventfd that wakes the io_uring writer, or `None` for the blocking backend.
 pub(crate) type Waking = Option<i32>;
 
 impl Threads {
-    /// Starts them. `waking` came with the queue.
+    /// Starts all threads. `waking` comes from [`make_queue`].
     pub(crate) fn start(shared: &Arc<Shared>, waking: Waking, tasks: Receiver<Task>) -> io::Result<Self> {
         let backend = if waking.is_some() { "io_uring" } else { "blocking" };
         let writers = start_writers(shared, waking)?;
         let journal = journal::start(shared)?;
-        let settling = clean_marker::start(shared)?;
+        let clean_markers = clean_marker::start(shared)?;
         let background = background_fsync::start(shared, tasks)?;
-        Ok(Threads { backend, writers, journal, settling, background })
+        Ok(Threads { backend, writers, journal, clean_markers, background })
     }
 
-    /// The backend in use.
+    /// Returns the name of the I/O backend.
     pub(crate) fn backend(&self) -> &'static str {
         self.backend
     }
 
-    /// Ends them once everything is written and flushed; true if that went well.
+    /// Stops the threads once all data is written and fsynced. Returns true if no thread panicked and no fsync failed.
     pub(crate) fn stop(self, shared: &Shared) -> bool {
-        // The order of the data flow: nothing is handed to a thread that has ended.
+        // Stop them in the order of the data flow, so that no work is sent to a thread that has exited.
         shared.queue.stop();
         let writers_ended = self.writers.into_iter().all(|thread| thread.join().is_ok());
         shared.journal.stop();
         let journal_ended = self.journal.join().is_ok();
-        shared.settling.stop();
-        let settling_ended = self.settling.join().is_ok();
-        // What was pending behind the journal's last rounds, or has woken up, came too late for the writers.
+        shared.clean_markers.stop();
+        let clean_markers_ended = self.clean_markers.join().is_ok();
+        // The journal and marker threads may have queued segments after the writers exited.
         while let Some(segment) = shared.queue.pop_or_sleep() {
             write_here(&segment);
         }
@@ -65,28 +65,28 @@ impl Threads {
         let background_ended = self.background.join().is_ok();
         writers_ended
             && journal_ended
-            && settling_ended
+            && clean_markers_ended
             && background_ended
-            && !shared.flush_failed.load(Ordering::Relaxed)
+            && !shared.fsync_failed.load(Ordering::Relaxed)
     }
 }
 
-/// The queue in front of the writers, for the best backend that there is.
+/// Creates the write queue, for io_uring if it is available and otherwise for the blocking backend.
 #[cfg(target_os = "linux")]
 pub(crate) fn make_queue(config: &StoreConfig, disk: &dyn Disk) -> (Queue, Waking) {
     if config.disable_io_uring || !disk.is_real() || !uring::is_available() {
         return (Queue::new(None), None);
     }
     match eventfd::EventFd::new() {
-        Ok(bell) => {
-            let fd = bell.fd();
-            (Queue::new(Some(bell)), Some(fd))
+        Ok(event_fd) => {
+            let fd = event_fd.fd();
+            (Queue::new(Some(event_fd)), Some(fd))
         }
         Err(_) => (Queue::new(None), None),
     }
 }
 
-/// The queue in front of the writers.
+/// Creates the write queue for the blocking backend.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn make_queue(_config: &StoreConfig, _disk: &dyn Disk) -> (Queue, Waking) {
     (Queue::new(None), None)

@@ -1,7 +1,7 @@
-//! The io_uring backend: one thread, one long-lived ring, many segments' writes in flight.
+//! The io_uring backend: one thread with one long-lived ring keeps the writes of many segments in flight.
 //!
-//! ext4 hands a buffered write from the ring to one of the kernel's own workers; a write of a few
-//! pages is over sooner than that hand-over, so small batches are written here and now.
+//! ext4 passes a buffered write from the ring to a kernel worker. Writing a few pages takes less time than that
+//! handoff, so small batches bypass the ring.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -14,14 +14,14 @@ use walrus_common::platform::disk::PIECES_MAX;
 use crate::Shared;
 use crate::write::group_commit::{Write, complete, prepare, write_next};
 
-/// Writes in flight at once; more wait in the queue.
+/// Maximum number of concurrent writes. Further segments wait in the queue.
 const IN_FLIGHT_MAX: usize = 64;
-/// Batches up to this size are written without the ring (page-cache tier).
+/// Page-cache batches up to this size are written without the ring.
 const INLINE_BYTES_MAX: usize = 32 * 1024;
-/// Marks the completion of the read that listens to the bell.
-const BELL_TOKEN: u64 = u64::MAX;
+/// Identifies the completion of the eventfd read.
+const NOTIFY_TOKEN: u64 = u64::MAX;
 
-/// Can this kernel, and this process, use io_uring for what we need?
+/// Returns true if this process may use io_uring and the kernel supports the required operations.
 pub(crate) fn is_available() -> bool {
     IoUring::new(4).is_ok_and(|ring| {
         let mut probe = io_uring::Probe::new();
@@ -31,8 +31,8 @@ pub(crate) fn is_available() -> bool {
     })
 }
 
-/// Starts the writer; it ends when the queue is stopped, empty and nothing is in flight.
-pub(crate) fn start(shared: &Arc<Shared>, bell_fd: i32) -> io::Result<Vec<JoinHandle<()>>> {
+/// Starts the writer thread. It exits when the queue is stopped and empty and no write is in flight.
+pub(crate) fn start(shared: &Arc<Shared>, notify_fd: i32) -> io::Result<Vec<JoinHandle<()>>> {
     let ring = IoUring::new(IN_FLIGHT_MAX as u32 * 2)?;
     let shared = Arc::clone(shared);
     let writer = thread::Builder::new().name("walrus-uring".into()).spawn(move || {
@@ -42,8 +42,8 @@ pub(crate) fn start(shared: &Arc<Shared>, bell_fd: i32) -> io::Result<Vec<JoinHa
             slots: Vec::new(),
             free: Vec::new(),
             in_flight: 0,
-            bell_fd,
-            bell_read: Box::new(0),
+            notify_fd,
+            notify_counter: Box::new(0),
             listening: false,
         }
         .run();
@@ -51,8 +51,7 @@ pub(crate) fn start(shared: &Arc<Shared>, bell_fd: i32) -> io::Result<Vec<JoinHa
     Ok(vec![writer])
 }
 
-/// A write that the kernel works on. The pieces point into the batch's chunks, which stay where
-/// they are (boxed) until the completion.
+/// A write that was submitted to the kernel. `pieces` point into the batch's chunks, which do not move.
 struct InFlight {
     write: Write,
     pieces: Vec<libc::iovec>,
@@ -65,8 +64,8 @@ struct Writer {
     slots: Vec<Option<InFlight>>,
     free: Vec<usize>,
     in_flight: usize,
-    bell_fd: i32,
-    bell_read: Box<u64>,
+    notify_fd: i32,
+    notify_counter: Box<u64>,
     listening: bool,
 }
 
@@ -84,13 +83,13 @@ impl Writer {
             match self.ring.submit_and_wait(wait_for) {
                 Ok(_) => {}
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EINTR | libc::EBUSY | libc::EAGAIN)) => {}
-                Err(error) => return self.go_on_without_ring(&error),
+                Err(error) => return self.fall_back_to_blocking(&error),
             }
             self.reap();
         }
     }
 
-    /// Starts what is queued; true if the queue was emptied (the bell rings for the next one).
+    /// Starts queued writes. Returns true if the queue is now empty, so that the next push notifies the eventfd.
     fn take_work(&mut self) -> bool {
         while self.in_flight < IN_FLIGHT_MAX {
             let Some(segment) = self.shared.queue.pop_or_sleep() else { return true };
@@ -122,11 +121,11 @@ impl Writer {
         self.submit(slot);
     }
 
-    /// Submits what is not yet written of the write in `slot`.
+    /// Submits the unwritten part of the write in `slot`.
     fn submit(&mut self, slot: usize) {
         let Some(InFlight { write, pieces, written }) = &self.slots[slot] else { return };
         let flags = if write.is_synced() { libc::RWF_DSYNC } else { 0 };
-        // More would be refused; what is left goes on as after a short write.
+        // The kernel rejects more pieces. The remainder is resubmitted like a short write.
         let count = pieces.len().min(PIECES_MAX) as u32;
         let entry = opcode::Writev::new(types::Fd(write.file.as_raw_fd()), pieces.as_ptr(), count)
             .offset(write.position + *written as u64)
@@ -136,20 +135,19 @@ impl Writer {
         self.push(&entry);
     }
 
-    /// Reads the bell's counter, so that a ring completes something here.
+    /// Submits a read of the eventfd, so that a notification wakes this thread with a completion.
     fn listen(&mut self) {
-        let buffer: *mut u64 = &raw mut *self.bell_read;
-        let entry = opcode::Read::new(types::Fd(self.bell_fd), buffer.cast(), 8).build().user_data(BELL_TOKEN);
+        let buffer: *mut u64 = &raw mut *self.notify_counter;
+        let entry = opcode::Read::new(types::Fd(self.notify_fd), buffer.cast(), 8).build().user_data(NOTIFY_TOKEN);
         self.listening = true;
         self.push(&entry);
     }
 
     fn push(&mut self, entry: &io_uring::squeue::Entry) {
-        // SAFETY: the buffers that the entry names (chunks, pieces, the bell's counter) live in
-        // `self.slots` or `self` until its completion was reaped; what the kernel may still use when
-        // `Writer` ends is never freed.
+        // SAFETY: the entry's buffers (chunks, pieces, the eventfd counter) are owned by `self` until its completion is
+        // reaped. Any that the kernel may still use when `Writer` exits are leaked.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
-            // Full: hand over what is there and try again.
+            // The submission queue is full, so submit it and retry.
             let _ = self.ring.submit();
         }
     }
@@ -157,7 +155,7 @@ impl Writer {
     fn reap(&mut self) {
         while let Some(entry) = self.next_completion() {
             let (token, result) = entry;
-            if token == BELL_TOKEN {
+            if token == NOTIFY_TOKEN {
                 self.listening = false;
             } else {
                 self.finish(token as usize, result);
@@ -169,7 +167,7 @@ impl Writer {
         self.ring.completion().next().map(|entry| (entry.user_data(), entry.result()))
     }
 
-    /// A completion for `slot`: the rest of a short write is submitted again.
+    /// Handles the completion for `slot`, resubmitting the remainder of a short write.
     fn finish(&mut self, slot: usize, result: i32) {
         let Some(in_flight) = self.slots[slot].as_mut() else { return };
         let outcome = match result {
@@ -193,26 +191,25 @@ impl Writer {
         }
     }
 
-    /// Nothing is in flight, but the kernel may still fill the bell's counter.
+    /// Exits the writer. Leaks the eventfd counter if the kernel may still write to it.
     fn end(self) {
         if self.listening {
-            std::mem::forget(self.bell_read);
+            std::mem::forget(self.notify_counter);
         }
     }
 
-    /// The ring itself is broken: fails what it holds rather than wait for ever, and does the other
-    /// segments' writes as the blocking backend does.
-    fn go_on_without_ring(mut self, error: &io::Error) {
-        tracing::error!(%error, "the io_uring is broken; writing goes on without it, slower");
+    /// Handles a broken ring: fails its in-flight writes, which may never complete, and continues with blocking writes.
+    fn fall_back_to_blocking(mut self, error: &io::Error) {
+        tracing::error!(%error, "failed to submit to io_uring; falling back to slower blocking writes");
         self.reap();
         for in_flight in self.slots.iter_mut().filter_map(Option::take) {
-            in_flight.write.segment.fail_write(error, "the io_uring");
-            // The kernel may still read the chunks: they must never be used again.
+            in_flight.write.segment.fail_write(error, "submitting to io_uring");
+            // Leak the chunks, because the kernel may still read them.
             in_flight.write.batch.write_off();
             let InFlight { write: Write { batch, .. }, pieces, .. } = in_flight;
             std::mem::forget((batch, pieces));
         }
-        self.shared.queue.give_up_bell();
+        self.shared.queue.disable_event_fd();
         while let Some(segment) = self.shared.queue.pop_blocking() {
             write_next(segment);
         }
@@ -237,7 +234,7 @@ fn advance(pieces: &mut Vec<libc::iovec>, mut written: usize) {
     }
 }
 
-// SAFETY: the raw pointers in `pieces` point into `write`, which moves along with them.
+// SAFETY: the raw pointers in `pieces` point to chunks owned by `write`, which is sent along with them.
 unsafe impl Send for InFlight {}
 
 #[cfg(test)]
@@ -245,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_write_goes_on_in_the_midst_of_a_piece() {
+    fn a_short_write_resumes_in_the_middle_of_a_piece() {
         let data = [0u8; 30];
         let piece =
             |at: usize, length| libc::iovec { iov_base: data[at..].as_ptr().cast_mut().cast(), iov_len: length };

@@ -1,4 +1,4 @@
-//! A disk that fails on command: the test twin of [`walrus_common::platform::disk::RealDisk`].
+//! A [`Disk`] for tests that injects faults into [`walrus_common::platform::disk::RealDisk`].
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -9,38 +9,29 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::platform::lock::lock;
 
-/// What goes wrong from now on.
+/// A fault to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fault {
-    /// Nothing.
     #[default]
     None,
-    /// Writes fail with this `errno` after this many more bytes, the last one written in part.
-    Write {
-        /// Error of the failing writes.
-        errno: i32,
-        /// Bytes that still get through.
-        after_bytes: u64,
-    },
-    /// Flushes (and synced writes, after the data was written) fail with this `errno`.
-    Flush {
-        /// Error of the failing flushes.
-        errno: i32,
-    },
+    /// Writes fail with `errno` once `after_bytes` more have been written. The first failing write is partial.
+    Write { errno: i32, after_bytes: u64 },
+    /// Fsyncs fail with `errno`. Synced writes fail too, after writing their data.
+    Flush { errno: i32 },
     /// Reservations of space fail with `ENOSPC`.
     Full,
-    /// Whatever changes a file waits until there is another fault, or none.
+    /// Writes, fsyncs and reservations block until the fault is changed.
     Hang,
     /// Reads fail with `EIO`.
     Unreadable,
     /// Reads that touch this byte of any file fail with `EIO`, until it is written to.
     BadSector {
-        /// Where it lies.
+        /// File position of the bad byte.
         position: u64,
     },
 }
 
-/// A disk that hangs until this is dropped.
+/// Keeps a disk stalled until it is dropped.
 #[derive(Debug)]
 pub struct Hanging<'a>(&'a FaultDisk);
 
@@ -50,7 +41,7 @@ impl Drop for Hanging<'_> {
     }
 }
 
-/// Passes everything to the real disk, but for the current fault.
+/// Forwards all calls to the real disk, except as the current [`Fault`] dictates.
 #[derive(Debug, Default)]
 pub struct FaultDisk {
     fault: Mutex<Fault>,
@@ -61,35 +52,35 @@ pub struct FaultDisk {
 }
 
 impl FaultDisk {
-    /// Sets what goes wrong from now on.
+    /// Replaces the current fault.
     pub fn set(&self, fault: Fault) {
         *lock(&self.fault) = fault;
         self.changed.notify_all();
     }
 
-    /// Has the disk hang until what this returns is dropped.
+    /// Stalls the disk until the returned guard is dropped.
     pub fn hang(&self) -> Hanging<'_> {
         self.set(Fault::Hang);
         Hanging(self)
     }
 
-    /// The file system is mounted anew. What was not flushed is to be taken away by the caller.
+    /// Simulates a remount by changing the mount id. The caller must discard any unsynced data itself.
     pub fn remount(&self) {
         self.mounts.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The current fault, once it is not that the disk hangs.
+    /// Blocks while the disk is stalled, then returns the current fault.
     fn fault(&self) -> Fault {
-        let hangs = |fault: &mut Fault| *fault == Fault::Hang;
-        *self.changed.wait_while(lock(&self.fault), hangs).unwrap_or_else(PoisonError::into_inner)
+        let is_stalled = |fault: &mut Fault| *fault == Fault::Hang;
+        *self.changed.wait_while(lock(&self.fault), is_stalled).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Flushes so far, synced writes included.
+    /// Returns the number of fsyncs so far, including synced writes.
     pub fn flushes(&self) -> u64 {
         self.flushes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that were to be written so far.
+    /// Returns the number of bytes passed to `write` so far, including failed writes.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
     }
@@ -149,7 +140,7 @@ impl Disk for FaultDisk {
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
         let range = position..position + buffer.len() as u64;
-        // Reads go on while the disk hangs for writers.
+        // A stall blocks only writers.
         let fault = *lock(&self.fault);
         if fault == Fault::Unreadable || matches!(fault, Fault::BadSector { position: bad } if range.contains(&bad)) {
             return Err(io::Error::from_raw_os_error(libc::EIO));

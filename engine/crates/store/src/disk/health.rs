@@ -1,8 +1,8 @@
-//! Whether a store can do its work: its disk answers, and takes records.
+//! Tracks whether the disk is stalled or rejects writes.
 //!
-//! A node that talks but cannot store must not keep its topics from others. So it asks for no lease
-//! while its disk hangs, and says with each request for one whether it takes records
-//! (`metadata/self_check.rs`).
+//! A node that is reachable but cannot store records must give up its partitions. It therefore stops renewing its lease
+//! while the disk is stalled, and reports with each renewal whether writes are blocked. See `lease/self_check.rs` in
+//! the metadata crate.
 
 use std::fs::OpenOptions;
 use std::io::{self, IoSlice};
@@ -21,36 +21,36 @@ use super::segment_files::Files;
 use super::stall_detector::{IoGuard, StallDetector};
 use crate::StoreError;
 
-/// Between a failed write and the next trial; doubles each time that a trial has promised too much.
+/// Initial backoff between trial writes. It doubles whenever a write fails soon after a successful trial.
 const TRIAL_PAUSE_MIN: Duration = Duration::from_millis(200);
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Space that a disk must have before it takes records again.
+/// Free space that a trial requires before writes are unblocked.
 const TRIAL_BYTES: u64 = 4 << 20;
-/// After so many pauses without a failure the next one begins with the shortest pause again.
-const PAUSES_OF_TRUST: u32 = 10;
+/// The backoff is reset after this many backoff periods without a failure.
+const BACKOFF_RESET_PAUSES: u32 = 10;
 
-/// What the disk of a store is able to do now.
+/// The current health of a store's disk.
 #[derive(Debug, Default)]
 pub struct Health {
-    /// Writes that end in the page cache.
+    /// Writes to the page cache.
     cached: Arc<StallDetector>,
-    /// Writes that are flushed.
+    /// Writes that include an fsync.
     synced: Arc<StallDetector>,
-    refuses: AtomicBool,
-    refusal: Mutex<Refusal>,
+    is_blocked: AtomicBool,
+    block: Mutex<WriteBlock>,
 }
 
 #[derive(Debug, Default)]
-struct Refusal {
-    /// Why nothing is taken.
+struct WriteBlock {
+    /// The reason that writes are blocked, if they are.
     error: Option<StoreError>,
-    /// When it is tried again, or was tried with success.
+    /// When the next trial is due, or when the last one succeeded.
     trial: Option<Instant>,
     pause: Duration,
 }
 
 impl Health {
-    /// A write begins.
+    /// Records the start of a write for stall detection.
     pub(crate) fn begin(&self, durability: Durability) -> IoGuard {
         self.stall_detector(durability).begin()
     }
@@ -62,52 +62,52 @@ impl Health {
         }
     }
 
-    /// Has no write ended for a second, though one was under way? To be asked several times a second.
-    pub fn hangs(&self, now: clock::Instant) -> bool {
-        // Both, since each counts from its last look.
-        let (cached, synced) = (self.cached.hangs(now), self.synced.hangs(now));
+    /// Returns true if writes are in flight but none has completed for a second. Call it several times per second.
+    pub fn is_stalled(&self, now: clock::Instant) -> bool {
+        // Do not short-circuit: each detector must be polled regularly.
+        let (cached, synced) = (self.cached.is_stalled(now), self.synced.is_stalled(now));
         cached || synced
     }
 
-    /// Why the disk takes no records: it is full, or every write fails. Cheap while it does.
-    pub fn refusal(&self) -> Option<StoreError> {
-        if self.refuses.load(Ordering::Acquire) { lock(&self.refusal).error.clone() } else { None }
+    /// Returns the reason that writes are blocked, such as a full disk. Takes no lock while the disk is healthy.
+    pub fn write_error(&self) -> Option<StoreError> {
+        if self.is_blocked.load(Ordering::Acquire) { lock(&self.block).error.clone() } else { None }
     }
 
-    /// A write has failed: nothing is taken until a trial has shown that another one may succeed.
-    pub(crate) fn note_failure(&self, error: &StoreError) {
-        let mut refusal = lock(&self.refusal);
-        if refusal.error.is_some() {
+    /// Records a failed write and blocks writes until a trial succeeds.
+    pub(crate) fn record_failure(&self, error: &StoreError) {
+        let mut block = lock(&self.block);
+        if block.error.is_some() {
             return;
         }
-        let trusted = refusal.trial.is_none_or(|tried| tried.elapsed() > refusal.pause * PAUSES_OF_TRUST);
-        refusal.pause = if trusted { TRIAL_PAUSE_MIN } else { (2 * refusal.pause).min(TRIAL_PAUSE_MAX) };
-        // The first trial of all may come at once: most failures are of one segment.
-        refusal.trial = Some(if trusted { Instant::now() } else { Instant::now() + refusal.pause });
-        refusal.error = Some(error.clone());
-        self.refuses.store(true, Ordering::Release);
+        let trusted = block.trial.is_none_or(|tried| tried.elapsed() > block.pause * BACKOFF_RESET_PAUSES);
+        block.pause = if trusted { TRIAL_PAUSE_MIN } else { (2 * block.pause).min(TRIAL_PAUSE_MAX) };
+        // Run the first trial immediately, because most failures affect only one segment.
+        block.trial = Some(if trusted { Instant::now() } else { Instant::now() + block.pause });
+        block.error = Some(error.clone());
+        self.is_blocked.store(true, Ordering::Release);
     }
 
-    /// Is it time for a trial?
+    /// Returns true if writes are blocked and the backoff has expired.
     pub(crate) fn is_trial_due(&self) -> bool {
-        let refusal = lock(&self.refusal);
-        refusal.error.is_some() && refusal.trial.is_none_or(|trial| Instant::now() >= trial)
+        let block = lock(&self.block);
+        block.error.is_some() && block.trial.is_none_or(|trial| Instant::now() >= trial)
     }
 
-    /// What a trial has found. True: records are taken from now on.
-    pub(crate) fn note_trial(&self, outcome: Result<(), StoreError>) -> bool {
-        let mut refusal = lock(&self.refusal);
-        let pause = if outcome.is_ok() { Duration::ZERO } else { refusal.pause };
-        refusal.trial = Some(Instant::now() + pause);
-        refusal.error = outcome.err();
-        self.refuses.store(refusal.error.is_some(), Ordering::Release);
-        refusal.error.is_none()
+    /// Records the outcome of a trial. Returns true if writes are unblocked.
+    pub(crate) fn record_trial(&self, outcome: Result<(), StoreError>) -> bool {
+        let mut block = lock(&self.block);
+        let pause = if outcome.is_ok() { Duration::ZERO } else { block.pause };
+        block.trial = Some(Instant::now() + pause);
+        block.error = outcome.err();
+        self.is_blocked.store(block.error.is_some(), Ordering::Release);
+        block.error.is_none()
     }
 }
 
-/// Does what the first write of a segment does: makes a file, takes space, and writes. So whatever was
-/// used up (bytes, names, a quota, descriptors) is asked for where it is needed.
-pub(crate) fn try_out(files: &Files, disk: &dyn Disk) -> io::Result<()> {
+/// Runs a trial that imitates a segment's first write: it creates a file, reserves space and writes. This exercises
+/// every resource that may have run out: bytes, inodes, quota and descriptors.
+pub(crate) fn run_trial(files: &Files, disk: &dyn Disk) -> io::Result<()> {
     let path = files.dir().join("trial");
     let tried = OpenOptions::new().write(true).create(true).truncate(true).open(&path).and_then(|file| {
         disk.reserve(&file, 0, TRIAL_BYTES)?;
@@ -128,21 +128,21 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn trials_that_promise_too_much_become_rarer() {
+    async fn trials_back_off_while_writes_keep_failing() {
         let health = Health::default();
         let mut pauses = Vec::new();
         for failure in 0..10 {
             if failure == 9 {
-                tokio::time::advance(TRIAL_PAUSE_MAX * (PAUSES_OF_TRUST + 1)).await;
+                tokio::time::advance(TRIAL_PAUSE_MAX * (BACKOFF_RESET_PAUSES + 1)).await;
             }
-            health.note_failure(&StoreError::DiskFull);
+            health.record_failure(&StoreError::DiskFull);
             let failed = Instant::now();
             while !health.is_trial_due() {
-                assert!(health.refusal().is_some());
+                assert!(health.write_error().is_some());
                 tokio::time::advance(TRIAL_PAUSE_MIN).await;
             }
             pauses.push(failed.elapsed().as_millis());
-            assert!(health.note_trial(Ok(())) && health.refusal().is_none());
+            assert!(health.record_trial(Ok(())) && health.write_error().is_none());
         }
         assert_eq!(pauses, [0, 400, 800, 1600, 3200, 6400, 10_000, 10_000, 10_000, 0]);
     }

@@ -1,4 +1,4 @@
-//! The store's directory of segment files, and an LRU of open descriptors.
+//! The directory of segment files, with an LRU cache of open file descriptors.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -20,7 +20,7 @@ pub struct Files {
     dir: PathBuf,
     open: Mutex<Lru>,
     dir_changed: AtomicBool,
-    /// Held while the directory is flushed: who finds nothing to do must not go on before that is over.
+    /// Held during the directory fsync, so that a concurrent caller cannot return before that fsync is done.
     syncing: Mutex<()>,
     remover: Remover,
 }
@@ -30,7 +30,7 @@ struct Lru {
     files: HashMap<SegmentUid, (Arc<File>, u64)>,
     clock: u64,
     capacity: usize,
-    /// Files that were removed so far. A file that was opened at another count may have no name any more.
+    /// Number of removals so far. If it changes while a file is being opened, that file may have been deleted.
     removals: u64,
 }
 
@@ -44,14 +44,14 @@ impl Lru {
         })
     }
 
-    /// Keeps a file that was opened when `removals` files had been removed.
+    /// Caches a file that was opened when the removal count was `removals`.
     fn insert(&mut self, uid: SegmentUid, file: &Arc<File>, removals: u64) {
         if self.removals != removals {
-            // It may be this one. The next one who wants it opens it by its name.
+            // This file may be the one that was removed, so let the next caller open it by name.
             return;
         }
         if self.files.len() >= self.capacity {
-            // Half of them at once, so that the sort is paid once in many openings.
+            // Evict half of the files at once, to amortize the sort.
             let mut ages: Vec<u64> = self.files.values().map(|(_, used)| *used).collect();
             ages.sort_unstable();
             let cut = ages[ages.len() / 2];
@@ -62,14 +62,14 @@ impl Lru {
     }
 }
 
-/// Removes large files on a thread of its own: giving back the space of a large one takes tens of milliseconds, and whoever removes
-/// thousands of them has other work that must not wait. They bear another name by then, and are found by it after a crash.
+/// Deletes large files on a separate thread, because each can take tens of milliseconds and the caller may have
+/// thousands. The files are renamed first, so that the next startup finds them after a crash.
 #[derive(Debug)]
 struct Remover(#[cfg(not(feature = "sim"))] Sender<(PathBuf, Option<Arc<File>>)>);
 
-/// What a file takes on the disk to be a large one.
+/// Allocated size from which a file is deleted in the background.
 const LARGE_BYTES: u64 = 64 << 20;
-/// The extension of such a file.
+/// Extension of the files that await background deletion.
 const REMOVED: &str = "removed";
 
 impl Remover {
@@ -84,11 +84,11 @@ impl Remover {
 
     #[cfg(not(feature = "sim"))]
     fn remove(&self, path: PathBuf, open: Option<Arc<File>>) {
-        // The thread lives as long as this.
+        // Cannot fail, because the thread outlives the sender.
         let _ = self.0.send((path, open));
     }
 
-    /// In the simulation there is one thread.
+    /// The simulation has only one thread, so it deletes files inline.
     #[cfg(feature = "sim")]
     #[expect(clippy::unnecessary_wraps, reason = "a thread may fail to start")]
     fn start() -> io::Result<Self> {
@@ -96,7 +96,11 @@ impl Remover {
     }
 
     #[cfg(feature = "sim")]
-    #[expect(clippy::unused_self, clippy::needless_pass_by_value, reason = "there is a thread otherwise")]
+    #[expect(
+        clippy::unused_self,
+        clippy::needless_pass_by_value,
+        reason = "the signature must match the threaded version"
+    )]
     fn remove(&self, path: PathBuf, open: Option<Arc<File>>) {
         remove_now(&path, open);
     }
@@ -104,9 +108,9 @@ impl Remover {
 
 fn remove_now(path: &Path, open: Option<Arc<File>>) {
     match fs::remove_file(path) {
-        // The same segment was removed twice, and both files had this name.
+        // `NotFound` is expected if the same segment was removed twice.
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(path = %path.display(), %error, "a file could not be removed; the next start tries again");
+            tracing::warn!(path = %path.display(), %error, "failed to delete a file; retrying at the next startup");
         }
         _ => {}
     }
@@ -114,12 +118,12 @@ fn remove_now(path: &Path, open: Option<Arc<File>>) {
 }
 
 impl Files {
-    /// Opens (or makes) the directory; keeps at most `capacity` descriptors.
+    /// Opens or creates the directory. Caches at most `capacity` descriptors.
     pub fn open(dir: PathBuf, capacity: usize) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let remover = Remover::start()?;
         for entry in fs::read_dir(&dir)? {
-            // Of an earlier run.
+            // Finish the deletions of an earlier incarnation.
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == REMOVED) {
                 remover.remove(path, None);
@@ -135,22 +139,22 @@ impl Files {
         })
     }
 
-    /// Where the files are.
+    /// Returns the path of the directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Closes all descriptors: what is removed gives its space back only then.
+    /// Closes all cached descriptors. A deleted file keeps its space while it is open.
     pub fn close(&self) {
         lock(&self.open).files.clear();
     }
 
-    /// Where the segment's file is.
+    /// Returns the path of a segment's file.
     pub fn path(&self, uid: SegmentUid) -> PathBuf {
         self.dir.join(format!("{:016x}-{:010}.seg", uid.partition_id, uid.number))
     }
 
-    /// The existing file of a segment.
+    /// Returns a segment's file. Fails with `NotFound` if it has none.
     pub fn get(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
         let removals = {
             let mut open = lock(&self.open);
@@ -164,7 +168,7 @@ impl Files {
         Ok(file)
     }
 
-    /// Makes an empty file for a new segment.
+    /// Creates an empty file for a segment, truncating any existing one.
     pub fn create(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
         let removals = lock(&self.open).removals;
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true).create(true).truncate(true))?;
@@ -173,8 +177,7 @@ impl Files {
         Ok(file)
     }
 
-    /// Opens a file. If the process or the system is out of descriptors, those that are kept here are given
-    /// back first.
+    /// Opens a file. If descriptors have run out, closes the cached ones and retries once.
     fn open_file(&self, uid: SegmentUid, how: &OpenOptions) -> io::Result<Arc<File>> {
         let path = self.path(uid);
         let opened = match how.open(&path) {
@@ -188,11 +191,11 @@ impl Files {
         opened.map(Arc::new)
     }
 
-    /// Removes a segment's file, if there is one. Nobody finds it afterwards, also who was about to open
-    /// it: a file without a name must not pass for a copy.
+    /// Deletes a segment's file if it exists. No later [`Files::get`] returns it, even after a race with an open,
+    /// because an unlinked file must not be mistaken for a replica.
     pub fn remove(&self, uid: SegmentUid) -> io::Result<()> {
         let (path, aside) = (self.path(uid), self.path(uid).with_extension(REMOVED));
-        // The space of the others is there again when this returns: on a small disk, whoever opens a segment may need it.
+        // Small files are deleted at once, because on a small disk the next segment may need their space.
         let is_large = fs::metadata(&path).is_ok_and(|file| file.blocks() * 512 >= LARGE_BYTES);
         let is_aside = is_large && fs::rename(&path, &aside).is_ok();
         let removed = if is_aside { Ok(()) } else { fs::remove_file(&path) };
@@ -210,7 +213,7 @@ impl Files {
         }
     }
 
-    /// Gives a file another name beside its own, under which nobody here looks for it. Returns that name.
+    /// Hard-links a segment's file under a name that the store ignores, and returns that path.
     pub fn keep_aside(&self, uid: SegmentUid) -> io::Result<PathBuf> {
         let aside = self.path(uid).with_extension("seg.unreadable");
         match fs::hard_link(self.path(uid), &aside) {
@@ -219,7 +222,7 @@ impl Files {
         }
     }
 
-    /// Makes creations and removals so far durable.
+    /// Fsyncs the directory if files were created or removed since the last call.
     pub fn sync_dir(&self) -> io::Result<()> {
         let _syncing = lock(&self.syncing);
         if self.dir_changed.swap(false, Ordering::AcqRel) {
@@ -228,7 +231,7 @@ impl Files {
         Ok(())
     }
 
-    /// Uids of all files, in order.
+    /// Returns the uids of all segment files, sorted.
     pub fn list(&self) -> io::Result<Vec<SegmentUid>> {
         let mut uids = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
@@ -240,20 +243,20 @@ impl Files {
 }
 
 fn parse_name(name: &str) -> Option<SegmentUid> {
-    let (topic, number) = name.strip_suffix(".seg")?.split_once('-')?;
-    Some(SegmentUid { partition_id: u64::from_str_radix(topic, 16).ok()?, number: number.parse().ok()? })
+    let (partition, number) = name.strip_suffix(".seg")?.split_once('-')?;
+    Some(SegmentUid { partition_id: u64::from_str_radix(partition, 16).ok()?, number: number.parse().ok()? })
 }
 
-/// Free bytes for us on a directory's file system; 0 if that cannot be told.
+/// Returns the bytes available to this process on the file system of `dir`, or 0 if unknown.
 pub fn free_bytes(dir: &Path) -> u64 {
     use std::os::unix::ffi::OsStrExt;
     let Ok(path) = std::ffi::CString::new(dir.as_os_str().as_bytes()) else { return 0 };
     let mut stats = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: `path` is a C string, and `stats` has room for what the call fills in.
+    // SAFETY: `path` is a valid C string, and `stats` is large enough for the result.
     if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
         return 0;
     }
-    // SAFETY: the call succeeded, so it is filled in.
+    // SAFETY: the call succeeded, so `stats` is initialized.
     let stats = unsafe { stats.assume_init() };
     stats.f_bavail * stats.f_frsize
 }
@@ -287,7 +290,7 @@ mod tests {
 
     #[cfg(not(feature = "sim"))]
     #[test]
-    fn a_large_file_has_lost_its_name_at_once_and_goes_later_also_after_a_crash() {
+    fn a_large_file_is_renamed_at_once_and_deleted_later_even_after_a_crash() {
         use walrus_common::platform::disk::{Disk, RealDisk};
         let dir = tempfile::tempdir().unwrap();
         let (uid, older) = (SegmentUid { partition_id: 1, number: 1 }, dir.path().join("older.removed"));
@@ -301,7 +304,7 @@ mod tests {
         }
     }
 
-    /// Whoever opens a file while it is removed must not leave its descriptor for others to find.
+    /// An open that races with a removal must not leave its descriptor in the cache.
     #[test]
     fn a_removed_file_is_not_found_again() {
         let dir = tempfile::tempdir().unwrap();
@@ -312,7 +315,7 @@ mod tests {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    // It may be there or not.
+                    // Either result is fine.
                     let _ = files.get(uid);
                     opened.fetch_add(1, Ordering::Release);
                 }
@@ -328,6 +331,6 @@ mod tests {
             }
             stop.store(true, Ordering::Relaxed);
         });
-        assert_eq!(ghosts, 0, "so many of 500 removed files could still be opened");
+        assert_eq!(ghosts, 0, "some of the 500 removed files could still be opened");
     }
 }

@@ -1,15 +1,15 @@
-//! Whether a disk still does what it is asked.
+//! Detects a stalled disk.
 //!
-//! A disk that hangs returns no error, so somebody has to look whether what is under way ever ends.
-//! Whoever works marks where an operation begins and ends, for two additions. Whoever looks, from time
-//! to time, turns over the slot in which operations begin, once the other one is empty:
+//! A stalled disk returns no error, so the only symptom is that in-flight operations never complete. Each operation
+//! counts its start and its end in one of two slots, at the cost of two atomic additions. A periodic check directs new
+//! operations to the other slot once that one is empty:
 //!
 //! ```text
-//! looks        1         2         3         4         5 …
-//! slot 0   ├a┤   ├── b ──────────────────────────────────▶     b has been under way since look 2 at the latest
-//! slot 1                   ├c┤  ├d┤                            slot 0 is not empty: no turn
+//! checks       1         2         3         4         5 …
+//! slot 0   ├a┤   ├── b ──────────────────────────────────▶     b has been in flight at least since check 2
+//! slot 1                   ├c┤  ├d┤                            slot 0 is not empty, so the slots do not switch
 //! ```
-//! A slow disk is not one that hangs: as long as anything ends, it moves.
+//! A slow disk is not stalled: any completed operation counts as progress.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,28 +18,28 @@ use std::time::Duration;
 use walrus_common::platform::clock::Instant;
 use walrus_common::platform::lock::lock;
 
-/// A disk on which nothing has ended for so long, though something is under way, hangs.
-pub const HANGS_AFTER: Duration = Duration::from_millis(1000);
+/// A disk is stalled if operations are in flight but none has completed for this long.
+pub const STALL_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Operations of one kind on one disk.
+/// Tracks one kind of operation on one disk.
 #[derive(Debug, Default)]
 pub struct StallDetector {
-    /// Where operations begin now.
+    /// The slot in which new operations are counted.
     slot: AtomicUsize,
     begun: [AtomicU64; 2],
     ended: [AtomicU64; 2],
     seen: Mutex<Seen>,
 }
 
-/// What the looks have found.
+/// The state as of the last check that saw progress.
 #[derive(Debug, Default)]
 struct Seen {
-    /// When the slots were turned over, or anything had ended since the last look.
+    /// When a check last switched slots or found that an operation had completed.
     moved: Instant,
     ended: u64,
 }
 
-/// An operation that is under way, until this is dropped.
+/// Counts an operation as in flight until it is dropped.
 #[derive(Debug)]
 pub struct IoGuard {
     stall_detector: Arc<StallDetector>,
@@ -47,19 +47,19 @@ pub struct IoGuard {
 }
 
 impl StallDetector {
-    /// An operation begins.
+    /// Records the start of an operation.
     pub fn begin(self: &Arc<Self>) -> IoGuard {
         let slot = self.slot.load(Ordering::Relaxed);
         self.begun[slot].fetch_add(1, Ordering::Relaxed);
         IoGuard { stall_detector: Arc::clone(self), slot }
     }
 
-    /// Has nothing ended for [`HANGS_AFTER`], though something was under way all the time? To be asked
-    /// several times in that time: what it says is as exact as the looks are frequent.
-    pub fn hangs(&self, now: Instant) -> bool {
+    /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`] and none has completed in that time. Call
+    /// it several times per timeout, because the polling interval limits its precision.
+    pub fn is_stalled(&self, now: Instant) -> bool {
         let mut seen = lock(&self.seen);
         let (current, other) = (self.slot.load(Ordering::Relaxed), 1 - self.slot.load(Ordering::Relaxed));
-        // The ends first: what ends in between is counted as under way, never the other way round.
+        // Read the end counts first, so that a race can only make a completed operation look in flight.
         let ended = [0, 1].map(|slot| self.ended[slot].load(Ordering::Acquire));
         let is_empty = self.begun[other].load(Ordering::Relaxed) == ended[other];
         if is_empty {
@@ -68,7 +68,7 @@ impl StallDetector {
         if is_empty || ended[0] + ended[1] != seen.ended {
             *seen = Seen { moved: now, ended: ended[current] + ended[other] };
         }
-        now.since(seen.moved) >= HANGS_AFTER
+        now.since(seen.moved) >= STALL_TIMEOUT
     }
 }
 
@@ -82,53 +82,53 @@ impl Drop for IoGuard {
 mod tests {
     use super::*;
 
-    const LOOK_MS: u64 = 100;
+    const POLL_MS: u64 = 100;
 
     fn at(ms: u64) -> Instant {
         Instant(ms * 1_000_000)
     }
 
-    /// Looks regularly in `from..to`, in milliseconds; whether the last look found that it hangs.
-    fn look(stall_detector: &StallDetector, from: u64, to: u64) -> bool {
-        (from..to).step_by(LOOK_MS as usize).fold(false, |_, ms| stall_detector.hangs(at(ms)))
+    /// Polls during `from..to`, in milliseconds, and returns the last result.
+    fn poll(stall_detector: &StallDetector, from: u64, to: u64) -> bool {
+        (from..to).step_by(POLL_MS as usize).fold(false, |_, ms| stall_detector.is_stalled(at(ms)))
     }
 
     #[test]
-    fn what_never_ends_is_noticed_and_its_end_is() {
+    fn a_stall_is_detected_and_clears_when_the_operation_ends() {
         let stall_detector = Arc::new(StallDetector::default());
-        assert!(!look(&stall_detector, 0, 5000), "nothing is under way");
+        assert!(!poll(&stall_detector, 0, 5000), "no operation is in flight");
         let hanging = stall_detector.begin();
-        assert!(!look(&stall_detector, 5000, 6000));
-        assert!(look(&stall_detector, 6000, 6000 + 2 * LOOK_MS), "for a second nothing has ended");
+        assert!(!poll(&stall_detector, 5000, 6000));
+        assert!(poll(&stall_detector, 6000, 6000 + 2 * POLL_MS), "no operation has completed for a second");
         let behind = stall_detector.begin();
-        assert!(look(&stall_detector, 6200, 9000));
+        assert!(poll(&stall_detector, 6200, 9000));
         drop(hanging);
-        assert!(!stall_detector.hangs(at(9000)));
+        assert!(!stall_detector.is_stalled(at(9000)));
         drop(behind);
-        assert!(!look(&stall_detector, 9100, 20_000));
+        assert!(!poll(&stall_detector, 9100, 20_000));
     }
 
     #[test]
-    fn a_slow_disk_does_not_hang() {
+    fn a_slow_disk_is_not_stalled() {
         let stall_detector = Arc::new(StallDetector::default());
         let _long = stall_detector.begin();
         for second in 0..10 {
             let short = stall_detector.begin();
-            assert!(!look(&stall_detector, second * 1000, second * 1000 + 900));
+            assert!(!poll(&stall_detector, second * 1000, second * 1000 + 900));
             drop(short);
         }
-        assert!(look(&stall_detector, 10_000, 11_200), "now only the long one is left");
+        assert!(poll(&stall_detector, 10_000, 11_200), "now only the long one is left");
     }
 
     #[test]
-    fn a_disk_that_is_always_at_work_does_not_hang() {
+    fn a_continuously_busy_disk_is_not_stalled() {
         let stall_detector = Arc::new(StallDetector::default());
-        let mut under_way = stall_detector.begin();
-        for ms in (0..10_000).step_by(LOOK_MS as usize) {
+        let mut in_flight_writes = stall_detector.begin();
+        for ms in (0..10_000).step_by(POLL_MS as usize) {
             // There is never a moment without an operation.
-            under_way = std::mem::replace(&mut under_way, stall_detector.begin());
-            drop(std::mem::replace(&mut under_way, stall_detector.begin()));
-            assert!(!stall_detector.hangs(at(ms)));
+            in_flight_writes = std::mem::replace(&mut in_flight_writes, stall_detector.begin());
+            drop(std::mem::replace(&mut in_flight_writes, stall_detector.begin()));
+            assert!(!stall_detector.is_stalled(at(ms)));
         }
     }
 }

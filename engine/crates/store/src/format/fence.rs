@@ -1,4 +1,4 @@
-//! What lies in the file of fences.
+//! The entries of the `fences` file.
 
 use walrus_common::types::SegmentUid;
 
@@ -6,21 +6,19 @@ use super::{Crc, FormatError, check_start, put_u32, put_u64, u32_at, u64_at};
 
 const FENCE_MAGIC: u32 = u32::from_le_bytes(*b"WFNC");
 
-/// What a node has promised about its copy of a segment, and what it knows of the copy.
+/// The durable state of one local replica: its fence epoch and the evidence of whether it is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FenceEntry {
-    /// The segment.
     pub uid: SegmentUid,
-    /// Appends of an older epoch than this are refused; 0 if nothing was promised yet.
-    pub promised: u64,
-    /// Crashes of the machine that this disk had seen when the copy was last known to be whole.
-    pub whole_since: u64,
-    /// Records that were acknowledged may be missing, for another reason than a crash of the machine.
-    pub damaged: bool,
-    /// All of so many records are on the device, and nothing was appended since: no crash of the machine
-    /// takes any of them.
-    pub settled: Option<u64>,
-    /// The segment is sealed or gone: earlier entries no longer count.
+    /// Appends from an older epoch are rejected. 0 if the segment was never fenced.
+    pub fence_epoch: u64,
+    /// The data directory's count of power failures when the replica was last known to be complete.
+    pub complete_since: u64,
+    /// Acknowledged records may be missing for a reason other than a power failure, such as a failed fsync.
+    pub suspect: bool,
+    /// The clean marker: the replica has this many records, all fsynced, so a power failure cannot lose any.
+    pub clean_length: Option<u64>,
+    /// A tombstone: the segment is sealed or deleted, and its earlier entries are void.
     pub forgotten: bool,
 }
 
@@ -28,26 +26,26 @@ impl FenceEntry {
     /// Encoded size.
     pub const BYTES: usize = 64;
 
-    /// As it lies on disk.
+    /// Returns the on-disk encoding.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, FENCE_MAGIC);
         put_u64(&mut out, 8, self.uid.partition_id);
         put_u64(&mut out, 16, self.uid.number);
-        put_u64(&mut out, 24, self.promised);
-        put_u64(&mut out, 32, self.whole_since);
+        put_u64(&mut out, 24, self.fence_epoch);
+        put_u64(&mut out, 32, self.complete_since);
         put_u64(
             &mut out,
             40,
-            u64::from(self.damaged) | u64::from(self.forgotten) << 1 | u64::from(self.settled.is_some()) << 2,
+            u64::from(self.suspect) | u64::from(self.forgotten) << 1 | u64::from(self.clean_length.is_some()) << 2,
         );
-        put_u64(&mut out, 48, self.settled.unwrap_or(0));
+        put_u64(&mut out, 48, self.clean_length.unwrap_or(0));
         let crc = Crc::of(&out[8..]);
         put_u32(&mut out, 4, crc);
         out
     }
 
-    /// Reads and checks it.
+    /// Decodes the entry and verifies its magic and checksum.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         check_start(bytes, Self::BYTES, FENCE_MAGIC)?;
         if u32_at(bytes, 4) != Crc::of(&bytes[8..Self::BYTES]) {
@@ -56,10 +54,10 @@ impl FenceEntry {
         let flags = u64_at(bytes, 40);
         Ok(FenceEntry {
             uid: SegmentUid { partition_id: u64_at(bytes, 8), number: u64_at(bytes, 16) },
-            promised: u64_at(bytes, 24),
-            whole_since: u64_at(bytes, 32),
-            damaged: flags & 1 != 0,
-            settled: (flags & 4 != 0).then(|| u64_at(bytes, 48)),
+            fence_epoch: u64_at(bytes, 24),
+            complete_since: u64_at(bytes, 32),
+            suspect: flags & 1 != 0,
+            clean_length: (flags & 4 != 0).then(|| u64_at(bytes, 48)),
             forgotten: flags & 2 != 0,
         })
     }

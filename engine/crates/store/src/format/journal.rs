@@ -1,4 +1,4 @@
-//! What lies in the journal: rounds, and in them parts.
+//! The structures in the journal. A round is one fsynced write, and each of its parts holds one batch.
 
 use walrus_common::types::SegmentUid;
 
@@ -11,13 +11,13 @@ const ROUND_MAGIC: u32 = u32::from_le_bytes(*b"WJRN");
 pub struct RoundHeader {
     /// CRC32C over the rest of the header and all parts.
     pub crc: u32,
-    /// Rises by one with each round; never repeats within a journal.
+    /// Increases by one with each round of a journal.
     pub sequence: u64,
-    /// Bytes of all parts.
+    /// Total size of the parts, in bytes.
     pub length: u32,
     /// Number of parts.
     pub parts: u32,
-    /// Random id of the journal file's making, so that an older file's rounds are not taken.
+    /// Random id of the incarnation's journal, so that replay ignores rounds left by earlier ones.
     pub journal_id: u64,
 }
 
@@ -25,7 +25,7 @@ impl RoundHeader {
     /// Encoded size.
     pub const BYTES: usize = 32;
 
-    /// Encodes it with the CRC over itself and `body`, given as pieces.
+    /// Encodes the header with a checksum of itself and the slices of `body`.
     pub fn seal<'a>(&self, body: impl Iterator<Item = &'a [u8]>) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, ROUND_MAGIC);
@@ -42,7 +42,7 @@ impl RoundHeader {
         out
     }
 
-    /// Reads the header alone.
+    /// Decodes the header without verifying the checksum. See [`RoundHeader::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         check_start(bytes, Self::BYTES, ROUND_MAGIC)?;
         Ok(RoundHeader {
@@ -54,7 +54,7 @@ impl RoundHeader {
         })
     }
 
-    /// Is `bytes` (header and parts) what was written?
+    /// Verifies the length and checksum of the encoded round at the start of `bytes`.
     pub fn verify(&self, bytes: &[u8]) -> Result<(), FormatError> {
         let total = Self::BYTES + self.length as usize;
         if bytes.len() < total {
@@ -64,14 +64,14 @@ impl RoundHeader {
     }
 }
 
-/// The header of one part of a journal round: where its batch belongs.
+/// The header of a journal part, which says where the part's batch belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartHeader {
     /// Segment that the batch belongs to.
     pub uid: SegmentUid,
     /// Position in the segment's file.
     pub position: u64,
-    /// Bytes of the batch that follows.
+    /// Size of the batch that follows, in bytes.
     pub length: u32,
 }
 
@@ -79,7 +79,7 @@ impl PartHeader {
     /// Encoded size.
     pub const BYTES: usize = 32;
 
-    /// As it lies on disk.
+    /// Returns the on-disk encoding.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u64(&mut out, 0, self.uid.partition_id);
@@ -89,7 +89,7 @@ impl PartHeader {
         out
     }
 
-    /// Reads it; the round's CRC has vouched for it.
+    /// Decodes the header. It has no checksum of its own, because the round's checksum covers it.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         if bytes.len() < Self::BYTES {
             return Err(FormatError::Short);

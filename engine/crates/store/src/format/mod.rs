@@ -1,10 +1,10 @@
-//! Every byte that the store puts on disk.
+//! The store's binary on-disk formats.
 //!
-//! All integers are little-endian. All but the parts of a journal round and the entries of an index
-//! start with a magic and carry a CRC32C (Castagnoli) over everything in them that follows the CRC
-//! field. What has no version of its own goes by that of `store.json`.
+//! All integers are little-endian. Every structure except journal parts and index entries starts with a magic number
+//! and has a CRC32C (Castagnoli) of the bytes after its CRC field. Structures without a version field use the version
+//! in `store.json`.
 //!
-//! **Segment file** `segments/<topic id, 16 hex digits>-<number, 10 digits>.seg`
+//! **Segment file** `segments/<partition id, 16 hex digits>-<number, 10 digits>.seg`
 //!
 //! ```text
 //! 0        4096                                    data end            file end
@@ -14,51 +14,52 @@
 //! └─────────┴──────────┴──────────┴── … ──┴──────────┴───────┴───────────┘
 //! ```
 //!
-//! **File header** (56 bytes at 0) and **flushed mark** (32 bytes at 512, rewritten in place, so
-//! that it never shares a sector with the header)
+//! **File header** (56 bytes at 0) and **flushed mark** (32 bytes at 512). The mark is rewritten in place, so it has a
+//! sector of its own.
 //!
 //! ```text
-//! 0      4         8      12         20       28      36      44         48         56
-//! │magic │ version │ crc  │ topic id │ number │ epoch │ 0×8   │ tier,0×3 │ reserved │
+//! 0      4         8      12          20       28      36      44               48         56
+//! │magic │ version │ crc  │ partition │ number │ epoch │ 0×8   │ durability,0×3 │ reserved │
 //! 512    516       520    528        536      544
-//! │magic │ crc     │ 0×8  │ position │ index  │      everything below was flushed
+//! │magic │ crc     │ 0×8  │ position │ index  │      everything below is fsynced
 //! ```
 //!
-//! **Batch**: a header of 64 bytes, then the records. The same bytes on every replica.
+//! **Batch**: a 64-byte header, then the records. Batches are byte-identical on all replicas.
 //!
 //! ```text
-//! 0      4         8     12       16         24       32      40           48      52       56     64
-//! │magic │ version │ crc │ length │ topic id │ number │ epoch │ base index │ count │ filler │ time │
-//! records: count × │ u32 length │ bytes │, then zeros     `length` counts both, without the header; `filler` the zeros
+//! 0      4         8     12       16          24       32      40           48      52       56     64
+//! │magic │ version │ crc │ length │ partition │ number │ epoch │ base index │ count │ filler │ time │
+//! records: count × │ u32 length │ bytes │, then `filler` zeros. `length` counts records and zeros.
 //! ```
-//! A batch of version 3 holds whole record batches of Kafka ([`walrus_common::records::kafka`]) in the place of records; `count`
-//! is the number of offsets that they take.
+//! A version 3 batch holds complete Kafka record batches ([`walrus_common::records::kafka`]) instead of plain records,
+//! and `count` is the number of offsets that they span.
 //!
-//! The batch's CRC covers the records and then the header behind the CRC: in this order, the
-//! checksum of the records is computed while they are copied, and still in the CPU's cache.
+//! The batch's CRC covers the records first and then the header after the CRC field. This order allows the records to
+//! be checksummed as they are copied, while they are in the CPU cache.
 //!
 //! **Index and footer** of a sealed segment: `entries × │ u64 index │ u64 position │`, then 64 bytes
 //!
 //! ```text
-//! 0      4         8     12        16         24       32      40      48         56         64
-//! │magic │ version │ crc │ entries │ topic id │ number │ epoch │ count │ data end │ reserved │
+//! 0      4         8     12        16          24       32      40      48         56         64
+//! │magic │ version │ crc │ entries │ partition │ number │ epoch │ count │ data end │ reserved │
 //! ```
 //! The footer's CRC covers the index and then the rest of the footer.
 //!
 //! **Journal** (`journal`, see [`crate::write::journal`]): rounds, each starting on a 4 KiB boundary.
 //!
 //! ```text
-//! round header (32 bytes)                        part header (32 bytes), then a whole batch
-//! 0      4     8          16       20     24   32 0          8        16         24       28    32
-//! │magic │ crc │ sequence │ length │ parts │ id │ │ topic id │ number │ position │ length │ 0×4 │
+//! round header (32 bytes)                         part header (32 bytes), then one batch
+//! 0      4     8          16       20      24  32 0           8        16         24       28    32
+//! │magic │ crc │ sequence │ length │ parts │ id │ │ partition │ number │ position │ length │ 0×4 │
 //! ```
 //!
-//! **Fences** (`fences`, see [`crate::replica::fences`]): entries of 64 bytes, one behind the other, then
-//! zeros. The last entry of a segment counts.
+//! **Fences** (`fences`, see [`crate::replica::fences`]): a sequence of 64-byte entries, then zeros. A segment's last
+//! entry supersedes its earlier ones.
 //!
 //! ```text
-//! 0      4     8          16       24         32            40      48         64
-//! │magic │ crc │ topic id │ number │ promised │ whole since │ flags │ reserved │
+//! 0      4     8           16       24            32               40      48             56         64
+//! │magic │ crc │ partition │ number │ fence epoch │ complete since │ flags │ clean length │ reserved │
+//! flags: 1 = suspect, 2 = forgotten, 4 = has a clean marker
 //! ```
 
 mod fence;
@@ -72,49 +73,45 @@ pub use self::fence::FenceEntry;
 pub use self::journal::{PartHeader, RoundHeader};
 pub use self::segment::{BatchHeader, FileHeader, FlushedMark, Footer};
 
-/// Version of a directory: a store with a newer one, or one older than [`STORE_VERSION_MIN`], is refused. Version 3 has
-/// batches of Kafka's records, too.
+/// Current version of the data directory. Newer versions are rejected. Version 3 added Kafka record batches.
 pub const STORE_VERSION: u32 = 3;
-/// The oldest version of a directory that is taken.
+/// Oldest data directory version that can be opened.
 pub const STORE_VERSION_MIN: u32 = 2;
-/// Version of every layout in this file but batches of Kafka's records.
+/// Version of all structures except batches that hold Kafka records.
 const FORMAT_VERSION: u32 = 2;
-/// Version of a batch that holds record batches of Kafka ([`RecordFormat::Kafka`]).
+/// Version of a batch that holds Kafka record batches ([`RecordFormat::Kafka`]).
 const KAFKA_BATCH_VERSION: u32 = 3;
-/// Where the first batch of a segment file starts.
+/// File position of a segment's first batch.
 pub const DATA_START: u64 = 4096;
-/// Bytes of a batch header.
 pub const BATCH_HEADER_BYTES: usize = 64;
-/// Bytes before each record: its length.
+/// Size of the length prefix of each record.
 pub const RECORD_PREFIX_BYTES: usize = 4;
-/// Bytes of a sealed segment's footer.
 pub const FOOTER_BYTES: usize = 64;
-/// Bytes of one entry of a sealed segment's index.
 pub const INDEX_ENTRY_BYTES: usize = 16;
 /// Position of the flushed mark within the file header page.
 pub const MARK_POSITION: u64 = 512;
 
-/// The magic that every batch starts with; recovery looks for it behind damage.
+/// The magic number at the start of every batch. Recovery searches for it to skip corruption.
 pub const BATCH_MAGIC_BYTES: [u8; 4] = *b"WBAT";
 
-/// CRC32C over several pieces, as one.
+/// An incremental CRC32C.
 #[derive(Debug)]
 pub struct Crc(Digest);
 
 impl Crc {
-    /// Of nothing yet.
+    /// Starts a checksum.
     pub fn new() -> Self {
         Crc(Digest::new(CrcAlgorithm::Crc32Iscsi))
     }
-    /// Goes on with `bytes`.
+    /// Adds `bytes` to the checksum.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
-    /// The checksum of everything so far.
+    /// Returns the checksum of all bytes added so far.
     pub fn finish(&self) -> u32 {
         self.0.finalize() as u32
     }
-    /// Of one slice.
+    /// Returns the checksum of one slice.
     pub fn of(bytes: &[u8]) -> u32 {
         crc_fast::crc32_iscsi(bytes)
     }
@@ -146,7 +143,7 @@ fn put_u64(bytes: &mut [u8], at: usize, value: u64) {
     bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Are there `length` bytes, and do they begin with this magic?
+/// Checks that `bytes` has at least `length` bytes and starts with `magic`.
 fn check_start(bytes: &[u8], length: usize, magic: u32) -> Result<(), FormatError> {
     if bytes.len() < length {
         return Err(FormatError::Short);
@@ -154,7 +151,7 @@ fn check_start(bytes: &[u8], length: usize, magic: u32) -> Result<(), FormatErro
     if u32_at(bytes, 0) == magic { Ok(()) } else { Err(FormatError::Magic) }
 }
 
-/// The form of a batch's records, which its version tells.
+/// Returns the record format that a batch version stands for.
 fn form_of(version: u32) -> Result<RecordFormat, FormatError> {
     match version {
         FORMAT_VERSION => Ok(RecordFormat::Plain),
@@ -170,29 +167,26 @@ fn version_of(form: RecordFormat) -> u32 {
     }
 }
 
-/// Is it of the version that this program reads? The version stands behind the magic.
+/// Checks the version field, which follows the magic number.
 fn check_version(bytes: &[u8]) -> Result<(), FormatError> {
     let version = u32_at(bytes, 4);
     if version == FORMAT_VERSION { Ok(()) } else { Err(FormatError::Version(version)) }
 }
 
-/// Why a structure on disk was not accepted.
+/// The reason that an on-disk structure failed to decode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// Other bytes than ours.
-    #[error("no magic")]
+    #[error("wrong magic number")]
     Magic,
-    /// Ours, of another version.
-    #[error("format version {0}")]
+    #[error("unsupported format version {0}")]
     Version(u32),
-    /// The checksum does not match.
     #[error("checksum mismatch")]
     Checksum,
-    /// It belongs to another segment, or does not follow what is before it.
-    #[error("belongs elsewhere")]
+    /// The structure belongs to another segment or is out of sequence.
+    #[error("wrong segment or position")]
     Foreign,
-    /// It ends before its length says.
-    #[error("cut short")]
+    /// The data ends before its declared length.
+    #[error("truncated data")]
     Short,
 }
 

@@ -1,4 +1,4 @@
-//! What lies in a segment file: its header, the flushed mark, batches, and the footer once it is sealed.
+//! The structures in a segment file: file header, flushed mark, batch header and footer.
 
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Durability, SegmentUid};
@@ -16,11 +16,9 @@ const FOOTER_MAGIC: u32 = u32::from_le_bytes(*b"WFTR");
 /// The first bytes of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileHeader {
-    /// Identity of the segment.
     pub uid: SegmentUid,
-    /// Epoch of its leader.
+    /// Epoch of the segment's leader.
     pub epoch: u64,
-    /// Tier of its acknowledgements.
     pub durability: Durability,
 }
 
@@ -28,7 +26,7 @@ impl FileHeader {
     /// Encoded size.
     pub const BYTES: usize = 56;
 
-    /// As it lies on disk.
+    /// Returns the on-disk encoding.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, FILE_MAGIC);
@@ -42,7 +40,7 @@ impl FileHeader {
         out
     }
 
-    /// Reads and checks it.
+    /// Decodes the header and verifies its magic, version and checksum.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         check_start(bytes, Self::BYTES, FILE_MAGIC)?;
         let bytes = &bytes[..Self::BYTES];
@@ -58,12 +56,10 @@ impl FileHeader {
     }
 }
 
-/// Everything below `position` (and so every record below `index`) was flushed to the device.
+/// Records that all bytes below `position`, and so all records below `index`, have been fsynced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FlushedMark {
-    /// File position.
     pub position: u64,
-    /// Record index.
     pub index: u64,
 }
 
@@ -71,7 +67,7 @@ impl FlushedMark {
     /// Encoded size.
     pub const BYTES: usize = 32;
 
-    /// As it lies on disk.
+    /// Returns the on-disk encoding.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, MARK_MAGIC);
@@ -82,7 +78,7 @@ impl FlushedMark {
         out
     }
 
-    /// Reads and checks it; no mark yet, or a torn one, is the mark at nothing.
+    /// Decodes the mark. A missing or torn mark decodes as position 0.
     pub fn decode(bytes: &[u8]) -> Self {
         if bytes.len() < Self::BYTES
             || u32_at(bytes, 0) != MARK_MAGIC
@@ -97,28 +93,27 @@ impl FlushedMark {
 /// The header of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// How its records are written.
+    /// The encoding of the records.
     pub form: RecordFormat,
     /// CRC32C over the records and then the rest of the header.
     pub crc: u32,
-    /// Bytes of the records that follow, with their prefixes, and of the filler behind them.
+    /// Bytes after the header: the records with their length prefixes, and the padding.
     pub length: u32,
-    /// Segment that it belongs to.
     pub uid: SegmentUid,
     /// Epoch of the writer.
     pub epoch: u64,
-    /// Index within the segment of its first record.
+    /// Index of the first record within the segment.
     pub base_index: u64,
-    /// Number of records; of record batches the offsets that they take.
+    /// Number of records. For Kafka record batches, the number of offsets that they span.
     pub count: u32,
-    /// Bytes behind the last record that say nothing: they end the batch where a large write ends well.
+    /// Bytes of padding after the last record, which align the end of the batch in the file.
     pub filler: u32,
     /// When the batch was closed, ms since the Unix epoch.
     pub timestamp_ms: u64,
 }
 
 impl BatchHeader {
-    /// Encodes it and fills in the CRC, going on from the checksum of the records.
+    /// Encodes the header and its checksum. `records` must already cover the records and the padding.
     pub fn seal(&self, mut records: Crc) -> [u8; BATCH_HEADER_BYTES] {
         let mut out = [0; BATCH_HEADER_BYTES];
         put_u32(&mut out, 0, BATCH_MAGIC);
@@ -136,7 +131,7 @@ impl BatchHeader {
         out
     }
 
-    /// Reads the header alone; says nothing about the records.
+    /// Decodes the header without verifying the checksum. See [`BatchHeader::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         check_start(bytes, BATCH_HEADER_BYTES, BATCH_MAGIC)?;
         Ok(BatchHeader {
@@ -152,18 +147,18 @@ impl BatchHeader {
         })
     }
 
-    /// Bytes of header, records and filler together.
+    /// Returns the size of the header, records and padding, in bytes.
     pub fn total_bytes(&self) -> u64 {
         BATCH_HEADER_BYTES as u64 + u64::from(self.length)
     }
 
-    /// Where in a whole batch its records lie.
+    /// Returns the byte range of the records within the encoded batch.
     pub fn records(&self) -> std::ops::Range<usize> {
         let end = (self.total_bytes() as usize).saturating_sub(self.filler as usize);
         BATCH_HEADER_BYTES..end.max(BATCH_HEADER_BYTES)
     }
 
-    /// Is `bytes` (header, records and filler) what was written?
+    /// Verifies the length and checksum of the encoded batch at the start of `bytes`.
     pub fn verify(&self, bytes: &[u8]) -> Result<(), FormatError> {
         let total = self.total_bytes() as usize;
         if bytes.len() < total {
@@ -179,20 +174,19 @@ impl BatchHeader {
 /// The last bytes of a sealed segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Footer {
-    /// Identity of the segment.
     pub uid: SegmentUid,
-    /// Epoch of its leader.
+    /// Epoch of the segment's leader.
     pub epoch: u64,
-    /// Records in it.
+    /// Number of records in the segment.
     pub count: u64,
-    /// Where the batches end and the index starts.
+    /// File position at which the batches end and the index starts.
     pub data_end: u64,
-    /// Entries of the index.
+    /// Number of index entries.
     pub entries: u32,
 }
 
 impl Footer {
-    /// Index and footer as they lie on disk.
+    /// Returns the on-disk encoding of `index` followed by the footer.
     pub fn encode(&self, index: &[(u64, u64)]) -> Vec<u8> {
         let mut out = Vec::with_capacity(index.len() * INDEX_ENTRY_BYTES + FOOTER_BYTES);
         for (record, position) in index {
@@ -216,7 +210,7 @@ impl Footer {
         out
     }
 
-    /// Reads the footer alone (the last [`FOOTER_BYTES`] of the file).
+    /// Decodes the last [`FOOTER_BYTES`] of a file without verifying the checksum. See [`Footer::decode_index`].
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         check_start(bytes, FOOTER_BYTES, FOOTER_MAGIC)?;
         check_version(bytes)?;
@@ -229,12 +223,12 @@ impl Footer {
         })
     }
 
-    /// Bytes of index and footer together.
+    /// Returns the size of the index and footer, in bytes.
     pub fn total_bytes(&self) -> u64 {
         u64::from(self.entries) * INDEX_ENTRY_BYTES as u64 + FOOTER_BYTES as u64
     }
 
-    /// Checks index and footer together and returns the index.
+    /// Verifies the checksum of the index and footer in `bytes`, and returns the index.
     pub fn decode_index(bytes: &[u8]) -> Result<Vec<(u64, u64)>, FormatError> {
         let Some(split) = bytes.len().checked_sub(FOOTER_BYTES) else { return Err(FormatError::Short) };
         let (index, footer) = bytes.split_at(split);

@@ -1,3 +1,5 @@
+//! Round-trip and corruption tests of the on-disk formats.
+
 use proptest::prelude::*;
 use walrus_common::types::{Durability, SegmentUid};
 
@@ -23,8 +25,8 @@ proptest! {
         prop_assert_eq!(back.verify(&bytes), Ok(()));
         let at = 12 + (flip - 12) % (bytes.len() - 12);
         bytes[at] ^= 0x10;
-        let damaged = BatchHeader::decode(&bytes).unwrap();
-        prop_assert!(damaged.verify(&bytes).is_err());
+        let corrupt = BatchHeader::decode(&bytes).unwrap();
+        prop_assert!(corrupt.verify(&bytes).is_err());
     }
 
     #[test]
@@ -40,10 +42,10 @@ proptest! {
 
     #[test]
     fn a_fence_survives_round_trip_and_any_flipped_bit_is_noticed(
-        partition_id: u64, number: u64, promised: u64, whole_since: u64, damaged: bool, settled: Option<u64>,
+        partition_id: u64, number: u64, fence_epoch: u64, complete_since: u64, suspect: bool, clean_length: Option<u64>,
         forgotten: bool, flip in 0usize..512,
     ) {
-        let entry = FenceEntry { uid: SegmentUid { partition_id, number }, promised, whole_since, damaged, settled, forgotten };
+        let entry = FenceEntry { uid: SegmentUid { partition_id, number }, fence_epoch, complete_since, suspect, clean_length, forgotten };
         let mut bytes = entry.encode();
         prop_assert_eq!(FenceEntry::decode(&bytes), Ok(entry));
         bytes[flip / 8] ^= 1 << (flip % 8);

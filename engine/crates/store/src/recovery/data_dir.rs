@@ -1,4 +1,4 @@
-//! Who this data directory is, and how its last run ended: `LOCK` and `store.json`.
+//! The `LOCK` and `store.json` files, which identify a data directory and record how its last incarnation ended.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -17,52 +17,52 @@ use super::consistency::CreationTimes;
 use crate::StoreError;
 use crate::format::{STORE_VERSION, STORE_VERSION_MIN};
 
-/// Bytes of the lock file: a process id, and blanks.
+/// Size of the lock file: a process id padded with spaces.
 const PID_BYTES: usize = 20;
 
 /// Contents of `store.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Record {
-    /// Version of all layouts in the directory.
+pub(super) struct Record {
+    /// Version of the on-disk formats in the directory.
     format_version: u32,
-    /// Random id made once with the directory, 32 hex digits.
+    /// Random id chosen when the directory is created, as 32 hex digits.
     disk_id: String,
-    /// The kernel's id of the boot in which the last run started.
+    /// The kernel's boot id when the last incarnation started.
     boot_id: String,
-    /// Tells one mounting of the file system from the next, within a boot.
+    /// Distinguishes mounts of the file system within one boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mount_id: Option<u64>,
-    /// Random id of the journal of the last run, 16 hex digits.
+    /// Random id of the last incarnation's journal, as 16 hex digits.
     journal_id: String,
-    /// Everything that was written since the machine started has been flushed, whichever run wrote it.
+    /// All data written since the machine booted, by any incarnation, has been fsynced.
     clean: bool,
-    /// How often the machine went down with data that may not have been flushed.
+    /// Number of times the page cache was lost while it may have held unsynced data.
     #[serde(default)]
     crashes: u64,
-    /// The last run's journal could not be read as a whole, and the copies that may lack its batches are not known yet.
+    /// Part of the last journal was unreadable, and the affected replicas may not be marked suspect yet.
     #[serde(default)]
     journal_is_torn: bool,
-    /// What all files of the directory bear: see [`crate::recovery::consistency`]. 0: nothing is compared.
+    /// The directory stamp; see [`crate::recovery::consistency`]. 0 disables the consistency check.
     #[serde(default)]
     mark: u64,
-    /// Some files may still bear this one.
+    /// The previous stamp, which some files may still have until startup completes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     earlier_mark: Option<u64>,
-    /// The journal has a file, which begins with its id.
+    /// The journal file exists and starts with `journal_id`.
     #[serde(default)]
     journal_is_marked: bool,
-    /// As whom the node was last a member of a cluster.
+    /// The node's last cluster membership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
-    /// By which the directory of segments is known.
+    /// Identifies the segment directory, which has no stamp.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "births")]
     creation_times: Option<CreationTimes>,
 }
 
 impl Record {
-    /// Was it written before the machine started, or before the file system was mounted? Where one of the two mounts is not
-    /// known, they pass for the same.
+    /// Returns true if the machine rebooted or the file system was remounted since the record was written. An unknown
+    /// mount id counts as unchanged.
     fn is_of_another(&self, boot_id: &str, mount_id: Option<u64>) -> bool {
         let remounted = self.mount_id.zip(mount_id).is_some_and(|(then, now)| then != now);
         self.boot_id != boot_id || remounted
@@ -77,16 +77,16 @@ pub(crate) struct Identity {
     boot_id: String,
     mount_id: Option<u64>,
     machine_crashed: bool,
-    /// An earlier run of this boot has left data that may not be flushed yet.
+    /// An earlier incarnation in this boot may have left unsynced data in the page cache.
     inherits_unflushed: bool,
     needs_journal: bool,
-    /// Held for as long as this lives; the kernel releases it when the process ends.
+    /// Holds the directory lock. The kernel releases it when the process exits.
     _lock: File,
 }
 
 impl Identity {
-    /// Locks the directory (made if it is missing) and reads or makes its identity. Changes nothing before
-    /// [`Identity::begin_run`].
+    /// Creates the directory if needed, locks it, and reads or generates its identity. `store.json` is not written
+    /// until [`Identity::begin_incarnation`].
     pub(crate) fn open(dir: &Path, disk: &dyn Disk) -> Result<Self, StoreError> {
         let failed = |error| StoreError::io(format!("opening the data directory {}", dir.display()), error);
         fs::create_dir_all(dir).map_err(failed)?;
@@ -103,7 +103,8 @@ impl Identity {
         let machine_crashed = !record.clean && record.is_of_another(&boot_id, mount_id);
         let inherits_unflushed = !record.clean && !machine_crashed;
         let needs_journal = !record.clean && record.journal_is_marked && record.mark != 0;
-        // Without a mark (taken out by hand, or never made) nothing is compared, whatever a refused start has left.
+        // Draw a new stamp, unless an interrupted startup left one. A stamp of 0 (new directory, or removed by an
+        // operator) disables the check even if a rejected startup left an `earlier_mark`.
         if record.mark == 0 || record.earlier_mark.is_none() {
             record.earlier_mark = Some(record.mark);
             record.mark = random_u64().map_err(failed)?.max(1);
@@ -121,69 +122,67 @@ impl Identity {
         })
     }
 
-    /// Random id made once with the directory.
+    /// Returns the random id that was chosen when the directory was created.
     pub(crate) fn disk_id(&self) -> u128 {
         u128::from_str_radix(&lock(&self.record).disk_id, 16).unwrap_or(0)
     }
 
-    /// Id of the current journal.
+    /// Returns the id of the current journal.
     pub(crate) fn journal_id(&self) -> u64 {
         u64::from_str_radix(&lock(&self.record).journal_id, 16).unwrap_or(0)
     }
 
-    /// Before [`Identity::begin_run`]: may the last run's journal hold what its segments lack?
+    /// Returns true if the last incarnation's journal may hold batches that its segment files lack.
     pub(crate) fn needs_journal(&self) -> bool {
         self.needs_journal
     }
 
-    /// Before [`Identity::begin_run`]: was everything flushed when the last run ended? Then its journal holds nothing that
-    /// the segments lack.
+    /// Returns true if the last incarnation fsynced everything before it exited, so that its journal needs no replay.
     pub(crate) fn ended_cleanly(&self) -> bool {
         !self.machine_crashed && !self.inherits_unflushed
     }
 
-    /// What the files of the directory bear.
-    pub(crate) fn mark(&self) -> DirectoryStamp {
+    /// Returns the current and the previous directory stamp.
+    pub(crate) fn stamp(&self) -> DirectoryStamp {
         let record = lock(&self.record);
         DirectoryStamp { now: record.mark, before: record.earlier_mark.unwrap_or(record.mark) }
     }
 
-    /// When the directories were made, if that is known and compared.
+    /// Returns the recorded creation times of the directories, unless the consistency check is disabled.
     pub(crate) fn creation_times(&self) -> Option<CreationTimes> {
         let record = lock(&self.record);
         record.creation_times.filter(|_| record.earlier_mark != Some(0))
     }
 
-    /// As whom the node was last a member of a cluster.
+    /// Returns the node's last cluster membership.
     pub(crate) fn member(&self) -> Option<Member> {
         lock(&self.record).member.clone()
     }
 
-    /// Has the last run's page cache gone, with the machine or with the mount of the file system?
+    /// Returns true if a reboot or remount has discarded the last incarnation's page cache.
     pub(crate) fn rebooted(&self) -> bool {
         lock(&self.record).is_of_another(&self.boot_id, self.mount_id)
     }
 
-    /// Has it gone after a run that did not end cleanly?
+    /// Returns true if the page cache was discarded without a clean shutdown, as in a power failure.
     pub(crate) fn machine_crashed(&self) -> bool {
         self.machine_crashed
     }
 
-    /// Is there data of an earlier run that may not be flushed yet?
+    /// Returns true if an earlier incarnation may have left unsynced data in the page cache.
     pub(crate) fn inherits_unflushed(&self) -> bool {
         self.inherits_unflushed
     }
 
-    /// How often the machine went down with data that may not have been flushed. A copy that was
-    /// whole at an earlier count is in doubt.
+    /// Returns the number of power failures so far. A page-cache replica that was last complete at a lower count is
+    /// suspect.
     pub(crate) fn crashes(&self) -> u64 {
         lock(&self.record).crashes
     }
 
-    /// From here on the directory is in use: another boot, an empty journal, not clean. A crash of
-    /// the machine is counted in the same write that records the new boot id, so that no run can
-    /// take the one for granted without the other. The same goes for a journal that `is_torn`.
-    pub(crate) fn begin_run(&self, is_torn: bool) -> Result<(), StoreError> {
+    /// Marks the directory as in use, with the current boot id and a new journal id. The same atomic write counts a
+    /// power failure and records a journal that `is_torn`, so a crash during startup cannot hide either.
+    pub(crate) fn begin_incarnation(&self, is_torn: bool) -> Result<(), StoreError> {
         let failed = |error| StoreError::io(format!("writing {}", self.path.display()), error);
         let journal_id = random_hex(8).map_err(failed)?;
         let changed = self.change(|record| {
@@ -198,13 +197,14 @@ impl Identity {
         changed.map_err(failed)
     }
 
-    /// May any copy lack batches that only an unreadable part of a journal held? Until [`Identity::all_marked`].
+    /// Returns true if replicas may lack batches from an unreadable part of the journal. Reset by
+    /// [`Identity::finish_stamping`].
     pub(crate) fn journal_is_torn(&self) -> bool {
         lock(&self.record).journal_is_torn
     }
 
-    /// Every file bears the mark of this run now.
-    pub(crate) fn all_marked(&self, journal_is_marked: bool, member: Option<Member>) {
+    /// Records that every file now has this incarnation's stamp.
+    pub(crate) fn finish_stamping(&self, journal_is_marked: bool, member: Option<Member>) {
         let changed = self.change(|record| {
             record.earlier_mark = None;
             record.journal_is_torn = false;
@@ -212,17 +212,17 @@ impl Identity {
             record.member = member.or(record.member.take());
             record.creation_times = self.path.parent().and_then(CreationTimes::of);
         });
-        // Without it the next start takes files of the run before this one as well.
+        // On failure, the next startup merely accepts the previous stamp as well.
         if let Err(error) = changed {
-            tracing::warn!(%error, "noting that the directory is in use failed");
+            tracing::warn!(%error, "failed to record the completed startup in store.json");
         }
     }
 
-    /// Everything was flushed.
-    pub(crate) fn end_run(&self) {
-        // Without it the next start only looks closer.
+    /// Records that all data has been fsynced.
+    pub(crate) fn record_clean_shutdown(&self) {
+        // On failure, the next startup treats the shutdown as a crash.
         if let Err(error) = self.change(|record| record.clean = true) {
-            tracing::warn!(%error, "noting the clean end failed");
+            tracing::warn!(%error, "failed to record the clean shutdown in store.json");
         }
     }
 
@@ -233,7 +233,7 @@ impl Identity {
     }
 }
 
-/// Has a node kept anything here?
+/// Returns true if the directory contains data of a node.
 fn is_used(dir: &Path) -> bool {
     let has_segments = || {
         let mut entries = fs::read_dir(dir.join("segments")).into_iter().flatten().flatten();
@@ -251,7 +251,7 @@ fn take_lock(dir: &Path) -> Result<File, StoreError> {
         let _ = file.read_to_string(&mut holder);
         return Err(StoreError::InUse { path: dir.to_path_buf(), pid: holder.trim().parse().unwrap_or(0) });
     }
-    // Over the old one, not in a file made empty: on a full disk there would be no space for it.
+    // Overwrite instead of truncating, because a full disk might have no block for the new contents.
     file.rewind().map_err(failed)?;
     file.write_all(format!("{:<PID_BYTES$}", std::process::id()).as_bytes()).map_err(failed)?;
     Ok(file)
@@ -271,7 +271,7 @@ fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
         return Err(StoreError::Version { path: dir.to_path_buf(), found, wanted: STORE_VERSION });
     }
     let record: Record = serde_json::from_slice(bytes).map_err(failed)?;
-    // From this run on it may hold what only this version reads.
+    // Raise the version, because this incarnation may write data that older versions cannot read.
     Ok(Record { format_version: STORE_VERSION, ..record })
 }
 
@@ -293,7 +293,7 @@ fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
     })
 }
 
-/// `bytes` random bytes as hex digits.
+/// Returns `bytes` random bytes as hex digits.
 fn random_hex(bytes: usize) -> io::Result<String> {
     let mut random = vec![0; bytes];
     walrus_common::platform::random::fill(&mut random)?;

@@ -1,12 +1,15 @@
-//! Finding out, after a crash, what a segment holds.
+//! Crash recovery: determines which records a segment file holds.
 //!
-//! Below the flushed mark every byte was on the device, so an invalid batch there is *damage*: it
-//! is reported, its range is refused, and what follows it stays. Above the mark the log ends at
-//! the first invalid batch: that can only be a write that was torn and never acknowledged, unless
-//! the machine itself went down, which may have cost the page-cache tier acknowledged records.
+//! Everything below the flushed mark was durable, so an invalid batch there is *corruption*. It is reported, reads of
+//! its range fail, and the records after it are kept.
+//!
+//! Above the mark, the segment ends at the first invalid batch. After a process crash that is a torn write, which was
+//! never acknowledged. After a power failure, a page-cache segment may also have lost acknowledged records.
 
 mod consistency;
 pub(crate) mod data_dir;
+#[cfg(test)]
+mod golden;
 pub(crate) mod salvage;
 pub(crate) mod startup;
 
@@ -28,10 +31,10 @@ use crate::segment::index::SparseIndex;
 use crate::segment::state::State;
 use crate::segment::{Inner, Segment};
 use crate::write::background_fsync;
-use crate::write::background_fsync::once_failed_always_failed;
+use crate::write::background_fsync::with_sticky_failure;
 use crate::{Observer, Recovered, SegmentSpec, Shared, StoreError};
 
-/// Bytes that a scan reads at once.
+/// Size of one read during a scan.
 const WINDOW_BYTES: u64 = 1024 * 1024;
 
 /// See [`crate::Store::recover`].
@@ -48,17 +51,17 @@ pub(crate) fn reopen(
     observer: Arc<dyn Observer>,
 ) -> Result<(Segment, Recovered), StoreError> {
     let (segment, recovered) = find(shared, spec, Some(observer))?;
-    // Its own records it takes no more: those of an earlier run may be with others and not here.
+    // Reject local appends, because other replicas may hold records of an earlier incarnation that this one lacks.
     segment.close();
     let entry = shared.fences.get(spec.uid);
     #[cfg(feature = "sim")]
-    segment.took(walrus_common::sim::steps::Step::Found {
+    segment.trace_step(walrus_common::sim::steps::Step::Found {
         length: recovered.count,
-        epoch: entry.map_or(0, |entry| entry.promised),
+        epoch: entry.map_or(0, |entry| entry.fence_epoch),
     });
     let mut state = lock(&segment.inner().state);
-    state.promised = entry.map_or(0, |entry| entry.promised);
-    state.settled = entry.is_some_and(|entry| entry.settled.is_some());
+    state.fence_epoch = entry.map_or(0, |entry| entry.fence_epoch);
+    state.clean = entry.is_some_and(|entry| entry.clean_length.is_some());
     drop(state);
     Ok((segment, recovered))
 }
@@ -68,11 +71,11 @@ fn find(
     spec: SegmentSpec,
     observer: Option<Arc<dyn Observer>>,
 ) -> Result<(Segment, Recovered), StoreError> {
-    let settled = shared.fences.get(spec.uid).and_then(|entry| entry.settled);
+    let clean_length = shared.fences.get(spec.uid).and_then(|entry| entry.clean_length);
     let possible_loss = |count| {
         shared.machine_crashed
             && spec.durability == Durability::PageCache
-            && settled.is_none_or(|settled| count < settled)
+            && clean_length.is_none_or(|clean_length| count < clean_length)
     };
     let what = || format!("recovering {}", shared.files.path(spec.uid).display());
     let file = match shared.files.get(spec.uid) {
@@ -85,60 +88,59 @@ fn find(
     let was_suspect = shared.is_suspect(spec.uid);
     if was_suspect {
         rewrite(&file, &*shared.disk).map_err(|error| StoreError::io(what(), error))?;
-        lock(&shared.unsound).remove(&spec.uid);
+        lock(&shared.suspect_files).remove(&spec.uid);
     }
     if let Some(closed) = read_footer(&file, &*shared.disk, spec.uid).map_err(|error| StoreError::io(what(), error))? {
         if was_suspect {
-            // All of it is on the device now.
+            // The rewrite made the entire file durable.
             shared.fences.forget(&[spec.uid])?;
         }
-        return Ok(closed_for_good(shared, spec, closed, observer));
+        return Ok(open_finished(shared, spec, closed, observer));
     }
     let scan = scan(&file, shared, &spec, u64::MAX).map_err(|error| StoreError::io(what(), error))?;
     if scan.torn_bytes > 0 {
-        tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "cut a torn tail that was never acknowledged");
+        tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");
     }
     if scan.count == 0 {
-        // Not even its header is sure to be whole: the first append makes the file anew.
+        // Even the header may be torn, so let the first append recreate the file.
         return Ok(missing(shared, spec, possible_loss(0), observer));
     }
-    if scan.header_damaged {
-        mend_header(shared, &spec, &file)?;
+    if scan.header_corrupt {
+        repair_header(shared, &spec, &file)?;
     }
     let recovered = Recovered {
         count: scan.count,
         epoch: scan.epoch,
-        possible_loss: possible_loss(scan.count) || scan.header_damaged,
-        damaged: scan.damaged.clone(),
+        possible_loss: possible_loss(scan.count) || scan.header_corrupt,
+        corrupt_ranges: scan.corrupt_ranges.clone(),
     };
     file.set_len(scan.end).map_err(|error| StoreError::io(what(), error))?;
-    // The bytes of a torn tail must never be seen again behind what may be appended here.
-    let on_device = shared.flushed.has(spec.uid) && scan.torn_bytes == 0 && !scan.header_damaged;
+    // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
+    let on_device = shared.flushed.has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
     let segment = Segment::new(shared, spec, scan.count, scan.into_state(), observer);
-    // It counts only once it is on the device: the next crash must not take back what this
-    // recovery has shown.
+    // Make the recovered records durable before reporting them, so that another crash cannot take them back.
     if on_device {
         background_fsync::mark(segment.inner()).map_err(|error| StoreError::io(what(), error))?;
     } else if let Err(error) = background_fsync::flush(segment.inner()) {
-        // The next attempt would find the pages in the cache, and its flush would succeed.
-        shared.fences.record([spec.uid], |entry| entry.damaged = true)?;
+        // Without this flag, a retry would read the pages from the cache and its fsync would appear to succeed.
+        shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
         return Err(StoreError::io(what(), error));
     }
     Ok((segment, recovered))
 }
 
-/// Writes a file's header anew. The mark beside it is gone as well, so that nobody can tell whether the last records are there:
-/// that is put on record first.
-fn mend_header(shared: &Shared, spec: &SegmentSpec, file: &File) -> Result<(), StoreError> {
-    tracing::error!(segment = %spec.uid, "the file's header was damaged; the copy may lack its last records");
-    shared.fences.record([spec.uid], |entry| entry.damaged = true)?;
+/// Rewrites a corrupt file header. Marks the replica suspect first, because the flushed mark in the same page is lost
+/// too, and with it the only evidence of how long the file was.
+fn repair_header(shared: &Shared, spec: &SegmentSpec, file: &File) -> Result<(), StoreError> {
+    tracing::error!(segment = %spec.uid, "repairing a corrupt file header; the replica may have lost its last records");
+    shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
     let header = FileHeader { uid: spec.uid, epoch: spec.epoch, durability: spec.durability }.encode();
     let written = shared.disk.write(file, 0, &mut [IoSlice::new(&header)], false);
-    written.map_err(|error| StoreError::io(format!("mending the header of segment {}", spec.uid), error))
+    written.map_err(|error| StoreError::io(format!("repairing the header of segment {}", spec.uid), error))
 }
 
-/// Writes a file once more and flushes it. After a failed flush the kernel takes its pages for clean, so that what the page
-/// cache shows may be nowhere else, and the next flush would look like a success.
+/// Rewrites and fsyncs a file. After a failed fsync the kernel marks the pages clean, so the cache can hold data that
+/// is not on the device, and another fsync alone would not write it.
 fn rewrite(file: &File, disk: &dyn Disk) -> io::Result<()> {
     let (mut position, length) = (0, file.metadata()?.len());
     while position < length {
@@ -150,9 +152,9 @@ fn rewrite(file: &File, disk: &dyn Disk) -> io::Result<()> {
     disk.flush(file)
 }
 
-/// The file has its footer: the segment was sealed, whatever the metadata show so soon after a start.
-/// What was promised for it is forgotten by now, so this is what refuses a leader of old.
-fn closed_for_good(
+/// Opens a file that has a footer as sealed, even if this node's metadata has not caught up with the seal. The fence
+/// entry is gone by now, so the sealed count is what rejects a stale leader.
+fn open_finished(
     shared: &Arc<Shared>,
     spec: SegmentSpec,
     (footer, index): (Footer, SparseIndex),
@@ -171,7 +173,8 @@ fn closed_for_good(
         ..State::default()
     };
     let segment = Segment::new(shared, spec, footer.count, state, observer);
-    let recovered = Recovered { count: footer.count, epoch: footer.epoch, possible_loss: false, damaged: Vec::new() };
+    let recovered =
+        Recovered { count: footer.count, epoch: footer.epoch, possible_loss: false, corrupt_ranges: Vec::new() };
     (segment, recovered)
 }
 
@@ -182,10 +185,10 @@ fn missing(
     observer: Option<Arc<dyn Observer>>,
 ) -> (Segment, Recovered) {
     let segment = Segment::new(shared, spec, 0, State { loaded: true, ..State::default() }, observer);
-    (segment, Recovered { count: 0, epoch: 0, possible_loss, damaged: Vec::new() })
+    (segment, Recovered { count: 0, epoch: 0, possible_loss, corrupt_ranges: Vec::new() })
 }
 
-/// Fills in the index of a sealed segment at its first read: from the footer, or by a scan.
+/// Loads the index of a sealed segment on first use, from the footer or by scanning the file.
 pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
     let count = {
         let state = lock(&segment.state);
@@ -210,37 +213,36 @@ pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
     let mut state = lock(&segment.state);
     state.index = loaded.index;
     state.durable_position = loaded.durable_position;
-    state.damaged = loaded.damaged;
+    state.corrupt_ranges = loaded.corrupt_ranges;
     state.loaded = true;
     Ok(())
 }
 
-/// What the file of a sealed segment holds.
+/// A summary of a sealed segment's file.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// So many records, from the first one on, up to the segment's end.
+    /// Number of records in the file, capped at the sealed count.
     pub(crate) count: u64,
-    /// Some of them are damaged.
-    damaged: bool,
-    /// It has its footer, which is written after everything else was flushed.
+    has_corruption: bool,
+    /// The file has a footer, which implies that its data was fsynced.
     ended: bool,
 }
 
-/// Does the file of a sealed segment hold every record below its end, undamaged and on the device?
-pub(crate) fn is_whole(segment: &Inner, count: u64) -> Result<bool, StoreError> {
+/// Returns true if a sealed segment's file holds all `count` records without corruption. Fsyncs it if necessary.
+pub(crate) fn is_complete(segment: &Inner, count: u64) -> Result<bool, StoreError> {
     let held = held(segment, count)?;
-    let is_whole = held.count >= count && !held.damaged;
-    if is_whole && !held.ended && count > 0 {
-        // An earlier run may have left it in the page cache.
+    let is_complete = held.count >= count && !held.has_corruption;
+    if is_complete && !held.ended && count > 0 {
+        // An earlier incarnation may have left the data in the page cache only.
         let shared = &segment.shared;
         let flush = || shared.disk.flush(&*shared.files.get(segment.spec.uid)?);
-        let flushed = once_failed_always_failed(segment, flush);
-        flushed.map_err(|error| StoreError::io(format!("flushing segment {}", segment.spec.uid), error))?;
+        let flushed = with_sticky_failure(segment, flush);
+        flushed.map_err(|error| StoreError::io(format!("fsyncing segment {}", segment.spec.uid), error))?;
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
-/// Looks at the file of a sealed segment, up to record `count`.
+/// Inspects the file of a sealed segment up to record `count`.
 pub(crate) fn held(segment: &Inner, count: u64) -> Result<Held, StoreError> {
     let shared = &segment.shared;
     let path = shared.files.path(segment.spec.uid);
@@ -251,18 +253,17 @@ pub(crate) fn held(segment: &Inner, count: u64) -> Result<Held, StoreError> {
         Err(error) => return Err(failed(error)),
     };
     if let Some((footer, _)) = read_footer(&file, &*shared.disk, segment.spec.uid).map_err(failed)? {
-        return Ok(Held { count: footer.count.min(count), damaged: false, ended: true });
+        return Ok(Held { count: footer.count.min(count), has_corruption: false, ended: true });
     }
     let found = scan(&file, shared, &segment.spec, count).map_err(failed)?;
-    Ok(Held { count: found.count.min(count), damaged: !found.damaged.is_empty(), ended: false })
+    Ok(Held { count: found.count.min(count), has_corruption: !found.corrupt_ranges.is_empty(), ended: false })
 }
 
-/// Flushes every segment's file that may hold unflushed data of an earlier run. A file gets its footer only
-/// after its data was flushed.
-pub(crate) fn flush_all(files: &Files, disk: &dyn Disk) -> io::Result<()> {
+/// Fsyncs every segment file that an earlier incarnation may have left dirty. Files with a footer are already durable.
+pub(crate) fn fsync_all(files: &Files, disk: &dyn Disk) -> io::Result<()> {
     for uid in files.list()? {
         let file = files.get(uid)?;
-        // One whose end cannot be read may lack it.
+        // If the end of the file is unreadable, assume that it has no footer.
         if !matches!(read_footer(&file, disk, uid), Ok(Some(_))) {
             disk.flush(&file)?;
         }
@@ -270,7 +271,7 @@ pub(crate) fn flush_all(files: &Files, disk: &dyn Disk) -> io::Result<()> {
     Ok(())
 }
 
-/// The footer and the index of a file that has a valid end.
+/// Returns the file's footer and index, or `None` if it has no valid footer.
 pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::Result<Option<(Footer, SparseIndex)>> {
     let length = file.metadata()?.len();
     let Some(at) = length.checked_sub(FOOTER_BYTES as u64) else { return Ok(None) };
@@ -285,7 +286,7 @@ pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::
     Ok(Footer::decode_index(&bytes).ok().map(|entries| (footer, SparseIndex::from_entries(entries))))
 }
 
-/// What a scan found.
+/// The result of scanning a segment file.
 #[derive(Debug, Default)]
 struct Scan {
     count: u64,
@@ -293,8 +294,8 @@ struct Scan {
     end: u64,
     torn_bytes: u64,
     index: SparseIndex,
-    damaged: Vec<Range<u64>>,
-    header_damaged: bool,
+    corrupt_ranges: Vec<Range<u64>>,
+    header_corrupt: bool,
 }
 
 impl Scan {
@@ -304,45 +305,45 @@ impl Scan {
             durable_position: self.end,
             writeback_position: self.end,
             reserved_end: self.end,
-            damaged: self.damaged,
+            corrupt_ranges: self.corrupt_ranges,
             loaded: true,
             ..State::default()
         }
     }
 }
 
-/// Reads all batches of a file, up to record `limit`.
+/// Reads and verifies the batches of a file, up to record `limit`.
 fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Result<Scan> {
     let (disk, uid) = (&*shared.disk, spec.uid);
     let mut window = Window { file, disk, length: file.metadata()?.len(), start: 0, bytes: Vec::new() };
     let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
     let mark = window.at(MARK_POSITION, FlushedMark::BYTES as u64)?.map(FlushedMark::decode).unwrap_or_default();
     let is_unmarked = mark == FlushedMark::default();
-    // Any page may be missing that was not flushed before the power went. Else what is missing is damage, also where there
-    // is no mark any more that says so.
+    // After a power failure, any page that was not fsynced may be missing. Otherwise a gap is corruption, even if the
+    // flushed mark that would prove it is lost.
     let is_torn =
         spec.durability == Durability::PageCache && (shared.machine_crashed || shared.fences.may_be_torn(uid));
-    let header_damaged = match header {
+    let header_corrupt = match header {
         Some(Ok(header)) if header.uid == uid => false,
         Some(Err(FormatError::Version(found))) => {
-            return Err(io::Error::other(format!("format version {found} is not ours")));
+            return Err(io::Error::other(format!("unsupported format version {found}")));
         }
         Some(Ok(header)) if !is_unmarked => {
-            return Err(io::Error::other(format!("the file is that of segment {}", header.uid)));
+            return Err(io::Error::other(format!("the file belongs to segment {}", header.uid)));
         }
-        // Nothing was ever acknowledged before the header was written whole. What it has had since has batches.
+        // No record is acknowledged before the header is written, so a file with no header and no batches is empty.
         _ if is_unmarked && !window.has_batches(uid, is_torn)? => {
             return Ok(Scan { end: DATA_START, ..Scan::default() });
         }
         _ => true,
     };
-    let is_damaged = header_damaged || shared.fences.get(uid).is_some_and(|entry| entry.damaged);
-    let marked_end = if is_damaged && !is_torn { window.length } else { mark.position };
-    let mut scan = Scan { end: DATA_START, header_damaged, ..Scan::default() };
+    let is_corrupt = header_corrupt || shared.fences.get(uid).is_some_and(|entry| entry.suspect);
+    let marked_end = if is_corrupt && !is_torn { window.length } else { mark.position };
+    let mut scan = Scan { end: DATA_START, header_corrupt, ..Scan::default() };
     while scan.count < limit {
         if let Some(batch) = window.batch(scan.end, uid)?.filter(|batch| batch.base_index == scan.count) {
             scan.take(&batch);
-        } else if scan.end >= marked_end || !scan.skip_damage(&mut window, uid, mark)? {
+        } else if scan.end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {
             break;
         }
     }
@@ -352,24 +353,24 @@ fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Res
 
 impl Scan {
     fn take(&mut self, batch: &BatchHeader) {
-        self.index.note(batch.base_index, self.end);
+        self.index.record(batch.base_index, self.end);
         self.count = batch.base_index + u64::from(batch.count);
         self.epoch = batch.epoch;
         self.end += batch.total_bytes();
     }
 
-    /// Finds the next valid batch behind damage and goes on there; false if there is none: then
-    /// the range up to the mark is damaged and the log ends.
-    fn skip_damage(&mut self, window: &mut Window<'_>, uid: SegmentUid, mark: FlushedMark) -> io::Result<bool> {
+    /// Skips to the next valid batch after a corrupt one. If there is none, records the range up to the flushed mark as
+    /// corrupt and returns false.
+    fn skip_corruption(&mut self, window: &mut Window<'_>, uid: SegmentUid, mark: FlushedMark) -> io::Result<bool> {
         if let Some((found, batch)) = window.next_batch(self.end + 1, uid, self.count + 1)? {
-            self.damaged.push(self.count..batch.base_index);
+            self.corrupt_ranges.push(self.count..batch.base_index);
             self.end = found;
             self.count = batch.base_index;
-            self.index.note_always(batch.base_index, found);
+            self.index.record_always(batch.base_index, found);
             return Ok(true);
         }
         if mark.index > self.count {
-            self.damaged.push(self.count..mark.index);
+            self.corrupt_ranges.push(self.count..mark.index);
             self.count = mark.index;
         }
         self.end = self.end.max(mark.position);
@@ -377,7 +378,7 @@ impl Scan {
     }
 }
 
-/// A moving view of a file, so that a scan of small batches costs few system calls.
+/// A buffered view of a file, so that scanning small batches takes few system calls.
 struct Window<'a> {
     file: &'a File,
     disk: &'a dyn Disk,
@@ -387,7 +388,7 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// The bytes at a range; `None` past the end of the file.
+    /// Returns the bytes in a range, or `None` if it extends past the end of the file.
     fn at(&mut self, position: u64, length: u64) -> io::Result<Option<&[u8]>> {
         if position + length > self.length {
             return Ok(None);
@@ -403,7 +404,7 @@ impl Window<'_> {
         Ok(Some(&self.bytes[from..from + length as usize]))
     }
 
-    /// The valid batch of this segment at a position.
+    /// Returns the header of the batch at `position` if it is valid and belongs to segment `uid`.
     fn batch(&mut self, position: u64, uid: SegmentUid) -> io::Result<Option<BatchHeader>> {
         let header = self.at(position, BATCH_HEADER_BYTES as u64)?.and_then(|bytes| BatchHeader::decode(bytes).ok());
         let Some(header) = header.filter(|header| header.uid == uid && header.count > 0) else { return Ok(None) };
@@ -411,13 +412,14 @@ impl Window<'_> {
         Ok(header.verify(bytes).is_ok().then_some(header))
     }
 
-    /// Is there a batch of the segment? `is_torn`: only what begins with the first one counts, and most files are empty.
+    /// Returns true if the file has a batch of the segment. With `is_torn`, only a batch at the start counts, which
+    /// avoids searching the many files that are empty.
     fn has_batches(&mut self, uid: SegmentUid, is_torn: bool) -> io::Result<bool> {
         let first = self.batch(DATA_START, uid)?;
         Ok(first.is_some() || (!is_torn && self.next_batch(DATA_START, uid, 0)?.is_some()))
     }
 
-    /// The next valid batch at or after `position` whose first record is `from_index` or a later one, and where it lies.
+    /// Returns the position and header of the next valid batch from `position` that starts at `from_index` or later.
     fn next_batch(
         &mut self,
         mut position: u64,
@@ -434,7 +436,7 @@ impl Window<'_> {
         Ok(None)
     }
 
-    /// The next place at or after `position` where a batch's magic stands.
+    /// Returns the next position, from `position` on, that holds the batch magic.
     fn find_magic(&mut self, mut position: u64) -> io::Result<Option<u64>> {
         while position < self.length {
             let length = WINDOW_BYTES.min(self.length - position);
@@ -450,7 +452,7 @@ impl Window<'_> {
         Ok(None)
     }
 
-    /// Bytes that are not zero behind `position` (reserved space reads as zeros).
+    /// Counts the nonzero bytes after `position`. Preallocated space reads as zeros.
     fn nonzero_after(&mut self, mut position: u64) -> io::Result<u64> {
         let mut count = 0;
         while position < self.length {

@@ -1,4 +1,4 @@
-//! Saving what can be read of a segment's file when the device cannot read all of it.
+//! Salvages the readable parts of a file that has bad sectors.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -10,22 +10,22 @@ use walrus_common::types::SegmentUid;
 use crate::format::DATA_START;
 use crate::{Shared, StoreError};
 
-/// Bytes that are read at once.
+/// Size of one read.
 const WINDOW_BYTES: u64 = 1024 * 1024;
-/// What cannot be read is given up in pieces of this size.
+/// Granularity at which unreadable data is discarded.
 const PAGE_BYTES: u64 = 4096;
-/// A device may try for seconds to read a single one, and others wait for this copy.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+/// Timeout for finding a file's bad pages. A device can retry one page for seconds while requests wait for the replica.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What passes, a device that is reset for instance, has passed after this. (Tests have no time for it.)
-const PASSES: Duration = match (cfg!(feature = "sim"), cfg!(test)) {
+/// How long read errors are retried before they count as permanent. This outlasts a device reset. Tests do not wait.
+const RETRY_PERIOD: Duration = match (cfg!(feature = "sim"), cfg!(test)) {
     (true, _) => Duration::MAX,
     (false, true) => Duration::ZERO,
     (false, false) => Duration::from_secs(30),
 };
 
-/// Waits before another look. In the simulation no time passes here: its start fails, and the next one looks again.
-fn look_again() -> io::Result<()> {
+/// Sleeps before a retry. The simulation cannot block, so its startup fails instead and the next one retries.
+fn wait_before_retry() -> io::Result<()> {
     if cfg!(feature = "sim") {
         return Err(io::Error::from_raw_os_error(libc::EIO));
     }
@@ -37,73 +37,73 @@ fn look_again() -> io::Result<()> {
 pub(crate) fn salvage(shared: &Shared, uid: SegmentUid) -> Result<(), StoreError> {
     let failed = |error| StoreError::io(format!("salvaging {}", shared.files.path(uid).display()), error);
     let file = shared.files.get(uid).map_err(failed)?;
-    let pages = Pages::look_at(&file, &*shared.disk, LOOK_MAX).map_err(failed)?;
+    let pages = Pages::scan(&file, &*shared.disk, SCAN_TIMEOUT).map_err(failed)?;
     if pages.unreadable.is_empty() {
         return Ok(());
     }
-    // What cannot be read may have been acknowledged.
-    shared.fences.record([uid], |entry| entry.damaged = true)?;
+    // The unreadable records may have been acknowledged.
+    shared.fences.record([uid], |entry| entry.suspect = true)?;
     pages.blank(&file, &*shared.disk).map_err(failed)
 }
 
-/// What a device can read of a file.
+/// The result of scanning a file for unreadable pages.
 #[derive(Debug, Default)]
 struct Pages {
     unreadable: Vec<u64>,
-    /// One that can be read.
-    sound: Option<u64>,
+    /// Position of a readable page.
+    intact: Option<u64>,
 }
 
-/// Reads a file, with zeros in the place of what the device cannot read for as long as [`PASSES`]. False: there is some of that.
-/// Fails if it can read nothing.
-pub(crate) fn read_sound(file: &File, disk: &dyn Disk) -> io::Result<(Vec<u8>, bool)> {
+/// Reads a file, substituting zeros for pages that stay unreadable for [`RETRY_PERIOD`]. Also returns whether every
+/// page was read. Fails if none was.
+pub(crate) fn read_with_holes(file: &File, disk: &dyn Disk) -> io::Result<(Vec<u8>, bool)> {
     let (began, length) = (Instant::now(), file.metadata()?.len() as usize);
     loop {
-        let (mut bytes, mut read_some, mut is_whole) = (vec![0; length], false, true);
+        let (mut bytes, mut read_some, mut is_complete) = (vec![0; length], false, true);
         read_pieces(file, disk, Duration::MAX, |position, piece| match piece {
             Some(piece) => {
                 bytes[position as usize..][..piece.len()].copy_from_slice(piece);
                 read_some = true;
             }
-            None => is_whole = false,
+            None => is_complete = false,
         })?;
-        if !is_whole && !read_some {
+        if !is_complete && !read_some {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
-        if is_whole || began.elapsed() >= PASSES {
-            return Ok((bytes, is_whole));
+        if is_complete || began.elapsed() >= RETRY_PERIOD {
+            return Ok((bytes, is_complete));
         }
-        look_again()?;
+        wait_before_retry()?;
     }
 }
 
-/// Gives up what the device cannot read of a segment's file for as long as [`PASSES`], and its header with it: whoever opens a
-/// file without one looks at all of it, and swears to nothing. Fails if the device can read nothing.
-pub(crate) fn give_up_unreadable(file: &File, disk: &dyn Disk) -> io::Result<()> {
+/// Zeroes the pages of a segment file that stay unreadable for [`RETRY_PERIOD`]. Also zeroes the file header, which
+/// makes the next open scan the entire file and mark the replica suspect. Fails if no page is readable.
+pub(crate) fn zero_unreadable(file: &File, disk: &dyn Disk) -> io::Result<()> {
     let began = Instant::now();
     let pages = loop {
-        let pages = Pages::look_at(file, disk, Duration::MAX)?;
+        let pages = Pages::scan(file, disk, Duration::MAX)?;
         if pages.unreadable.is_empty() {
             return Ok(());
         }
         pages.try_device(file, disk)?;
-        if began.elapsed() >= PASSES {
+        if began.elapsed() >= RETRY_PERIOD {
             break pages;
         }
-        look_again()?;
+        wait_before_retry()?;
     };
-    // Before the others, so that nobody ever takes the zeros for an end.
+    // Zero the header first, so that recovery cannot mistake a zeroed page for the end of the data.
     disk.write(file, 0, &mut [IoSlice::new(&[0; DATA_START as usize])], true)?;
     pages.blank(file, disk)
 }
 
-/// Is it the device that cannot read?
+/// Returns true if the error comes from the device (`EIO`).
 pub(crate) fn is_unreadable(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::EIO)
 }
 
-/// Hands a file on piece by piece, each with its position; `None`: a page that the device cannot read. Fails if it takes longer
-/// than `time_max` to find out which these are.
+/// Passes each piece of the file and its position to `take`, with `None` for an unreadable page. Fails if locating the
+/// unreadable pages takes longer than `time_max`.
 fn read_pieces(
     file: &File,
     disk: &dyn Disk,
@@ -111,7 +111,7 @@ fn read_pieces(
     mut take: impl FnMut(u64, Option<&[u8]>),
 ) -> io::Result<()> {
     let (began, length) = (Instant::now(), file.metadata()?.len());
-    let (mut buffer, mut told) = (vec![0; length.min(WINDOW_BYTES) as usize], false);
+    let (mut buffer, mut warned) = (vec![0; length.min(WINDOW_BYTES) as usize], false);
     for start in (0..length).step_by(WINDOW_BYTES as usize) {
         let end = length.min(start + WINDOW_BYTES);
         let window = &mut buffer[..(end - start) as usize];
@@ -119,50 +119,51 @@ fn read_pieces(
             take(start, Some(window));
             continue;
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut warned, true) {
             tracing::warn!(
                 position = start,
                 length,
-                "the device cannot read all of a file; to find out what is left may take long"
+                "failed to read part of a file; scanning it page by page, which may be slow"
             );
         }
         for page in (start..end).step_by(PAGE_BYTES as usize) {
             if began.elapsed() > time_max {
-                return Err(io::Error::other("it takes too long to find out what can be read"));
+                return Err(io::Error::other("timed out while scanning for unreadable pages"));
             }
             let piece = &mut buffer[..PAGE_BYTES.min(end - page) as usize];
-            let is_sound = is_readable(file, disk, page, piece)?;
-            take(page, is_sound.then_some(piece));
+            let is_intact = is_readable(file, disk, page, piece)?;
+            take(page, is_intact.then_some(piece));
         }
     }
     Ok(())
 }
 
 impl Pages {
-    fn look_at(file: &File, disk: &dyn Disk, time_max: Duration) -> io::Result<Pages> {
+    fn scan(file: &File, disk: &dyn Disk, time_max: Duration) -> io::Result<Pages> {
         let mut pages = Pages::default();
         read_pieces(file, disk, time_max, |position, piece| match piece {
-            Some(_) => pages.sound = Some(position),
+            Some(_) => pages.intact = Some(position),
             None => pages.unreadable.push(position),
         })?;
         Ok(pages)
     }
 
-    /// A device that is away for a while must not find zeros for sound records when it comes back.
+    /// Checks that the device can read and write. If it is only offline, its records must not be overwritten with
+    /// zeros.
     fn try_device(&self, file: &File, disk: &dyn Disk) -> io::Result<()> {
-        let sound = self.sound.ok_or_else(|| io::Error::other("nothing of it can be read"))?;
+        let intact = self.intact.ok_or_else(|| io::Error::other("no page of the file is readable"))?;
         let mut byte = [0];
-        disk.read(file, sound, &mut byte)?;
-        disk.write(file, sound, &mut [IoSlice::new(&byte)], true)
+        disk.read(file, intact, &mut byte)?;
+        disk.write(file, intact, &mut [IoSlice::new(&byte)], true)
     }
 
-    /// Puts zeros in the place of what cannot be read. (A bad sector is replaced when it is written to.)
+    /// Overwrites the unreadable pages with zeros, which makes the device remap the bad sectors.
     fn blank(&self, file: &File, disk: &dyn Disk) -> io::Result<()> {
         self.try_device(file, disk)?;
-        // Whole pages, so that the kernel need not read them first; and a footer that is not at the end does not count.
+        // Round up to full pages, so that the kernel need not read them first. The extra page invalidates the footer.
         file.set_len(file.metadata()?.len().next_multiple_of(PAGE_BYTES) + PAGE_BYTES)?;
         for page in &self.unreadable {
-            // The device may have been away for a while, and be back by now.
+            // Check again, because the error may have been transient.
             if !is_readable(file, disk, *page, &mut [0; PAGE_BYTES as usize])? {
                 disk.write(file, *page, &mut [IoSlice::new(&[0; PAGE_BYTES as usize])], false)?;
             }

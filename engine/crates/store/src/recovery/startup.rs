@@ -1,4 +1,4 @@
-//! What a run of the store begins with: its directory, and what the run before has left there.
+//! Store startup: locks and validates the data directory, replays the journal and loads the fence entries.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ pub(crate) struct Start {
     pub(crate) flushed: FlushedAtStart,
 }
 
-/// Files whose contents were on the device when this run began.
+/// The segment files whose contents are known to be durable at startup.
 #[derive(Debug)]
 pub(crate) enum FlushedAtStart {
-    /// All: the machine has restarted, so that they were read from there.
+    /// All files: the page cache was lost, so their contents come from the device.
     All,
-    /// Those that the journal's replay has written to.
+    /// Only the files that journal replay wrote and fsynced.
     Some(HashSet<SegmentUid>),
 }
 
@@ -42,18 +42,19 @@ impl FlushedAtStart {
 }
 
 impl Start {
-    /// Begins a run in the directory. Fails if another has it, or if it is not what the last run left.
+    /// Starts a new incarnation in the directory. Fails if another process holds it or its files do not belong
+    /// together.
     pub(crate) fn new(config: &StoreConfig, disk: &Arc<dyn Disk>, health: &Health) -> Result<Start, StoreError> {
         let identity = Identity::open(&config.data_dir, &**disk)?;
         let path = config.data_dir.join("segments");
-        let promises_path = config.data_dir.join("fences");
-        let promises = fences::read(&promises_path)
-            .map_err(|error| StoreError::io(format!("reading {}", promises_path.display()), error))?;
-        consistency::check(&identity, &config.data_dir, promises.mark, &**disk)?;
+        let fences_path = config.data_dir.join("fences");
+        let stored_fences = fences::read(&fences_path)
+            .map_err(|error| StoreError::io(format!("reading {}", fences_path.display()), error))?;
+        consistency::check(&identity, &config.data_dir, stored_fences.stamp, &**disk)?;
         let files = Files::open(path.clone(), fd_limit::for_files(fd_limit::limit()))
             .map_err(|error| StoreError::io(format!("opening {}", path.display()), error))?;
         let journal_path = config.data_dir.join("journal");
-        // A journal that is not needed may be unreadable: most of its file is written once in a long while.
+        // Skip the journal after a clean shutdown. It is not needed, and its rarely written sectors may be unreadable.
         let replayed = if identity.ended_cleanly() {
             journal::Replayed::default()
         } else {
@@ -64,18 +65,18 @@ impl Start {
         }
         let machine_crashed = identity.machine_crashed();
         let rebooted = identity.rebooted();
-        // Without a crash of the machine the segments' own files have all that the journal does, once they are flushed.
-        let suspect = replayed.is_torn && (machine_crashed || recovery::flush_all(&files, &**disk).is_err());
-        identity.begin_run(suspect)?;
-        let mark = identity.mark().now;
+        // If the page cache survived, the segment files have every journaled batch and only need an fsync.
+        let suspect = replayed.is_torn && (machine_crashed || recovery::fsync_all(&files, &**disk).is_err());
+        identity.begin_incarnation(suspect)?;
+        let stamp = identity.stamp().now;
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
-        let fences = Fences::open(promises_path, promises, mark, identity.crashes(), Arc::clone(disk), writes)?;
+        let fences = Fences::open(fences_path, stored_fences, stamp, identity.crashes(), Arc::clone(disk), writes)?;
         if identity.journal_is_torn() {
-            tracing::warn!("the device cannot read all of the journal: synced records may be missing");
+            tracing::warn!("failed to read part of the journal; synced records may be lost");
             fences.mark_all_suspect()?;
         }
         if replayed.is_torn {
-            // Nothing in it counts any more, and its successor gets other sectors, or has these written to.
+            // The file is no longer needed. A new one avoids the bad sectors or makes the device remap them.
             let _ = std::fs::remove_file(&journal_path);
         }
         let flushed = if rebooted { FlushedAtStart::All } else { FlushedAtStart::Some(replayed.segments) };

@@ -1,14 +1,17 @@
-//! What this node can still swear to after a crash of the machine: that a copy in the page-cache tier
-//! has lost nothing, because all of it was on the device and nothing had been appended since.
+//! Clean markers for idle page-cache replicas. A replica that was fsynced and not appended to since cannot lose data in
+//! a power failure, so its marker keeps it from becoming suspect.
 //!
 //! ```text
-//!   written ─▶ flushed ─▶ nothing written until the next flush ─▶ settled: on record in `fences`
-//!      ▲                                                              │ first append
-//!      └───────── taken off the record, with one flush for all ◀──────┘ that wake together
+//!   written ─▶ fsynced ─▶ no write until the next fsync ─▶ clean marker in `fences`
+//!      ▲                                                       │ next append
+//!      └────── marker removed, one fsync per group ◀───────────┘
 //! ```
-//! So an idle topic costs one small write when it comes to rest and one when it wakes up; a busy one none.
-//! A copy that never had a record settles too, at 0: nobody may take it for one that has lost some.
-//! A lock is held from the look at a segment until it is on record, so that the two never overtake each other.
+//! A partition pays for one small write when it goes idle and one when it becomes active again. A busy one pays
+//! nothing. An empty replica also gets a marker, with length 0, so that it is not mistaken for one that lost its
+//! records.
+//!
+//! One lock is held from the idle check until the marker is durable, so adding and removing a marker cannot be
+//! reordered.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -18,17 +21,17 @@ use std::thread::{self, JoinHandle};
 use walrus_common::platform::lock::lock;
 use walrus_common::types::{Durability, SegmentUid};
 
-use super::fences::Known;
+use super::fences::EntryKind;
 use crate::segment::Inner;
 use crate::write::group_commit::{Write, prepare};
 use crate::{Shared, StoreError};
 
-/// Segments that come to rest or wake up.
+/// Tracks the segments whose clean marker is to be added or removed.
 #[derive(Debug, Default)]
-pub(crate) struct Settling {
-    /// Flushed by the last regular flush, or opened since: idle if nothing was written by the next one.
-    resting: Mutex<Vec<Arc<Inner>>>,
-    /// Held by whoever puts segments on record as settled, or takes them off it.
+pub(crate) struct CleanMarkers {
+    /// Segments covered by the last periodic fsync, or opened since. They are idle if still unwritten at the next one.
+    candidates: Mutex<Vec<Arc<Inner>>>,
+    /// Held while markers are added or removed.
     order: Mutex<()>,
     queue: Mutex<Queue>,
     arrived: Condvar,
@@ -37,7 +40,7 @@ pub(crate) struct Settling {
 #[derive(Debug, Default)]
 struct Queue {
     idle: Vec<Arc<Inner>>,
-    /// In doubt for no reason: their leader opened them just now.
+    /// Segments that their leader has just opened, but whose entry predates a power failure.
     fresh: Vec<Arc<Inner>>,
     waking: Vec<Arc<Inner>>,
     stopping: bool,
@@ -50,47 +53,48 @@ impl Queue {
     }
 }
 
-impl Settling {
-    /// Until this is dropped, nothing that is marked as settled begins to be written.
-    pub(crate) fn in_order(&self) -> MutexGuard<'_, ()> {
+impl CleanMarkers {
+    /// Takes the ordering lock. While it is held, no segment with the `clean` flag starts a write.
+    pub(crate) fn lock_order(&self) -> MutexGuard<'_, ()> {
         lock(&self.order)
     }
 
-    /// A segment was opened, and nobody may ever write to it.
+    /// Makes a newly opened segment a candidate for a marker, because it may never be written to.
     pub(crate) fn watch(&self, segment: &Arc<Inner>) {
-        lock(&self.resting).push(Arc::clone(segment));
+        lock(&self.candidates).push(Arc::clone(segment));
     }
 
-    /// These were flushed just now. Those of the last time that were not written to since are idle.
+    /// Handles a periodic fsync of `segments`. The previous candidates that have not been written to since are now
+    /// idle.
     pub(crate) fn flushed(&self, shared: &Shared, segments: Vec<Arc<Inner>>) {
-        let mut idle = std::mem::replace(&mut *lock(&self.resting), segments);
+        let mut idle = std::mem::replace(&mut *lock(&self.candidates), segments);
         idle.retain(|segment| !lock(&segment.state).dirty);
-        self.rest(shared, idle);
+        self.submit_idle(shared, idle);
     }
 
-    /// These are idle, as far as anybody can tell.
-    pub(crate) fn rest(&self, shared: &Shared, mut idle: Vec<Arc<Inner>>) {
+    /// Requests markers for segments that appear to be idle. Each is checked again before its marker is written.
+    pub(crate) fn submit_idle(&self, shared: &Shared, mut idle: Vec<Arc<Inner>>) {
         idle.retain(|segment| segment.spec.durability == Durability::PageCache);
         if idle.is_empty() {
             return;
         }
         if cfg!(feature = "sim") {
-            return settle(shared, &idle);
+            return mark_clean(shared, &idle);
         }
         lock(&self.queue).idle.append(&mut idle);
         self.arrived.notify_one();
     }
 
-    /// What is on record of this copy is older than the segment, which was opened just now.
+    /// Requests a clean marker for a newly opened segment whose entry predates a power failure.
     pub(crate) fn renew(&self, shared: &Shared, fresh: &Arc<Inner>) {
         if cfg!(feature = "sim") {
-            return settle_fresh(shared, std::slice::from_ref(fresh));
+            return mark_fresh_clean(shared, std::slice::from_ref(fresh));
         }
         lock(&self.queue).fresh.push(Arc::clone(fresh));
         self.arrived.notify_one();
     }
 
-    /// Ends the thread once everything that came before is done.
+    /// Makes the thread exit once all requests are done.
     #[cfg(not(feature = "sim"))]
     pub(crate) fn stop(&self) {
         lock(&self.queue).stopping = true;
@@ -98,33 +102,35 @@ impl Settling {
     }
 }
 
-/// A settled segment, marked as being written, has something to write. It comes back through the queue of
-/// the writers; in the simulation, and while the store stops, nobody else could do it, so it is done here.
+/// Removes the marker of a segment that has a batch to write. The caller has set `in_flight`.
+///
+/// Normally this returns `None`, and the marker thread requeues the segment. In the simulation and during shutdown
+/// there is no such thread, so the marker is removed here and the prepared write is returned.
 pub(crate) fn wake(segment: Arc<Inner>) -> Option<Write> {
-    let settling = &segment.shared.settling;
-    let mut queue = lock(&settling.queue);
+    let clean_markers = &segment.shared.clean_markers;
+    let mut queue = lock(&clean_markers.queue);
     if !cfg!(feature = "sim") && !queue.stopping {
         queue.waking.push(Arc::clone(&segment));
-        settling.arrived.notify_one();
+        clean_markers.arrived.notify_one();
         return None;
     }
     drop(queue);
-    unsettle(&segment.shared, std::slice::from_ref(&segment)).then(|| prepare(segment)).flatten()
+    unmark_clean(&segment.shared, std::slice::from_ref(&segment)).then(|| prepare(segment)).flatten()
 }
 
-/// Starts the thread.
+/// Starts the marker thread.
 #[cfg(not(feature = "sim"))]
 pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
     let shared = Arc::clone(shared);
-    thread::Builder::new().name("walrus-settling".into()).spawn(move || run(&shared))
+    thread::Builder::new().name("walrus-markers".into()).spawn(move || run(&shared))
 }
 
 #[cfg(not(feature = "sim"))]
 fn run(shared: &Shared) {
     loop {
-        let mut queue = lock(&shared.settling.queue);
+        let mut queue = lock(&shared.clean_markers.queue);
         while queue.is_empty() && !queue.stopping {
-            queue = shared.settling.arrived.wait(queue).unwrap_or_else(std::sync::PoisonError::into_inner);
+            queue = shared.clean_markers.arrived.wait(queue).unwrap_or_else(std::sync::PoisonError::into_inner);
         }
         if queue.is_empty() {
             return;
@@ -132,85 +138,87 @@ fn run(shared: &Shared) {
         let Queue { idle, fresh, waking, .. } = &mut *queue;
         let [idle, fresh, waking] = [idle, fresh, waking].map(std::mem::take);
         drop(queue);
-        // Somebody waits for these.
-        if unsettle(shared, &waking) {
+        // Remove markers first, because appends are waiting for that.
+        if unmark_clean(shared, &waking) {
             for segment in waking {
                 lock(&segment.state).queued = true;
                 shared.queue.push(segment);
             }
         }
-        settle_fresh(shared, &fresh);
-        settle(shared, &idle);
+        mark_fresh_clean(shared, &fresh);
+        mark_clean(shared, &idle);
     }
 }
 
-/// Puts on record what is at rest, unless it is in doubt.
-fn settle(shared: &Shared, idle: &[Arc<Inner>]) {
-    let _in_order = shared.settling.in_order();
-    let whole = idle.iter().filter(|segment| shared.fences.is_known(segment.spec.uid, true));
-    let at_rest: Vec<(SegmentUid, u64)> =
-        whole.filter_map(|segment| Some((segment.spec.uid, mark_at_rest(segment)?))).collect();
-    warn_of(shared.fences.settle(&at_rest));
+/// Writes markers for the segments that are still idle and not suspect.
+fn mark_clean(shared: &Shared, idle: &[Arc<Inner>]) {
+    let _order_guard = shared.clean_markers.lock_order();
+    let complete = idle.iter().filter(|segment| shared.fences.is_registered(segment.spec.uid, true));
+    let flagged: Vec<(SegmentUid, u64)> =
+        complete.filter_map(|segment| Some((segment.spec.uid, flag_clean_if_idle(segment)?))).collect();
+    warn_on_failure(shared.fences.mark_clean(&flagged));
 }
 
-/// Puts on record that these are empty and always were, unless somebody writes to them already.
-fn settle_fresh(shared: &Shared, fresh: &[Arc<Inner>]) {
-    let _in_order = shared.settling.in_order();
+/// Registers newly opened segments as complete, empty and clean, unless an append has already started.
+fn mark_fresh_clean(shared: &Shared, fresh: &[Arc<Inner>]) {
+    let _order_guard = shared.clean_markers.lock_order();
     let empty = fresh.iter().filter(|segment| lock(&segment.state).next_index == 0);
-    let at_rest: Vec<(SegmentUid, Known)> = empty
-        .filter(|segment| mark_at_rest(segment) == Some(0))
-        .map(|segment| (segment.spec.uid, Known::Settled))
+    let flagged: Vec<(SegmentUid, EntryKind)> = empty
+        .filter(|segment| flag_clean_if_idle(segment) == Some(0))
+        .map(|segment| (segment.spec.uid, EntryKind::Clean))
         .collect();
-    warn_of(shared.fences.know(&at_rest));
+    warn_on_failure(shared.fences.register(&flagged));
 }
 
-/// Is the copy marked as settled without a record, now or before? That is to be put on record in the same
-/// [`Settling::in_order`].
-pub(crate) fn rests_empty(segment: &Inner) -> bool {
+/// Sets the `clean` flag of an empty, idle segment. Returns true if the segment is empty and has the flag. The caller
+/// must persist the marker under the same [`CleanMarkers::lock_order`] guard.
+pub(crate) fn flag_clean_if_empty(segment: &Inner) -> bool {
     if segment.spec.durability != Durability::PageCache || lock(&segment.state).next_index > 0 {
         return false;
     }
-    mark_at_rest(segment);
+    flag_clean_if_idle(segment);
     let state = lock(&segment.state);
-    state.settled && state.next_index == 0
+    state.clean && state.next_index == 0
 }
 
-/// Marks a segment as settled if it is at rest, and tells its length. From then on the next append has it taken
-/// off the record first.
-fn mark_at_rest(segment: &Inner) -> Option<u64> {
+/// Sets the `clean` flag and returns the length, if the segment is idle and fully fsynced. From then on the next write
+/// removes the marker first.
+fn flag_clean_if_idle(segment: &Inner) -> Option<u64> {
     let mut state = lock(&segment.state);
     let length = segment.local_end();
-    let flushed = length == 0 || state.flushed_position == state.durable_position;
+    let flushed = length == 0 || state.fsynced_position == state.durable_position;
     let busy = state.in_flight || state.dirty || !flushed || !state.pending.is_empty();
-    let over = state.failure.is_some() || state.flush_failed || state.sealed_count.is_some();
-    if busy || over || state.settled {
+    let over = state.failure.is_some() || state.fsync_failed || state.sealed_count.is_some();
+    if busy || over || state.clean {
         return None;
     }
-    state.settled = true;
+    state.clean = true;
     Some(length)
 }
 
-/// The segments stay marked: whether it has reached the device is not known.
-fn warn_of(noted: Result<(), StoreError>) {
-    if let Err(error) = noted {
-        tracing::warn!(%error, "it could not be noted that idle segments are flushed");
+/// Logs a failure to write markers. The `clean` flags stay set, because the markers may have reached the device.
+fn warn_on_failure(result: Result<(), StoreError>) {
+    if let Err(error) = result {
+        tracing::warn!(%error, "failed to write the clean markers of idle segments");
     }
 }
 
-/// Takes segments off the record that are marked as being written, so that somebody may write them. False:
-/// they have failed.
-fn unsettle(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
-    let _in_order = shared.settling.in_order();
+/// Removes the markers of `waking`, then clears their `clean` and `in_flight` flags. On error, fails the segments and
+/// returns false.
+fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
+    let _order_guard = shared.clean_markers.lock_order();
     let segments: Vec<SegmentUid> = waking.iter().map(|segment| segment.spec.uid).collect();
-    let result = shared.fences.unsettle(&segments);
+    let result = shared.fences.unmark_clean(&segments);
     for segment in waking {
         match &result {
             Ok(()) => {
                 let mut state = lock(&segment.state);
-                (state.settled, state.in_flight) = (false, false);
+                (state.clean, state.in_flight) = (false, false);
             }
-            Err(StoreError::DiskFull) => segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "waking"),
-            Err(error) => segment.fail_unwritten(&io::Error::other(error.to_string()), "waking"),
+            Err(StoreError::DiskFull) => {
+                segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "removing the clean marker")
+            }
+            Err(error) => segment.fail_unwritten(&io::Error::other(error.to_string()), "removing the clean marker"),
         }
     }
     result.is_ok()

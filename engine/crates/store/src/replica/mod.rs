@@ -1,14 +1,14 @@
-//! Copies of a segment on several nodes, and what this node may say of its own.
+//! The local replica of a replicated segment: registration, fencing and the suspect flag.
 //!
 //! ```text
-//!   leader's file   │ batch 0..40 │ batch 40..90 │ ...        the same bytes everywhere
-//!        │ read_batches / Observer::submitted              (see `encoded.rs`)
-//!        ▼
-//!   append_raw ─▶ only the next index, only an epoch that is not older than the promise
-//!        ▲
-//!   fence(epoch): takes effect at once, waits for what is under way, is made durable, and only
-//!                 then the length is told. Nothing past that length is stored under an older
-//!                 epoch from then on, across restarts too.
+//! leader's file   │ batch 0..40 │ batch 40..90 │ ...     identical on every replica
+//!      │ read_batches / Observer::submitted              (see `raw_batches.rs`)
+//!      ▼
+//! append_batches ─▶ accepts only the next index, from an epoch >= the fence epoch
+//!      ▲
+//! fence(epoch): rejects older epochs at once, drains in-flight writes, persists the fence epoch,
+//!               and only then reports the length. From then on no older epoch can store a record
+//!               past that length, even after a restart.
 //! ```
 
 pub(crate) mod clean_marker;
@@ -29,35 +29,35 @@ use walrus_common::sim::fence_check;
 use walrus_common::sim::steps::Step;
 use walrus_common::types::SegmentUid;
 
-use self::fences::Known;
+use self::fences::EntryKind;
 use self::raw_batches::BatchError;
 use crate::segment::Inner;
 use crate::{Observer, Recovered, Segment, SegmentSpec, Store, StoreError, recovery};
 
-/// What a fenced copy may say of its length.
+/// How far segment recovery can trust the length of a fenced replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Certainty {
-    /// It never acknowledged more than this.
+    /// The replica never acknowledged a record past this length.
     Exact,
-    /// It has this much, and may once have acknowledged more.
+    /// The replica may have acknowledged more records and lost them.
     AtLeast,
 }
 
-/// The answer to a fence.
+/// A replica's response to a fence request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FencedReplica {
-    /// Records that it holds, from the first one.
+    /// Number of records in the replica.
     pub length: u64,
-    /// Bytes of the file up to there.
+    /// Size of the file up to `length`, in bytes.
     pub bytes: u64,
-    /// What that means.
+    /// Whether acknowledged records past `length` may have been lost.
     pub certainty: Certainty,
 }
 
 impl Store {
-    /// This node's copy of a segment that is not sealed: what an earlier run left of it, or empty.
-    /// It takes batches through [`Segment::append_batches`] only. There must be one handle at a time
-    /// that others were cloned from. Blocking I/O if there is a file.
+    /// Opens this node's replica of an unsealed segment, recovering its file if there is one. The replica accepts
+    /// records only through [`Segment::append_batches`]. The caller must not open a second handle while the first one
+    /// or a clone of it is in use. Blocks on I/O.
     pub fn open_replica(
         &self,
         spec: SegmentSpec,
@@ -66,13 +66,15 @@ impl Store {
         recovery::reopen(&self.running.shared, spec, observer)
     }
 
-    /// Makes durable that this node holds copies of the segments, before the first record of one is
-    /// acknowledged: a node that has forgotten it would later swear that it never had any. A `fresh`
-    /// segment was opened just now, so an empty copy is whole. `written`: the one that is to be written to
-    /// now. The others may never be, so that no crash may put them in doubt.
+    /// Durably registers this node's replicas of `segments`. This must precede a replica's first acknowledgement:
+    /// otherwise a node that lost the file in a power failure would report that it never had any records.
     ///
-    /// The next segment of each topic is put on record along with it, so that a rollover need not
-    /// wait for that. Returns those for which it is still to be done: see [`Store::record_ahead`].
+    /// The flag of each segment is true if the leader has just opened it, so that an empty replica is complete.
+    /// `written` is the segment that is about to get records. The other empty ones get a clean marker, because they may
+    /// stay idle.
+    ///
+    /// Each segment's successor is registered in the same write, so that a rollover does not wait for an fsync. Returns
+    /// the successors for which no write was due; pass them to [`Store::record_ahead`].
     pub fn record_replicas(
         &self,
         segments: &[(Segment, bool)],
@@ -80,9 +82,9 @@ impl Store {
     ) -> Result<Vec<SegmentUid>, StoreError> {
         let shared = &self.running.shared;
         let (mut missing, mut watched, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
-        let in_order = shared.settling.in_order();
+        let order_guard = shared.clean_markers.lock_order();
         for (segment, fresh) in segments {
-            if lock(&segment.inner().state).known {
+            if lock(&segment.inner().state).registered {
                 continue;
             }
             let uid = segment.spec().uid;
@@ -91,175 +93,175 @@ impl Store {
                 watched.push(segment);
                 continue;
             }
-            // Without an entry it has never acknowledged anything, whenever it was opened.
-            let known = if written != Some(uid) && clean_marker::rests_empty(segment.inner()) {
-                Known::Settled
+            // A replica without an entry has never acknowledged a record, however old the segment is.
+            let kind = if written != Some(uid) && clean_marker::flag_clean_if_empty(segment.inner()) {
+                EntryKind::Clean
             } else {
                 watched.push(segment);
-                if *fresh { Known::Fresh } else { Known::Only }
+                if *fresh { EntryKind::Fresh } else { EntryKind::Plain }
             };
-            missing.extend([(uid, known), (uid.next(), Known::Only)]);
+            missing.extend([(uid, kind), (uid.next(), EntryKind::Plain)]);
         }
-        shared.fences.know(&missing)?;
-        drop(in_order);
-        // What is not on record does not settle.
-        watched.iter().for_each(|segment| shared.settling.watch(segment.inner()));
-        // Not before: whoever sees it acknowledges records.
-        segments.iter().for_each(|(segment, _)| lock(&segment.inner().state).known = true);
+        shared.fences.register(&missing)?;
+        drop(order_guard);
+        // Only registered replicas can get a clean marker.
+        watched.iter().for_each(|segment| shared.clean_markers.watch(segment.inner()));
+        // Set this last, because a thread that sees it starts to acknowledge records.
+        segments.iter().for_each(|(segment, _)| lock(&segment.inner().state).registered = true);
         Ok(ahead)
     }
 
-    /// A leader has announced the segment of this copy, `fresh` if it opened it just now and the copy is empty.
-    /// If nothing comes, the copy settles, so that no crash puts in doubt what has lost nothing.
+    /// Handles a leader's announcement of this segment. `fresh` means that the leader has just opened it and the
+    /// replica is empty. If no records arrive, the replica gets a clean marker, so that a power failure does not make
+    /// it suspect.
     pub fn follow(&self, segment: &Segment, fresh: bool) {
         let (shared, SegmentSpec { uid, durability, .. }) = (&self.running.shared, *segment.spec());
-        if shared.fences.is_known(uid, true) {
-            shared.settling.watch(segment.inner());
+        if shared.fences.is_registered(uid, true) {
+            shared.clean_markers.watch(segment.inner());
         } else if fresh && shared.fences.suspect(uid, durability) {
-            // It was put on record ahead of time, before the last crash.
-            shared.settling.renew(shared, segment.inner());
+            // The entry was registered in advance, before the last crash, so no record can have been lost.
+            shared.clean_markers.renew(shared, segment.inner());
         }
-        // Of a copy that is not on record nobody expects anything.
+        // An unregistered replica is never suspect and needs no marker.
     }
 
-    /// Puts segments on record that are yet to come.
+    /// Registers segments that have not been opened yet.
     pub fn record_ahead(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
-        let all: Vec<(SegmentUid, Known)> = segments.iter().map(|uid| (*uid, Known::Only)).collect();
-        self.running.shared.fences.know(&all)
+        let all: Vec<(SegmentUid, EntryKind)> = segments.iter().map(|uid| (*uid, EntryKind::Plain)).collect();
+        self.running.shared.fences.register(&all)
     }
 
-    /// How many records this node's file of a segment holds, from the first one on, if that was sealed at
-    /// `count`. Blocking I/O.
+    /// Returns the number of records in this node's file of a segment that is sealed at `count`. Blocks on I/O.
     pub fn held(&self, spec: SegmentSpec, count: u64) -> Result<u64, StoreError> {
         recovery::held(self.sealed(spec, count).inner(), count).map(|held| held.count)
     }
 
-    /// Takes segments off the record that were put there ahead of time and did not exist when this run began,
-    /// except those of which it has taken records since. Each gets a new entry before its first record, and until
-    /// then no crash of the machine makes anybody believe that it has lost some.
+    /// Removes the entries of segments that were registered in advance and did not exist at startup, unless they have
+    /// since been fenced or used. A power failure then cannot make them suspect. Each is registered again before its
+    /// first record.
     pub fn withdraw(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         self.running.shared.fences.withdraw(segments)
     }
 
-    /// Segments on record for which `is_over` holds need not be remembered any more.
+    /// Removes the fence entry of every segment for which `is_over` returns true.
     pub fn forget_fences_of(&self, is_over: impl Fn(SegmentUid) -> bool) -> Result<(), StoreError> {
         let fences = &self.running.shared.fences;
         let over: Vec<SegmentUid> = fences.all().into_iter().filter(|uid| is_over(*uid)).collect();
         fences.forget(&over)
     }
 
-    /// Promises, for each segment, to refuse every epoch older than the one given; tells its
-    /// length, or the newer epoch that was promised already. Blocks until what was under way is
-    /// stored and the promises are on the device, with one flush for all of them.
+    /// Fences each segment at the given epoch. Returns each replica's length, or [`BatchError::Fenced`] if it has a
+    /// newer fence epoch. Blocks until the in-flight writes are done and the fence epochs are durable, with one fsync
+    /// for all segments.
     pub fn fence(&self, segments: &[(Segment, u64)]) -> Result<Vec<Result<FencedReplica, BatchError>>, StoreError> {
         for (segment, epoch) in segments {
-            segment.inner().promise(*epoch);
+            segment.inner().raise_fence_epoch(*epoch);
         }
         for (segment, _) in segments {
-            segment.inner().settle();
+            segment.inner().drain();
         }
-        // What stands in memory, not what was asked: another fence may have been newer.
-        let promised: HashMap<SegmentUid, u64> =
-            segments.iter().map(|(segment, _)| (segment.spec().uid, segment.promised())).collect();
+        // Persist the current fence epoch instead of the requested one, because a concurrent fence may be newer.
+        let fence_epoch: HashMap<SegmentUid, u64> =
+            segments.iter().map(|(segment, _)| (segment.spec().uid, segment.fence_epoch())).collect();
         let shared = &self.running.shared;
-        let in_order = shared.settling.in_order();
-        // Without an entry they are beyond doubt. With one they are, after a crash, only if they have settled.
-        let beyond_doubt = segments.iter().map(|(segment, _)| segment).filter(|segment| {
-            !shared.fences.is_known(segment.spec().uid, false) && clean_marker::rests_empty(segment.inner())
+        let order_guard = shared.clean_markers.lock_order();
+        // Creating an entry would make an unused replica suspect after a power failure, unless it has a clean marker.
+        let never_written = segments.iter().map(|(segment, _)| segment).filter(|segment| {
+            !shared.fences.is_registered(segment.spec().uid, false)
+                && clean_marker::flag_clean_if_empty(segment.inner())
         });
-        let settled: HashSet<SegmentUid> = beyond_doubt.map(|segment| segment.spec().uid).collect();
-        shared.fences.record(promised.keys().copied(), |entry| {
+        let clean: HashSet<SegmentUid> = never_written.map(|segment| segment.spec().uid).collect();
+        shared.fences.record(fence_epoch.keys().copied(), |entry| {
             if injected_bugs::is_on(Bug::FenceNotPersisted) {
                 return;
             }
-            entry.promised = entry.promised.max(promised[&entry.uid]);
-            if settled.contains(&entry.uid) {
-                entry.settled = Some(0);
+            entry.fence_epoch = entry.fence_epoch.max(fence_epoch[&entry.uid]);
+            if clean.contains(&entry.uid) {
+                entry.clean_length = Some(0);
             }
         })?;
-        drop(in_order);
-        Ok(segments.iter().map(|(segment, epoch)| segment.inner().standing(*epoch)).collect())
+        drop(order_guard);
+        Ok(segments.iter().map(|(segment, epoch)| segment.inner().fence_response(*epoch)).collect())
     }
 
-    /// May records be missing that this copy once acknowledged?
+    /// Returns true if this replica may have lost records that it acknowledged.
     pub fn is_suspect(&self, segment: &Segment) -> bool {
         let SegmentSpec { uid, durability, .. } = *segment.spec();
         self.running.shared.fences.suspect(uid, durability) || segment.failure().is_some()
     }
 
-    /// These copies hold everything again that they ever acknowledged: they are no longer in doubt. Each comes with the epoch
-    /// of its leader, and stays as it is if a newer one was promised. One flush for all. Blocking I/O.
-    pub fn clear_suspect(&self, copies: &[(Segment, u64)]) -> Result<(), StoreError> {
-        let is_sound = |(segment, epoch): &&(Segment, u64)| {
+    /// Clears the suspect flag of replicas that again hold every record they acknowledged. Each comes with its leader's
+    /// epoch, and is skipped if it has failed or has a newer fence epoch. Blocks for one fsync.
+    pub fn clear_suspect(&self, replicas: &[(Segment, u64)]) -> Result<(), StoreError> {
+        let is_intact = |(segment, epoch): &&(Segment, u64)| {
             let state = lock(&segment.inner().state);
-            state.promised <= *epoch && !state.flush_failed && state.failure.is_none()
+            state.fence_epoch <= *epoch && !state.fsync_failed && state.failure.is_none()
         };
-        let sound: Vec<&Segment> = copies.iter().filter(is_sound).map(|(segment, _)| segment).collect();
+        let intact: Vec<&Segment> = replicas.iter().filter(is_intact).map(|(segment, _)| segment).collect();
         let shared = &self.running.shared;
-        shared.fences.clear_suspect(sound.iter().map(|segment| segment.spec().uid))?;
+        shared.fences.clear_suspect(intact.iter().map(|segment| segment.spec().uid))?;
         #[cfg(feature = "sim")]
-        sound.iter().for_each(|segment| segment.took(Step::Cleared));
-        // They have failed meanwhile, and what that put on record is gone. (Collected first: whoever holds a segment's state may
-        // ask the fences, so it must never be the other way round.)
-        let failed = sound.iter().filter(|segment| segment.failure().is_some()).map(|segment| segment.spec().uid);
+        intact.iter().for_each(|segment| segment.trace_step(Step::Cleared));
+        // Restore the flag of replicas that failed in the meantime. Collect them first to keep the lock order: a
+        // segment's state is locked before the fences, never after.
+        let failed = intact.iter().filter(|segment| segment.failure().is_some()).map(|segment| segment.spec().uid);
         let failed: Vec<SegmentUid> = failed.collect();
-        shared.fences.record(failed, |entry| entry.damaged = true)?;
-        // Perhaps nothing more ever comes.
-        shared.settling.rest(shared, sound.iter().map(|segment| Arc::clone(segment.inner())).collect());
+        shared.fences.record(failed, |entry| entry.suspect = true)?;
+        // These replicas may never be written to again, so try to give them a clean marker.
+        shared.clean_markers.submit_idle(shared, intact.iter().map(|segment| Arc::clone(segment.inner())).collect());
         Ok(())
     }
 
-    /// Segments that are sealed and whole here, or gone, need no fence any more.
+    /// Removes the fence entries of segments that are deleted, or sealed and complete on this node.
     pub fn forget_fences(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         self.running.shared.fences.forget(segments)
     }
 }
 
 impl Segment {
-    /// The newest epoch that was promised for it; 0 if none was.
-    pub fn promised(&self) -> u64 {
-        lock(&self.inner().state).promised
+    /// Returns the fence epoch, or 0 if the segment was never fenced.
+    pub fn fence_epoch(&self) -> u64 {
+        lock(&self.inner().state).fence_epoch
     }
 }
 
 impl Inner {
-    /// From now on nothing of an older epoch is taken.
-    fn promise(&self, epoch: u64) {
+    /// Starts to reject appends from epochs older than `epoch`.
+    fn raise_fence_epoch(&self, epoch: u64) {
         let mut state = lock(&self.state);
-        state.promised = state.promised.max(epoch);
+        state.fence_epoch = state.fence_epoch.max(epoch);
     }
 
-    /// Waits until everything that was taken is stored, or never will be.
-    pub(crate) fn settle(self: &Arc<Self>) {
+    /// Blocks until every accepted batch has been written or dropped.
+    pub(crate) fn drain(self: &Arc<Self>) {
         self.write_all_here();
         let segment = Segment::of(self);
         self.waiters.until_blocking(|| {
-            // Again at each look: who was writing may have left the rest to us.
+            // Repeat this on every check, because the previous writer may have left batches pending.
             segment.start_writing();
             let state = lock(&self.state);
             (state.pending.is_empty() && !state.in_flight).then_some(())
         });
     }
 
-    /// What may be said to whoever fenced with `epoch`.
-    fn standing(&self, epoch: u64) -> Result<FencedReplica, BatchError> {
+    /// Builds the response to a fence request at `epoch`.
+    fn fence_response(&self, epoch: u64) -> Result<FencedReplica, BatchError> {
         let suspect = self.shared.fences.suspect(self.spec.uid, self.spec.durability);
         let state = lock(&self.state);
-        if state.promised > epoch {
-            return Err(BatchError::Promised { promised: state.promised });
+        if state.fence_epoch > epoch {
+            return Err(BatchError::Fenced { fence_epoch: state.fence_epoch });
         }
         #[cfg(feature = "sim")]
-        fence_check::told(disk::address(&self.shared.disk), self.spec.uid, epoch);
+        fence_check::fenced(disk::address(&self.shared.disk), self.spec.uid, epoch);
         let length = self.local_end();
-        // Damage in the midst says nothing about what came last; damage at the end may have
-        // swallowed more.
-        let end_is_sound = state.damaged.last().is_none_or(|range| range.end < length);
-        // What was on the device when it settled, and is not there now, was taken by something else than a crash.
-        let settled = self.shared.fences.get(self.spec.uid).and_then(|entry| entry.settled);
-        let as_settled = settled.is_none_or(|settled| settled <= length);
-        let is_sound = !state.flush_failed && state.failure.as_ref().is_none_or(StoreError::is_shortage);
-        let whole = !suspect && is_sound && end_is_sound && as_settled;
-        let certainty = if whole { Certainty::Exact } else { Certainty::AtLeast };
+        // Corruption in the middle does not affect the length, but corruption at the end may hide further records.
+        let end_is_intact = state.corrupt_ranges.last().is_none_or(|range| range.end < length);
+        // A replica that is shorter than its clean marker has lost fsynced records.
+        let clean_length = self.shared.fences.get(self.spec.uid).and_then(|entry| entry.clean_length);
+        let matches_clean_marker = clean_length.is_none_or(|clean_length| clean_length <= length);
+        let is_intact = !state.fsync_failed && state.failure.as_ref().is_none_or(StoreError::is_shortage);
+        let complete = !suspect && is_intact && end_is_intact && matches_clean_marker;
+        let certainty = if complete { Certainty::Exact } else { Certainty::AtLeast };
         Ok(FencedReplica { length, bytes: state.durable_position, certainty })
     }
 }

@@ -1,4 +1,4 @@
-//! Batches as they lie in a file, on their way from copy to copy.
+//! Transfers batches verbatim between replicas: reading, appending and repairing them in their on-disk encoding.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -17,71 +17,71 @@ use walrus_common::types::Durability;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
 use crate::segment::state::State;
-use crate::write::background_fsync::once_failed_always_failed;
+use crate::write::background_fsync::with_sticky_failure;
 use crate::write::batch::Batch;
 use crate::write::group_commit;
 use crate::{Segment, StoreError, recovery};
 
-/// Why a batch from elsewhere was not taken.
+/// The reason that batches from another replica were rejected.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BatchError {
-    /// A newer epoch has been promised: whoever sends this is no longer the one who may.
-    #[error("epoch {promised} has been promised")]
-    Promised {
-        /// The newest epoch that was promised.
-        promised: u64,
+    /// The sender's epoch is stale.
+    #[error("fenced by epoch {fence_epoch}")]
+    Fenced {
+        /// The replica's fence epoch.
+        fence_epoch: u64,
     },
-    /// It does not follow what is here.
-    #[error("the next index here is {next}")]
+    /// The batches do not start at this replica's next index.
+    #[error("gap in the batches: expected index {next}")]
     Gap {
-        /// The index that is wanted.
+        /// The index that the replica expects.
         next: u64,
     },
-    /// The bytes are no batches of this segment, or damaged.
-    #[error("not the batches of this segment: {0}")]
+    /// The batches are corrupt or belong to another segment.
+    #[error("invalid batches: {0}")]
     Bad(Arc<str>),
-    /// The segment ends before it.
+    /// The batches extend past the sealed end of the segment.
     #[error("the segment is sealed at {count}")]
     Sealed {
-        /// Its final number of records.
+        /// The final number of records.
         count: u64,
     },
-    /// The store refuses (no memory, disk full, an earlier failure).
+    /// The store is out of buffer memory or disk space, or the segment has failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Whole batches as they lie in the file.
+/// Consecutive batches in their on-disk encoding.
 #[derive(Debug, Clone, Default)]
 pub struct EncodedBatches {
     /// Index of the first record.
     pub base_index: u64,
-    /// Index after the last record; the same if there is none.
+    /// Index after the last record. Equals `base_index` if there are no records.
     pub end_index: u64,
     /// Headers and records.
     pub bytes: Bytes,
 }
 
 impl Segment {
-    /// Takes whole batches that another copy of the segment holds, as they lie. They must begin at
-    /// the next index (what is here already is passed over), belong to this segment, and come from
-    /// somebody with an epoch that is not older than what was promised. Nothing is written before
-    /// [`Segment::start_writing`]. `PoolEmpty`: nothing was taken, wait and try again.
+    /// Appends batches from another replica verbatim. Batches that are already here are skipped, and the rest must
+    /// start at the next index. The sender's `epoch` must be at least the fence epoch.
+    ///
+    /// Call [`Segment::start_writing`] afterwards. On [`StoreError::PoolEmpty`] nothing was appended, and the caller
+    /// should wait and retry.
     pub fn append_batches(&self, epoch: u64, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         let batches = check(inner, epoch, bytes)?;
         let mut state = lock(&inner.state);
-        if state.promised > epoch && !injected_bugs::is_on(Bug::OldEpochTaken) {
-            return Err(BatchError::Promised { promised: state.promised });
+        if state.fence_epoch > epoch && !injected_bugs::is_on(Bug::StaleEpochAccepted) {
+            return Err(BatchError::Fenced { fence_epoch: state.fence_epoch });
         }
         if let Some(failure) = &state.failure {
-            // A write that is under way, or whose flush has failed, may have left something in the file.
-            let has_trace = state.flush_failed || state.in_flight;
-            if has_trace || !failure.is_shortage() || inner.shared.health.refusal().is_some() {
+            // An in-flight write or a failed fsync may have left unknown bytes in the file.
+            let has_trace = state.fsync_failed || state.in_flight;
+            if has_trace || !failure.is_shortage() || inner.shared.health.write_error().is_some() {
                 return Err(failure.clone().into());
             }
-            // There is space again, and what was refused for lack of it has left no trace. Nobody but who sends
-            // copies may go on, though.
+            // The shortage is over and left the file intact, so replication may resume. Local appends may not.
             (state.failure, state.closed) = (None, true);
         }
         let next = state.next_index;
@@ -98,16 +98,16 @@ impl Segment {
         let taken = state.take_raw(&bytes[range.start..last_range.end], next, end_index, inner);
         drop(state);
         #[cfg(feature = "sim")]
-        fence_check::taken(disk::address(&inner.shared.disk), inner.spec.uid, epoch);
+        fence_check::accepted(disk::address(&inner.shared.disk), inner.spec.uid, epoch);
         if taken.is_err() {
-            // What fills the pool may belong to nobody who waits.
+            // The pool may be full of batches that no caller waits for.
             inner.shared.queue.write_pending();
         }
         Ok(taken?)
     }
 
-    /// Has what was taken written: here and now if that is only a copy into the page cache, by the
-    /// store's threads if it is to be flushed, or if the kernel holds writers back.
+    /// Writes the pending batches. Page-cache writes run on the calling thread unless the kernel is throttling them.
+    /// All other writes go to the store's threads.
     pub fn start_writing(&self) {
         let inner = self.inner();
         if inner.spec.durability == Durability::PageCache && !inner.shared.slow_writes.now() {
@@ -127,61 +127,62 @@ impl Segment {
         }
     }
 
-    /// Does this copy of a sealed segment hold every record below the end, undamaged and on the device as far as is known?
-    /// Blocking I/O.
-    pub fn is_whole(&self) -> Result<bool, StoreError> {
+    /// Returns true if the segment is sealed and this replica has all of its records, durably and with no known
+    /// corruption. Blocks on I/O.
+    pub fn is_complete(&self) -> Result<bool, StoreError> {
         let inner = self.inner();
         let Some(count) = self.sealed_count() else { return Ok(false) };
-        let is_sound = {
+        let is_intact = {
             let state = lock(&inner.state);
-            !state.flush_failed && (state.finished || !inner.shared.is_suspect(inner.spec.uid))
+            !state.fsync_failed && (state.finished || !inner.shared.is_suspect(inner.spec.uid))
         };
-        Ok(is_sound && self.local_end() >= count && recovery::is_whole(inner, count)?)
+        Ok(is_intact && self.local_end() >= count && recovery::is_complete(inner, count)?)
     }
 
-    /// Is the file of a sealed copy being flushed and ended? Until that has gone well it may look whole, and not be.
+    /// Returns true while the final fsync and footer are in progress. Until they succeed, a replica that looks complete
+    /// may not be.
     pub fn is_being_finished(&self) -> bool {
         let state = lock(&self.inner().state);
         state.finishing && !state.finished && !state.unfinished
     }
 
-    /// Index ranges that were found damaged when the file was opened. Blocking I/O at the first call.
-    pub fn damaged(&self) -> Result<Vec<std::ops::Range<u64>>, StoreError> {
+    /// Returns the index ranges that were found corrupt when the file was opened. The first call blocks on I/O.
+    pub fn corrupt_ranges(&self) -> Result<Vec<std::ops::Range<u64>>, StoreError> {
         recovery::load_if_sealed(self.inner())?;
-        Ok(lock(&self.inner().state).damaged.clone())
+        Ok(lock(&self.inner().state).corrupt_ranges.clone())
     }
 
-    /// Puts whole batches of another copy in the place of damaged ones. The copies are the same
-    /// bytes at the same places, so nothing else moves. Blocking I/O; flushed when it returns.
-    pub fn mend(&self, bytes: &[u8]) -> Result<(), BatchError> {
+    /// Overwrites corrupt batches with the same batches from another replica. Replicas are byte-identical, so no other
+    /// data moves. Blocks until the batches are fsynced.
+    pub fn repair(&self, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         recovery::load_if_sealed(inner)?;
         let batches = check(inner, u64::MAX, bytes)?;
         let (Some((first, _)), Some((last, _))) = (batches.first(), batches.last()) else { return Ok(()) };
         let range = first.base_index..last.base_index + u64::from(last.count);
-        let failed = |error| StoreError::io(format!("mending segment {}", inner.spec.uid), error);
+        let failed = |error| StoreError::io(format!("repairing segment {}", inner.spec.uid), error);
         let file = inner.shared.files.get(inner.spec.uid).map_err(failed)?;
         let position = position_of(inner, &file, range.start).map_err(failed)?;
         if position + bytes.len() as u64 > lock(&inner.state).durable_position {
-            return Err(BatchError::Bad("they reach past the end of the file".into()));
+            return Err(BatchError::Bad("the batches extend past the end of the file".into()));
         }
-        // Its flush may be the one that is told of a page which was lost before.
+        // This write's fsync may receive the kernel's only report of an earlier lost page.
         let write = || inner.shared.disk.write(&file, position, &mut [IoSlice::new(bytes)], true);
-        once_failed_always_failed(inner, write).map_err(failed)?;
+        with_sticky_failure(inner, write).map_err(failed)?;
         let mut state = lock(&inner.state);
-        state.damaged = state.damaged.iter().flat_map(|damaged| without(damaged, &range)).collect();
-        // Damage past the end is cut off with what it is in.
+        state.corrupt_ranges = state.corrupt_ranges.iter().flat_map(|damaged| without(damaged, &range)).collect();
+        // Corruption past the sealed count does not matter, because it is truncated.
         let count = state.sealed_count.unwrap_or(u64::MAX);
-        let lacks_only_its_footer = state.unfinished && state.damaged.iter().all(|range| range.start >= count);
+        let lacks_only_its_footer = state.unfinished && state.corrupt_ranges.iter().all(|range| range.start >= count);
         drop(state);
         if lacks_only_its_footer {
-            inner.finish_if_whole();
+            inner.finish_if_complete();
         }
         Ok(())
     }
 
-    /// Reads whole batches, as they lie, from the one that holds `from_index` on: about `max_bytes`,
-    /// at least one, up to the watermark, committed or not. Empty at the end. Blocking I/O.
+    /// Reads batches verbatim, starting with the one that holds `from_index`. Returns about `max_bytes`, at least one
+    /// batch, and nothing at the local end. Includes uncommitted records. Blocks on I/O.
     pub fn read_batches(&self, from_index: u64, max_bytes: usize) -> Result<EncodedBatches, StoreError> {
         let inner = self.inner();
         recovery::load_if_sealed(inner)?;
@@ -203,21 +204,22 @@ impl Segment {
     }
 }
 
-/// What is left of `damaged` once `mended` is sound.
+/// Returns the parts of the first range that are outside `repaired`.
 fn without(
     damaged: &std::ops::Range<u64>,
-    mended: &std::ops::Range<u64>,
+    repaired: &std::ops::Range<u64>,
 ) -> impl Iterator<Item = std::ops::Range<u64>> {
-    let (before, after) = (damaged.start..damaged.end.min(mended.start), damaged.start.max(mended.end)..damaged.end);
+    let (before, after) =
+        (damaged.start..damaged.end.min(repaired.start), damaged.start.max(repaired.end)..damaged.end);
     [before, after].into_iter().filter(|rest| !rest.is_empty())
 }
 
-/// Where in the file the batch that starts with record `index` begins, or began before it was damaged.
+/// Returns the file position of the batch that starts with record `index`, even if that batch is corrupt.
 fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
     let (mut position, end) = {
         let state = lock(&inner.state);
         if let Some(position) = state.index.position_of(index) {
-            // Its own header may be what is damaged.
+            // Prefer the index, because the batch's own header may be corrupt.
             return Ok(position);
         }
         (state.index.position_before(index).unwrap_or(DATA_START), state.durable_position)
@@ -233,11 +235,12 @@ fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
         next = Some(header.base_index + u64::from(header.count));
         position += header.total_bytes();
     }
-    // Else a copy that is being completed at this moment could get it over the records before it.
-    if position < end { Ok(position) } else { Err(io::Error::other("the record lies behind what is here")) }
+    // Without this check, a repair of a replica that is still catching up could overwrite earlier records.
+    if position < end { Ok(position) } else { Err(io::Error::other("the record is past the end of this replica")) }
 }
 
-/// Checks every batch in `bytes`: whole, undamaged, of this segment, one following the other.
+/// Checks that the batches in `bytes` are valid, consecutive and of this segment. Returns their headers and byte
+/// ranges.
 fn check(inner: &Inner, epoch: u64, bytes: &[u8]) -> Result<Vec<(BatchHeader, std::ops::Range<usize>)>, BatchError> {
     let bad = |reason: &str| BatchError::Bad(reason.into());
     let mut batches: Vec<(BatchHeader, std::ops::Range<usize>)> = Vec::new();
@@ -247,10 +250,10 @@ fn check(inner: &Inner, epoch: u64, bytes: &[u8]) -> Result<Vec<(BatchHeader, st
         header.verify(&bytes[at..]).map_err(|error| bad(&error.to_string()))?;
         let expected = batches.last().map_or(header.base_index, |(last, _)| last.base_index + u64::from(last.count));
         if header.uid != inner.spec.uid || header.epoch > epoch || header.count == 0 {
-            return Err(bad("they belong elsewhere"));
+            return Err(bad("a batch is empty, of another segment, or newer than its sender's epoch"));
         }
         if header.base_index != expected {
-            return Err(bad("they do not follow one another"));
+            return Err(bad("the batches are not consecutive"));
         }
         let end = at + header.total_bytes() as usize;
         batches.push((header, at..end));
@@ -259,7 +262,7 @@ fn check(inner: &Inner, epoch: u64, bytes: &[u8]) -> Result<Vec<(BatchHeader, st
     Ok(batches)
 }
 
-/// Cuts off what lies before the batch that holds `from_index` and past `limit`, checks the rest.
+/// Trims `bytes` to the batches between `from_index` and `limit`, and verifies them.
 fn cut_raw(
     inner: &Inner,
     bytes: Bytes,
@@ -277,11 +280,11 @@ fn cut_raw(
     let mut out = EncodedBatches { base_index: from_index, end_index: from_index, bytes: Bytes::new() };
     let mut taken = 0;
     while taken < rest.len() {
-        let sound =
+        let intact =
             BatchHeader::decode(&rest[taken..]).and_then(|header| header.verify(&rest[taken..]).map(|()| header));
-        let header = match sound {
+        let header = match intact {
             Ok(header) => header,
-            // What lies before the damage is good; the damage is reported when it is asked for.
+            // Return the valid batches first. The next read starts at the corruption and reports it.
             Err(_) if taken > 0 => break,
             Err(error) => return Err(corrupt(&error.to_string())),
         };
@@ -297,7 +300,7 @@ fn cut_raw(
         let expected = if taken == 0 { header.base_index } else { out.end_index };
         if header.uid != inner.spec.uid || header.base_index != expected || header.base_index > from_index.max(expected)
         {
-            return Err(corrupt("a batch belongs elsewhere"));
+            return Err(corrupt("a batch header does not match its location"));
         }
         if taken == 0 {
             out.base_index = header.base_index;
@@ -311,12 +314,12 @@ fn cut_raw(
 
 impl State {
     fn take_raw(&mut self, bytes: &[u8], base_index: u64, end_index: u64, inner: &Inner) -> Result<(), StoreError> {
-        // However large they are: their leader has taken them, and may have larger buffers.
+        // There is no size check: the leader accepted these batches, and its pool may be larger.
         let pool = &inner.shared.pool;
         let fits = self
             .pending
             .back()
-            .is_some_and(|batch| batch.is_raw() && batch.has_room(bytes.len(), inner.spec.durability));
+            .is_some_and(|batch| batch.is_raw() && batch.has_capacity(bytes.len(), inner.spec.durability));
         let mut fresh = (!fits).then(|| Batch::raw(base_index, pool));
         let batch = match &mut fresh {
             Some(batch) => batch,

@@ -1,4 +1,4 @@
-//! The files of sealed segments get their ends: index and footer.
+//! Writes the index and footer of sealed segments.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex};
@@ -8,48 +8,48 @@ use walrus_common::platform::lock::lock;
 use super::Inner;
 use crate::Shared;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START, Footer};
-use crate::write::background_fsync::{each, flush, once_failed_always_failed};
+use crate::write::background_fsync::{each, flush, with_sticky_failure};
 
-/// Ends the files of these segments, and forgets what was promised for those that are whole then.
+/// Writes the footers of `segments`, and removes the fence entries of those that succeeded.
 pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
     let ended = Mutex::new(Vec::with_capacity(segments.len()));
     each(segments, |segment| {
         let count = lock(&segment.state).sealed_count.unwrap_or(0);
-        // An empty segment leaves its chain, and its file goes with it.
+        // An empty segment is removed from its partition, and its file is deleted.
         if count == 0 {
             return segment.not_finished(false);
         }
         match write(segment, count) {
             Ok(()) => lock(&ended).push(segment.spec.uid),
-            // Nothing is lost: the footer is rebuilt by a scan at the next opening.
+            // No data is lost: without a footer, the next open rebuilds the index by scanning.
             Err(error) => {
-                tracing::warn!(segment = %segment.spec.uid, %error, "writing the footer failed");
-                if lock(&segment.state).flush_failed {
-                    // Whoever looks after the copy opens it anew.
-                    segment.fail(&error, "flushing");
+                tracing::warn!(segment = %segment.spec.uid, %error, "failed to write the segment footer");
+                if lock(&segment.state).fsync_failed {
+                    // Failing the handle makes its owner reopen the replica.
+                    segment.fail(&error, "fsync");
                 }
                 segment.not_finished(true);
             }
         }
     });
-    // Whole and closed: what was promised for them matters no more. One flush for all.
+    // The footer now rejects stale leaders, so the fence entries can go. One fsync covers all of them.
     if let Err(error) = shared.fences.forget(&lock(&ended)) {
-        tracing::warn!(%error, "the promises for ended segments are kept");
+        tracing::warn!(%error, "failed to remove the fence entries of finished segments");
     }
 }
 
-/// Flushes the data, cuts what lies past the sealed count, then writes index and footer.
+/// Fsyncs the data, truncates the file at the sealed count, then writes and fsyncs the index and footer.
 fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
-    segment.settle();
+    segment.drain();
     let (mut index, flushed) = {
         let state = lock(&segment.state);
-        if state.damaged.iter().any(|range| range.start < count) {
-            // With a footer it would pass for whole.
-            return Err(io::Error::other("some of its records are damaged, and are mended first"));
+        if state.corrupt_ranges.iter().any(|range| range.start < count) {
+            // A footer would make the replica look complete.
+            return Err(io::Error::other("corrupt records must be repaired first"));
         }
-        (state.index.clone(), !state.flush_failed && state.flushed_position == state.durable_position)
+        (state.index.clone(), !state.fsync_failed && state.fsynced_position == state.durable_position)
     };
-    // A segment that was recovered has paid for its flush already.
+    // Recovery has already fsynced a recovered segment.
     if !flushed {
         flush(segment)?;
     }
@@ -63,9 +63,9 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     let bytes = footer.encode(entries);
     file.set_len(data_end)?;
     shared.disk.write(&file, data_end, &mut [IoSlice::new(&bytes)], false)?;
-    // Gives back what was reserved beyond the end.
+    // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;
-    once_failed_always_failed(segment, || shared.disk.flush(&file))?;
+    with_sticky_failure(segment, || shared.disk.flush(&file))?;
     let mut state = lock(&segment.state);
     state.durable_position = data_end;
     state.index.cut(data_end);
@@ -75,7 +75,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Where the batches below `count` end.
+/// Returns the file position at which the batches below `count` end.
 fn data_end(segment: &Inner, count: u64) -> io::Result<u64> {
     let (mut position, end) = {
         let state = lock(&segment.state);

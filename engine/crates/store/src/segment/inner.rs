@@ -1,5 +1,4 @@
-//! What all handles of a segment share, and how it changes: records copied in, a write that has ended,
-//! a failure.
+//! The data that all handles of a segment share, and its transitions on append, write completion and failure.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,18 +21,18 @@ use crate::write::batch::Batch;
 use crate::write::{group_commit, zero_copy};
 use crate::{Appended, Observer, SegmentSpec, Shared, StoreError};
 
-/// What has failed.
+/// The stage at which an I/O operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Failed {
-    /// Whatever comes before a write.
+    /// Before any data was written, for example while reserving space.
     Preparation,
-    /// A write; a flush was part of it in the synced tier.
+    /// During a write, which includes the fsync if the durability is synced.
     Write,
-    /// A flush of what was written before.
+    /// During an fsync of earlier writes.
     Flush,
 }
 
-/// What all handles of a segment share.
+/// The data that all handles of a segment share.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) spec: SegmentSpec,
@@ -45,28 +44,27 @@ pub(crate) struct Inner {
     pub(super) ahead_ms: AtomicU64,
     pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) waiters: Waiters,
-    /// On the list of the queue for a writer. Changed under the queue's lock, and made false before the
-    /// pending batches are looked at: whoever adds one and then finds it true need do nothing.
+    /// The segment is in the write queue's list. Modified under the queue's lock, and cleared before a writer inspects
+    /// the pending batches, so a thread that adds a batch and then finds this set need not enqueue the segment.
     pub(crate) listed: AtomicBool,
-    /// Held while the file is flushed. Of two flushes at once the kernel tells only one that a page is
-    /// lost.
+    /// Serializes fsyncs of the file. The kernel reports a lost page to only one of two concurrent calls.
     pub(crate) flushing: Mutex<()>,
 }
 
 impl Inner {
-    /// The state, if appends are taken.
+    /// Locks the state, or fails if the segment does not accept local appends.
     pub(super) fn lock_open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = lock(&self.state);
         if let Some(failure) = &state.failure {
             return Err(failure.clone());
         }
-        if state.closed || state.promised > self.spec.epoch {
+        if state.closed || state.fence_epoch > self.spec.epoch {
             return Err(StoreError::Closed);
         }
         Ok(state)
     }
 
-    /// Copies what comes into the active batch, and sees to it that it is written in time.
+    /// Copies `incoming` into the pending batch, then writes the batch or queues the segment.
     pub(super) fn copy_in(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, State>,
@@ -75,7 +73,7 @@ impl Inner {
         let first_index = state.next_index;
         if let Err(error) = state.copy_in(incoming, self.spec.durability, &self.shared.pool) {
             drop(state);
-            // What fills the pool may belong to nobody who waits.
+            // The pool may be full of batches that no caller waits for.
             self.shared.queue.write_pending();
             return Err(error);
         }
@@ -92,26 +90,28 @@ impl Inner {
         Ok(Appended { first_index, count: incoming.count(), full })
     }
 
-    /// May a list of so many bytes go to the file from where it lies? Only if nothing is before it,
-    /// if no other node wants to have it too, and if it is worth a write of its own.
+    /// Returns true if an append of `bytes` may use a zero-copy write. The append must be large, the segment must be
+    /// unreplicated, and no earlier batch may be waiting.
     pub(super) fn may_write_directly(&self, state: &State, bytes: usize) -> bool {
-        zero_copy::is_worth_it(bytes, &self.shared.pool)
+        zero_copy::is_large_enough(bytes, &self.shared.pool)
             && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
             && !state.in_flight
-            && !state.settled
+            && !state.clean
             && state.pending.is_empty()
             && !self.shared.slow_writes.now()
     }
 
-    /// Something is pending and marked queued: in the page-cache tier whoever waits for it writes it,
-    /// with no change of threads; a flush is left to the store's threads at once, to be shared. So is
-    /// what holds memory that others wait for: its owner may take its time.
+    /// Enqueues a segment whose `queued` flag is set.
+    ///
+    /// A page-cache batch is normally left to the thread that waits for it, which saves a context switch. A writer
+    /// thread is woken if the batch needs an fsync, the kernel is throttling writes, or other appends are waiting for
+    /// pool memory.
     pub(crate) fn hand_over(self: &Arc<Self>) {
         let shared = &self.shared;
         if self.spec.durability == Durability::PageCache && !shared.slow_writes.now() && !shared.pool.is_awaited() {
             shared.queue.push_quietly(Arc::clone(self));
-            // Who began to wait between the look and the push has found nothing to kick.
+            // Check again: a thread that started to wait just before the push found the queue empty.
             if shared.slow_writes.now() || shared.pool.is_awaited() {
                 shared.queue.write_pending();
             }
@@ -120,36 +120,36 @@ impl Inner {
         }
     }
 
-    /// In the simulation whoever blocks has to write what it waits for: nobody else can run.
+    /// In the simulation, writes all pending batches before the caller blocks, because no other task could run.
     pub(crate) fn write_all_here(self: &Arc<Self>) {
         #[cfg(feature = "sim")]
-        self.shared.under_way.end_of(self);
+        self.shared.in_flight_writes.end_of(self);
         while cfg!(feature = "sim") && group_commit::write_here(self) {}
     }
 
-    /// A write begins; it is under way until what this returns is dropped.
+    /// Counts a write as in flight for stall detection until the returned guard is dropped.
     pub(crate) fn begin_operation(&self) -> IoGuard {
         self.shared.health.begin(self.spec.durability)
     }
 
-    /// This copy has taken a step of the protocol.
+    /// Records a replication protocol step of this replica in the simulation's trace.
     #[cfg(feature = "sim")]
-    pub(crate) fn took(&self, step: Step<'_>) {
-        steps::copy(disk::address(&self.shared.disk), self.spec.uid, step);
+    pub(crate) fn trace_step(&self, step: Step<'_>) {
+        steps::replica(disk::address(&self.shared.disk), self.spec.uid, step);
     }
 
-    /// First index that is not durable.
+    /// See [`Segment::local_end`].
     pub(crate) fn local_end(&self) -> u64 {
         self.local_end.load(Ordering::Acquire)
     }
 
-    /// First index that is not committed, or not durable here.
+    /// See [`Segment::readable_end`].
     pub(crate) fn readable_end(&self) -> u64 {
         self.committed.load(Ordering::Acquire).min(self.local_end())
     }
 
-    /// Has a sealed copy finished that holds everything below its end, once.
-    pub(crate) fn finish_if_whole(self: &Arc<Self>) {
+    /// Requests the footer if the segment is sealed, this replica is complete, and no request is outstanding.
+    pub(crate) fn finish_if_complete(self: &Arc<Self>) {
         let mut state = lock(&self.state);
         if state.sealed_count.is_some_and(|count| self.local_end() >= count) && !state.finishing {
             state.finishing = true;
@@ -159,16 +159,15 @@ impl Inner {
         }
     }
 
-    /// A batch is about to be written.
+    /// Notifies the observer that a batch is about to be written.
     pub(crate) fn submitted(self: &Arc<Self>, batch: &Arc<Batch>) {
         if let Some(observer) = &self.observer {
             observer.submitted(&Segment::of(self), batch);
         }
     }
 
-    /// Nothing is being written any more. Returns whether the segment must be queued, since
-    /// something has become pending meanwhile.
-    pub(crate) fn let_others_write(&self) -> bool {
+    /// Clears `in_flight`. Returns true if the caller must enqueue the segment because batches are pending.
+    pub(crate) fn release_write_slot(&self) -> bool {
         let mut state = lock(&self.state);
         state.in_flight = false;
         let more = state.wants_writer();
@@ -176,7 +175,7 @@ impl Inner {
         more
     }
 
-    /// The sealed file has not got its end.
+    /// Records that no footer was written and wakes the waiters. `try_again` permits another attempt.
     pub(crate) fn not_finished(&self, try_again: bool) {
         let mut state = lock(&self.state);
         state.finishing = !try_again;
@@ -185,108 +184,108 @@ impl Inner {
         self.waiters.wake_all();
     }
 
-    /// A write of the batch that ends at `end_index` is durable: moves the watermark, wakes the
-    /// waiters once. Returns whether the segment must be queued again.
+    /// Advances the local end to `end_index` after a successful write and wakes the waiters. Returns true if the caller
+    /// must enqueue the segment again.
     pub(crate) fn advance(self: &Arc<Self>, batch_bytes: u64, base_index: u64, end_index: u64) -> bool {
         let mut state = lock(&self.state);
         state.in_flight = false;
         if state.failure.is_some() {
-            // A flush has failed meanwhile. What was past the watermark then is given up: the segment
-            // may be sealed there by now.
+            // An fsync failed during the write. Discard the batch, because the segment may already be sealed at the old
+            // local end.
             drop(state);
             self.waiters.wake_all();
             return false;
         }
         let position = state.durable_position;
-        state.index.note(base_index, position);
+        state.index.record(base_index, position);
         state.durable_position = position + batch_bytes;
         state.pending_bytes -= batch_bytes;
         let more = state.wants_writer();
         state.queued |= more;
         self.local_end.store(end_index, Ordering::Release);
         #[cfg(feature = "sim")]
-        self.took(Step::Store { from: base_index, to: end_index });
+        self.trace_step(Step::Store { from: base_index, to: end_index });
         if self.observer.is_none() {
             self.committed.store(end_index, Ordering::Release);
         }
         drop(state);
         self.waiters.wake_all();
         if let Some(observer) = &self.observer {
-            self.finish_if_whole();
+            self.finish_if_complete();
             observer.progressed(&Segment::of(self));
         }
         more
     }
 
-    /// The write that is in flight failed: as [`Inner::fail`].
+    /// Fails the segment because the in-flight write failed. See [`Inner::fail`].
     pub(crate) fn fail_write(self: &Arc<Self>, error: &std::io::Error, what: &str) {
         self.end_with(error, what, Failed::Write);
     }
 
-    /// The same, before anything was written.
+    /// Like [`Inner::fail_write`], for a write that failed before it touched the file.
     pub(crate) fn fail_unwritten(self: &Arc<Self>, error: &std::io::Error, what: &str) {
         self.end_with(error, what, Failed::Preparation);
     }
 
-    /// A flush failed: nothing more is taken or acknowledged, and what is pending is dropped. A write
-    /// may be in flight; its end comes on its own. The first failure counts.
+    /// Fails the segment after an fsync error. It drops its pending batches and accepts and acknowledges no more
+    /// records. An in-flight write completes separately. Only the first failure is kept.
     pub(crate) fn fail(self: &Arc<Self>, error: &std::io::Error, what: &str) {
         self.end_with(error, what, Failed::Flush);
     }
 
-    /// Does the file have records that no flush of it has covered?
+    /// Returns true if the file has records that no background fsync has covered.
     fn has_unflushed(&self) -> bool {
         let state = lock(&self.state);
-        state.flushed_position < state.durable_position
+        state.fsynced_position < state.durable_position
     }
 
-    /// Puts on record that the file may lack something on the device, for whoever opens it next.
+    /// Marks the replica suspect, in memory and in its fence entry, so that the next open does not trust the file.
     pub(crate) fn mark_suspect(&self) {
         let (fences, uid) = (&self.shared.fences, self.spec.uid);
-        // Nothing else can be written either, perhaps.
-        lock(&self.shared.unsound).insert(uid);
+        // Record it in memory first, because the disk may reject the fence entry too.
+        lock(&self.shared.suspect_files).insert(uid);
         let has_entry = self.observer.is_some() || fences.get(uid).is_some();
-        if has_entry && let Err(error) = fences.record([uid], |entry| entry.damaged = true) {
-            tracing::error!(segment = %uid, %error, "it could not be noted that the copy is in doubt");
+        if has_entry && let Err(error) = fences.record([uid], |entry| entry.suspect = true) {
+            tracing::error!(segment = %uid, %error, "failed to persist the replica's suspect flag");
         }
     }
 
     fn end_with(self: &Arc<Self>, error: &std::io::Error, what: &str, failed: Failed) {
         let (write_ended, shortage) = (failed != Failed::Flush, StoreError::shortage(error));
-        // A synced write may fail because of earlier pages, which only the journal may hold.
+        // A synced write can report the loss of earlier pages, which may be durable only in the journal.
         let is_of_earlier_pages =
             failed == Failed::Write && self.spec.durability == Durability::Synced && self.has_unflushed();
-        // Else what could not be written for lack of space was never acknowledged, and the rest is untouched.
-        let is_sound = write_ended && shortage.is_some() && !is_of_earlier_pages;
+        // Otherwise a shortage leaves the replica intact: the rejected batch was never acknowledged.
+        let is_intact = write_ended && shortage.is_some() && !is_of_earlier_pages;
         let failure = shortage.unwrap_or_else(|| {
             let reason = format!("{what}: {error}").into();
             StoreError::Poisoned { uid: self.spec.uid, reason }
         });
         if write_ended {
-            self.shared.health.note_failure(&failure);
+            self.shared.health.record_failure(&failure);
         }
         #[cfg(feature = "sim")]
-        self.took(Step::Failed);
+        self.trace_step(Step::Failed);
         let mut state = lock(&self.state);
         state.failure.get_or_insert(failure);
         state.next_index = self.local_end();
         state.pending_bytes = 0;
         state.in_flight &= !write_ended;
-        if write_ended && self.spec.durability == Durability::Synced && !is_sound {
-            // The flush that was part of it may have been the one to be told of a lost page.
-            state.flush_failed = true;
-            self.shared.flush_failed.store(true, Ordering::Relaxed);
+        if write_ended && self.spec.durability == Durability::Synced && !is_intact {
+            // The write's fsync may have consumed the kernel's only report of a lost page.
+            state.fsync_failed = true;
+            self.shared.fsync_failed.store(true, Ordering::Relaxed);
         }
         let dropped = std::mem::take(&mut state.pending);
         drop(state);
         drop(dropped);
-        if !is_sound {
+        if !is_intact {
             self.mark_suspect();
         }
         self.waiters.wake_all();
         if let Some(observer) = &self.observer {
             observer.progressed(&Segment::of(self));
         }
-        tracing::error!(segment = %self.spec.uid, %error, "{what} failed; the segment takes no more writes");
+        tracing::error!(segment = %self.spec.uid, %error, operation = what, "failed to write the segment; closing it");
     }
 }

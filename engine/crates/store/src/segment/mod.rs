@@ -1,15 +1,14 @@
-//! One segment: the handle that appends, waits and reads.
+//! The [`Segment`] handle, which appends records, waits for them and reads them.
 //!
 //! ```text
-//!   records   0 ············ watermark ············ next_index
+//!   records   0 ············ local_end ············ next_index
 //!             └── durable ──┘└─ in flight ─┴─ pending ─┘
 //! ```
-//! `local_end` only rises. What is at or past it may still vanish, so nobody acknowledges or
-//! reads it.
+//! `local_end` only increases. Records at or past it may still be lost, so they cannot be read from this node.
 //!
-//! With other copies the *committed tail* takes the watermark's place towards producers and
-//! readers: an [`Observer`] hears of every batch, and says through [`Segment::commit`] up to where
-//! enough copies hold the records. Without an observer the two are one.
+//! In a replicated segment, producers and consumers follow the *high watermark* instead. An [`Observer`] receives every
+//! batch and calls [`Segment::commit`] once enough replicas have stored it. Without an observer, the high watermark
+//! equals the local end.
 
 pub(crate) mod footer;
 pub(crate) mod index;
@@ -71,57 +70,56 @@ impl Segment {
         Segment { inner: Arc::clone(inner) }
     }
 
-    /// This copy has taken a step of the protocol.
+    /// Records a replication protocol step of this replica in the simulation's trace.
     #[cfg(feature = "sim")]
-    pub(crate) fn took(&self, step: Step<'_>) {
-        self.inner.took(step);
+    pub fn trace_step(&self, step: Step<'_>) {
+        self.inner.trace_step(step);
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {
         &self.inner
     }
 
-    /// What it is.
+    /// Returns the segment's identity and fixed settings.
     pub fn spec(&self) -> &SegmentSpec {
         &self.inner.spec
     }
 
-    /// Copies records into the active batch and gives them the next indices. Does not wait for
-    /// the device. `PoolEmpty`: nothing was taken, wait and try again.
+    /// Copies records into the pending batch and assigns them the next indices. Does not wait for the device. On
+    /// [`StoreError::PoolEmpty`] nothing was appended, and the caller should wait and retry.
     ///
-    /// Page-cache tier: the batch is written by the caller once it has grown large, else by whoever
-    /// first waits for a record in it. A caller that will not wait calls [`Segment::write_pending`].
+    /// With page-cache durability, this call writes the batch once it is large. A smaller batch is written by the first
+    /// thread that waits for it, so a caller that does not wait must call [`Segment::write_pending`].
     pub fn try_append(&self, records: &[&[u8]], take: SplitPolicy) -> Result<Appended, StoreError> {
         let inner = &self.inner;
         let state = inner.lock_open()?;
-        let room = inner.spec.segment_entries.saturating_sub(state.next_index);
+        let available = inner.spec.segment_entries.saturating_sub(state.next_index);
         let records = match take {
             SplitPolicy::AllOrNone => records,
-            SplitPolicy::UpToLimit => &records[..records.len().min(usize::try_from(room).unwrap_or(usize::MAX))],
+            SplitPolicy::UpToLimit => &records[..records.len().min(usize::try_from(available).unwrap_or(usize::MAX))],
         };
         inner.copy_in(state, Incoming::Records(records))
     }
 
-    /// As [`Segment::try_append`], all or none, of `count` records that have the form of a batch's
-    /// records already (see [`crate::format`]), which the caller has checked.
+    /// Like [`Segment::try_append`], but atomically appends `count` length-prefixed records (see [`crate::format`]).
+    /// The caller must have validated the list.
     ///
-    /// Page-cache tier: a large list is written at once, from where it lies.
+    /// With page-cache durability, a large list may be written immediately without being copied.
     pub fn try_append_list(&self, list: &[u8], count: u64) -> Result<Appended, StoreError> {
         self.try_append_encoded(Incoming::List { bytes: list, count })
     }
 
-    /// As [`Segment::try_append_list`], of a record batch that a Kafka client has sent. `base_offset`: of the segment's
+    /// Like [`Segment::try_append_list`], but for a Kafka record batch. `base_offset` is the offset of the segment's
     /// first record.
     pub fn try_append_batch(&self, batch: RecordBatch<'_>, base_offset: Offset) -> Result<Appended, StoreError> {
         let latest_ms = batch.times.latest_ms();
         let ahead_ms = latest_ms.map_or(TIME_AHEAD_MS_MAX, |latest_ms| latest_ms.saturating_sub(now_ms() as i64));
-        // Before it takes the records: whoever closes it later hears of them.
+        // Update this before appending, so that a thread that closes the segment afterwards sees it.
         self.inner.ahead_ms.fetch_max(u64::try_from(ahead_ms).unwrap_or(0), Ordering::Relaxed);
         self.try_append_encoded(Incoming::RecordBatch { batch, base_offset })
     }
 
-    /// How far the times of the records that were appended through this node are ahead of its clock at most, in
-    /// milliseconds.
+    /// Returns the most by which a record appended through this handle was ahead of the node's clock, in milliseconds.
     pub fn ahead_ms(&self) -> u64 {
         self.inner.ahead_ms.load(Ordering::Relaxed)
     }
@@ -136,7 +134,7 @@ impl Segment {
         inner.copy_in(state, incoming)
     }
 
-    /// As [`Segment::try_append`], blocking while the pool is empty.
+    /// Like [`Segment::try_append`], but blocks while the buffer pool is exhausted.
     pub fn append_blocking(&self, records: &[&[u8]], take: SplitPolicy) -> Result<Appended, StoreError> {
         let shared = &self.inner.shared;
         loop {
@@ -147,55 +145,55 @@ impl Segment {
         }
     }
 
-    /// First index that is not yet durable here, in the segment's tier.
+    /// Returns the first index that is not yet stored on this node with the segment's durability.
     pub fn local_end(&self) -> u64 {
         self.inner.local_end.load(Ordering::Acquire)
     }
 
-    /// First index that was not yet given to a record (`local_end()` ≤ this).
+    /// Returns the index that the next record will get. It is never below [`Segment::local_end`].
     pub fn next_index(&self) -> u64 {
         lock(&self.inner.state).next_index
     }
 
-    /// Bytes of header and batches in the file, up to the watermark; 0 while there is no file.
-    /// A sealed segment knows it once it was read.
+    /// Returns the file size in bytes up to the local end. This is 0 if there is no file yet, and for a handle from
+    /// [`crate::Store::sealed`] until its first read.
     pub fn size_bytes(&self) -> u64 {
         lock(&self.inner.state).durable_position
     }
 
-    /// Makes its file now, if it is empty and in the page-cache tier, so that the first write need
-    /// not: ext4 may search long for a free inode. (In the synced tier that would cost flushes for
-    /// topics to which nobody may ever write.) Blocks for the time of a file's creation.
+    /// Creates the file of an empty page-cache segment before its first write, because ext4 can take a long time to
+    /// find a free inode. Blocks. Synced segments are skipped, because they would spend fsyncs on partitions that may
+    /// stay empty.
     pub fn make_file_ahead(&self) {
         if self.inner.spec.durability == Durability::PageCache {
             preallocate::make_file_ahead(&self.inner);
         }
     }
 
-    /// Has what was appended written without anybody waiting for it.
+    /// Wakes a writer thread for pending records that no caller waits for.
     pub fn write_pending(&self) {
         self.inner.shared.queue.write_pending();
     }
 
-    /// First index that may not be acknowledged yet: below it, enough copies hold every record.
-    /// This copy itself may be behind.
+    /// Returns the high watermark: enough replicas hold every record below this index. This replica may be behind it.
     pub fn committed(&self) -> u64 {
         self.inner.committed.load(Ordering::Acquire)
     }
 
-    /// First index that may not be read here: what is below is committed, and this copy has it.
+    /// Returns the end of the readable records: the lower of the high watermark and the local end.
     pub fn readable_end(&self) -> u64 {
         self.inner.readable_end()
     }
 
-    /// Enough copies hold everything below `index`. Never goes back.
+    /// Advances the high watermark to `index`. A lower value is ignored.
     pub fn commit(&self, index: u64) {
         if self.inner.committed.fetch_max(index, Ordering::AcqRel) < index {
             self.inner.waiters.wake_all();
         }
     }
 
-    /// Whoever waits now for a commit that did not come is told that the outcome is not known.
+    /// Fails the commit waits for all records appended so far with [`StoreError::Undecided`], unless they are
+    /// committed.
     pub fn fail_waiters(&self) {
         let mut state = lock(&self.inner.state);
         state.undecided_below = state.next_index;
@@ -203,17 +201,18 @@ impl Segment {
         self.inner.waiters.wake_all();
     }
 
-    /// Ready when everything below `index` may be acknowledged, or with the reason why it may not:
-    /// [`StoreError::Cut`] if it is certain that the records are not stored. May
-    /// write what is pending into the page cache itself.
+    /// Polls until all records below `index` are committed. May write pending batches to the page cache.
+    ///
+    /// Fails with [`StoreError::Cut`] if the segment was sealed without the records, with [`StoreError::Undecided`] if
+    /// their outcome is unknown, or with the failure of an unreplicated segment.
     pub fn poll_committed(&self, index: u64, cx: &mut Context<'_>) -> Poll<Result<(), StoreError>> {
         let inner = &self.inner;
         if self.committed() >= index {
             return Poll::Ready(Ok(()));
         }
         inner.waiters.poll_until(cx, || {
-            // Also after the waker is registered: who was writing at the first look may have ended
-            // in between, and left our records to us.
+            // This also runs after the waker is registered, because the write that was in flight during the first check
+            // may have finished and left our records pending.
             group_commit::write_up_to(inner, index);
             if self.committed() >= index {
                 return Some(Ok(()));
@@ -221,14 +220,14 @@ impl Segment {
             let state = lock(&inner.state);
             match state.sealed_count {
                 Some(count) if count >= index => return Some(Ok(())),
-                // Also if it ended meanwhile: it may have been removed with these records.
+                // Takes precedence over `Cut`: an abandoned segment may have been sealed with these records.
                 _ if state.undecided_below >= index => {
                     return Some(Err(StoreError::Undecided { uid: inner.spec.uid }));
                 }
                 Some(_) => return Some(Err(StoreError::Cut { uid: inner.spec.uid })),
                 None => {}
             }
-            // Other copies may hold what this one could not store: only the seal decides that.
+            // Other replicas may have stored what this one could not. Only the seal decides the outcome.
             if inner.observer.is_some() { None } else { state.failure.clone().map(Err) }
         })
     }
@@ -238,16 +237,15 @@ impl Segment {
         std::future::poll_fn(|cx| self.poll_committed(index, cx)).await
     }
 
-    /// Ready when `local_end() >= index`, or with the failure that makes it impossible. May write
-    /// what is pending into the page cache itself.
+    /// Polls until `local_end() >= index`, or returns the segment's failure. May write pending batches to the page
+    /// cache.
     pub fn poll_local_end(&self, index: u64, cx: &mut Context<'_>) -> Poll<Result<(), StoreError>> {
         let inner = &self.inner;
         if self.local_end() >= index {
             return Poll::Ready(Ok(()));
         }
         inner.waiters.poll_until(cx, || {
-            // Also after the waker is registered: who was writing at the first look may have ended
-            // in between, and left our records to us.
+            // This also runs after the waker is registered; see `poll_committed`.
             group_commit::write_up_to(inner, index);
             if self.local_end() >= index {
                 return Some(Ok(()));
@@ -267,23 +265,23 @@ impl Segment {
         block_on(|cx| self.poll_local_end(index, cx))
     }
 
-    /// Does it take appends?
+    /// Returns true if the segment accepts appends.
     pub fn is_open(&self) -> bool {
         self.inner.lock_open().is_ok()
     }
 
-    /// The failure that ended the segment, if one did.
+    /// Returns the error that failed the segment, if any.
     pub fn failure(&self) -> Option<StoreError> {
         lock(&self.inner.state).failure.clone()
     }
 
-    /// Takes no more appends; what is in the active batch is still written.
+    /// Rejects further appends. Pending batches are still written.
     pub fn close(&self) {
         lock(&self.inner.state).closed = true;
     }
 
-    /// After [`Segment::close`], once nothing is in flight: ends the segment at `count`
-    /// (≤ watermark). Index and footer are written in the background, after a flush. Idempotent.
+    /// Seals a closed or failed segment at `count`, like [`Segment::end_at`]. Call it when no write is in flight. Fails
+    /// with [`StoreError::Closed`] if the segment is still open or `count` is past the local end.
     pub fn seal(&self, count: u64) -> Result<(), StoreError> {
         {
             let state = lock(&self.inner.state);
@@ -295,9 +293,8 @@ impl Segment {
         Ok(())
     }
 
-    /// The metadata show that the segment ends at `count`: nothing past it is taken any more, what
-    /// this copy holds past it is cut off, and whoever waits for a commit learns what became of it.
-    /// Index and footer are written in the background, as soon as the copy is whole. Idempotent.
+    /// Applies a seal at `count` from the metadata. Later records are rejected or truncated, and commit waiters get
+    /// their outcome. The index and footer are written in the background once the replica is complete. Idempotent.
     pub fn end_at(&self, count: u64) {
         let mut state = lock(&self.inner.state);
         state.closed = true;
@@ -306,27 +303,26 @@ impl Segment {
         }
         drop(state);
         #[cfg(feature = "sim")]
-        self.took(Step::End { count });
+        self.trace_step(Step::End { count });
         self.inner.waiters.wake_all();
-        self.inner.finish_if_whole();
+        self.inner.finish_if_complete();
     }
 
-    /// Do other nodes hold copies of it, so that being stored here is not being committed?
+    /// Returns true if the segment is replicated, so that a local write alone does not commit a record.
     pub fn has_other_replicas(&self) -> bool {
         self.inner.observer.is_some()
     }
 
-    /// The segment is about to be removed: takes nothing more, and waits until nothing is being
-    /// written any more. Whoever waits for a commit is told that it will not come. Blocks.
+    /// Prepares the segment for deletion: rejects appends, fails commit waiters and blocks until all writes are done.
     pub fn abandon(&self) {
         self.end_at(0);
-        self.inner.settle();
+        self.inner.drain();
     }
 
-    /// Completes once a sealed copy is whole, with its footer, and flushed: true. False: that has
-    /// failed (ask again to have it tried again), or the segment was abandoned.
+    /// Returns true once the sealed replica is complete, has its footer and is fsynced. Returns false if the segment
+    /// was abandoned or the attempt failed. Calling it again retries a failed attempt.
     pub async fn finished(&self) -> bool {
-        self.inner.finish_if_whole();
+        self.inner.finish_if_complete();
         self.inner
             .waiters
             .until(|| {
@@ -336,24 +332,23 @@ impl Segment {
             .await
     }
 
-    /// The count at which it was sealed.
+    /// Returns the final number of records if the segment is sealed.
     pub fn sealed_count(&self) -> Option<u64> {
         lock(&self.inner.state).sealed_count
     }
 
-    /// First index that is certain not to be acknowledged, as far as is known now.
+    /// Returns the end of the records that may be acknowledged: the sealed count if known, or else the high watermark.
     pub fn acknowledged_end(&self) -> u64 {
         self.sealed_count().unwrap_or_else(|| self.committed())
     }
 
-    /// Reads batches from `from_index` on, up to the readable end (or the sealed count): about
-    /// `max_bytes` and at most `max_records`, but at least one record if there is one. Empty at
-    /// the end. Blocking I/O, mostly from the page cache.
+    /// Reads from `from_index` up to the readable end, or the sealed count. Returns about `max_bytes` and
+    /// `max_records`, at least one record if any is available, and nothing at the end. Blocks on I/O.
     pub fn read(&self, from_index: u64, max_records: u64, max_bytes: usize) -> Result<Vec<ReadBatch>, StoreError> {
         read::read(&self.inner, from_index, max_records, max_bytes)
     }
 
-    /// Completes once a record at `index` may be read, or the segment failed or was sealed.
+    /// Waits until the record at `index` is readable, or the segment has failed or is sealed.
     pub async fn readable(&self, index: u64) {
         self.inner
             .waiters

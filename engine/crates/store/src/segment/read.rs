@@ -1,4 +1,4 @@
-//! Reading by offset: batches are handed on as they lie, after their CRC was checked.
+//! Reads records by index. Batches are returned verbatim after their checksums are verified.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
@@ -10,11 +10,10 @@ use super::Inner;
 use crate::format::{BatchHeader, DATA_START, RECORD_PREFIX_BYTES};
 use crate::{ReadBatch, StoreError, recovery};
 
-/// Bytes that all reads together may be at; a larger one waits until it is alone.
+/// Maximum total size of concurrent reads. A larger read waits until it is the only one.
 const READING_BYTES_MAX: usize = 64 << 20;
 
-/// Bounds the memory of reads that are under way: whole batches come from the disk, however little of them
-/// is wanted, and readers may be many.
+/// Bounds the memory of concurrent reads. Each read loads entire batches, even if it needs only a few records.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
     reading_bytes: Mutex<usize>,
@@ -22,7 +21,7 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    /// Waits until a read of so many bytes may start. It ends when the answer is dropped.
+    /// Blocks until a read of `bytes` may start. Dropping the returned guard releases the memory.
     fn start(&self, bytes: usize) -> Reading<'_> {
         let reading = lock(&self.reading_bytes);
         let waits = |reading: &mut usize| *reading > 0 && *reading + bytes > READING_BYTES_MAX;
@@ -31,7 +30,7 @@ impl Readers {
     }
 }
 
-/// A read that is under way.
+/// The memory reservation of one read.
 struct Reading<'a> {
     readers: &'a Readers,
     bytes: usize,
@@ -55,8 +54,8 @@ pub(crate) fn read(
     let (limit, start, end) = {
         let state = lock(&segment.state);
         let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
-        if let Some(range) = state.damaged.iter().find(|range| range.contains(&from)) {
-            return Err(corrupt(segment, from, range.end, "found at the start of the process"));
+        if let Some(range) = state.corrupt_ranges.iter().find(|range| range.contains(&from)) {
+            return Err(corrupt(segment, from, range.end, "detected when the segment was opened"));
         }
         let start = state.index.position_before(from).unwrap_or(DATA_START);
         let end = state.index.end_of_read(start, max_bytes as u64).unwrap_or(state.durable_position);
@@ -70,7 +69,7 @@ pub(crate) fn read(
     let file = shared.files.get(segment.spec.uid).map_err(|error| StoreError::io(what(), error))?;
     let length = end.saturating_sub(start) as usize;
     let _reading = shared.readers.start(length);
-    // Readers go on from here: the device works on the next piece while this one is checked and sent.
+    // Consumers read sequentially, so prefetch the next range while this one is verified and sent.
     shared.disk.read_ahead(&file, end, length as u64);
     let bytes = shared.disk.read_new(&file, start, length).map_err(|error| StoreError::io(what(), error))?;
     let mut cut = Cut { from, limit, records_left: max_records, bytes_left: max_bytes, out: Vec::new() };
@@ -79,7 +78,7 @@ pub(crate) fn read(
         let next = check_batch(segment, &rest, &cut);
         let (header, valid) = match next {
             Ok(header) => header,
-            // What came before the damage is good; the damage is reported when it is asked for.
+            // Return the valid records first. The next read starts at the corruption and reports it.
             Err(_) if !cut.out.is_empty() => break,
             Err(error) => return Err(error),
         };
@@ -91,7 +90,7 @@ pub(crate) fn read(
     Ok(compact(cut.out, length))
 }
 
-/// Copies what is wanted if it would keep more than as much again alive: `read_bytes` came from the disk.
+/// Copies the records to a new buffer if they would otherwise pin a read buffer more than twice their size.
 fn compact(mut batches: Vec<ReadBatch>, read_bytes: usize) -> Vec<ReadBatch> {
     let wanted: usize = batches.iter().map(|batch| batch.records.len()).sum();
     if wanted >= read_bytes / 2 {
@@ -105,16 +104,17 @@ fn compact(mut batches: Vec<ReadBatch>, read_bytes: usize) -> Vec<ReadBatch> {
     batches
 }
 
-/// Decodes the next batch and, if any of it is wanted, checks its CRC. The flag: it is wanted.
+/// Decodes the next batch header. Also returns whether the batch has requested records, and if so verifies its
+/// checksum.
 fn check_batch(segment: &Inner, bytes: &Bytes, cut: &Cut) -> Result<(BatchHeader, bool), StoreError> {
     let next = cut.next_index();
-    let damaged = |reason: &dyn std::fmt::Display| {
+    let corrupt_from_here = |reason: &dyn std::fmt::Display| {
         let end = lock(&segment.state).index.next_index(next).unwrap_or(cut.limit);
         corrupt(segment, next, end, &reason.to_string())
     };
-    let header = BatchHeader::decode(bytes).map_err(|error| damaged(&error))?;
+    let header = BatchHeader::decode(bytes).map_err(|error| corrupt_from_here(&error))?;
     if header.uid != segment.spec.uid || header.total_bytes() > bytes.len() as u64 || header.base_index > next {
-        return Err(damaged(&"the batch belongs elsewhere"));
+        return Err(corrupt_from_here(&"the batch header does not match its location"));
     }
     let end = header.base_index + u64::from(header.count);
     if end <= next {
@@ -128,7 +128,7 @@ fn corrupt(segment: &Inner, first_index: u64, end_index: u64, reason: &str) -> S
     StoreError::Corrupt { uid: segment.spec.uid, first_index, end_index, reason: reason.into() }
 }
 
-/// Cuts batches to what was asked for.
+/// Trims batches to the requested range and limits.
 struct Cut {
     from: u64,
     limit: u64,
@@ -146,7 +146,7 @@ impl Cut {
         self.records_left > 0 && self.next_index() < self.limit
     }
 
-    /// Takes what is wanted of a batch; false if it is the last one.
+    /// Adds the requested part of a batch. Returns false if the read ends with this batch.
     fn add(&mut self, header: &BatchHeader, records: &Bytes) -> bool {
         match header.form {
             RecordFormat::Plain => self.add_records(header, records),
@@ -154,7 +154,7 @@ impl Cut {
         }
     }
 
-    /// Record batches are taken whole, and at least one.
+    /// Adds Kafka record batches. They are never split, and the first one is returned even if it exceeds the limits.
     fn add_record_batches(&mut self, header: &BatchHeader, records: &Bytes) -> bool {
         let first = self.next_index();
         let (mut base_index, mut end_index, mut start, mut end) = (header.base_index, header.base_index, 0, 0);
@@ -202,9 +202,8 @@ impl Cut {
     }
 }
 
-/// Walks over up to `count` records from byte `at`, not further than `bytes` but at least over
-/// one. Returns where it stopped and how many records that was. The batch's CRC vouches for the
-/// lengths.
+/// Advances over up to `count` records from byte `at`, staying within `bytes` except for the first record. Returns the
+/// end position and the number of records. The lengths can be trusted because the checksum was verified.
 fn walk(records: &[u8], at: usize, count: u64, bytes: usize) -> (usize, u64) {
     let mut position = at;
     let mut walked = 0;
@@ -230,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_part_does_not_keep_the_whole_alive() {
+    fn a_small_result_does_not_pin_the_read_buffer() {
         let read = Bytes::from(vec![7; 1000]);
         let cut = |range: std::ops::Range<usize>| ReadBatch {
             form: RecordFormat::Plain,
@@ -244,13 +243,13 @@ mod tests {
         assert!(!small.iter().any(lies_in_read));
         assert_eq!((small[0].records.len(), small[1].records.len()), (10, 200));
         let large = compact(vec![cut(10..400), cut(500..900)], read.len());
-        assert!(large.iter().all(lies_in_read), "what is mostly wanted is not copied");
+        assert!(large.iter().all(lies_in_read), "a result that uses most of the buffer is not copied");
     }
 
     #[test]
     fn reads_wait_until_there_is_memory_for_them() {
         let readers = Arc::new(Readers::default());
-        // Alone, it may be larger than all together.
+        // A single read may exceed the limit.
         let large = readers.start(READING_BYTES_MAX + 1);
         let (tell, heard) = mpsc::channel();
         let waiting = Arc::clone(&readers);
@@ -258,7 +257,7 @@ mod tests {
             let _small = waiting.start(1);
             tell.send(()).unwrap();
         });
-        assert!(heard.recv_timeout(Duration::from_millis(50)).is_err(), "it does not start beside the large one");
+        assert!(heard.recv_timeout(Duration::from_millis(50)).is_err(), "the small read waits for the large one");
         drop(large);
         heard.recv().unwrap();
         thread.join().unwrap();

@@ -1,4 +1,51 @@
-//! What changes in a segment, and the copying of records into its last pending batch.
+//! The mutable state of a segment, and the code that copies appended records into its last pending batch.
+//!
+//! # Legal combinations of the flags
+//!
+//! The flags of [`State`] form the groups below. The rules hold whenever the lock is released.
+//!
+//! ## Admission: `closed`, `failure`, `fence_epoch`, `sealed_count`
+//!
+//! - Local appends need `!closed`, no `failure`, and `fence_epoch <= spec.epoch`.
+//! - Replicated batches ignore `closed`: a follower's handle is always closed. They need a sender's epoch of at least
+//!   `fence_epoch`, and must end at or before `sealed_count`.
+//! - `sealed_count.is_some()` implies `closed`. Neither is ever reset, and `fence_epoch` only increases.
+//! - `failure.is_some()` implies that `pending` is empty. A write may still be `in_flight`; its result is discarded.
+//!   Only a replicated batch clears a failure, and only a shortage with `!fsync_failed && !in_flight`.
+//! - `fsync_failed` is never reset. It may be set without `failure`, and prevents a clean marker and a finished footer.
+//!
+//! ## Writing: `queued`, `in_flight`
+//!
+//! | `queued` | `in_flight` | Meaning |
+//! |---|---|---|
+//! | no | no | Idle, or the thread that added to `pending` is about to write or queue it. |
+//! | yes | no | Waiting for a writer. The queue entry may be stale. |
+//! | no | yes | One thread has exclusive use of the file. It queues the segment if more is pending afterwards. |
+//! | yes | yes | Another thread took the file first, for example to create it early. A writer skips the entry. |
+//!
+//! ## Durability: `dirty`, `journaled`, `clean`, `registered`
+//!
+//! - `clean` is restored from the fence entry, or set while the segment is fully fsynced, has nothing pending, and is
+//!   not `dirty`, `in_flight`, failed or sealed. New batches stay pending until it is reset.
+//! - In a writable handle, a clean marker on disk implies `clean`. The flag is set first and reset last.
+//! - `journaled` is set only on a synced segment that has been written to, and excludes `clean`.
+//! - `registered` is independent of the other flags and is never reset.
+//!
+//! ## Footer: `finishing`, `finished`, `unfinished`
+//!
+//! | `finishing` | `finished` | `unfinished` | Meaning |
+//! |---|---|---|---|
+//! | no | no | no | Not sealed, or sealed but still missing records. |
+//! | yes | no | no | The background thread has been asked to write the footer. |
+//! | yes | yes | no | The footer is durable. This state is final. |
+//! | no | no | yes | Writing the footer failed and may be retried. |
+//! | yes | no | yes | This handle never writes a footer: the segment is empty, or it came from `Store::sealed`. |
+//!
+//! No other combination is legal, and every row but the first implies `sealed_count.is_some()`.
+//!
+//! ## Index: `loaded`
+//!
+//! `!loaded` occurs only in a handle from `Store::sealed` before its first read, and so implies the last footer row.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,106 +62,107 @@ use crate::write::buffer_pool::Pool;
 use crate::write::group_commit;
 use crate::{SegmentSpec, StoreError};
 
-/// In the page cache a batch ends at a multiple of this in the file, if a few zeros get it there: the kernel
-/// makes large folios only of writes that begin and end at such places (docs/decisions/004).
-const FILL_UP_TO_BYTES: u64 = 256 * 1024;
-/// The same while so many topics share the pool that few batches get as far as that.
-const SCATTERED_FILL_UP_TO_BYTES: u64 = 32 * 1024;
+/// A page-cache batch is padded to end at a multiple of this file position, if little padding is needed. The kernel
+/// uses large folios only for aligned writes (`docs/decisions/004`).
+const ALIGNMENT_BYTES: u64 = 256 * 1024;
+/// The alignment used while so many partitions share the pool that few batches grow large.
+const SMALL_ALIGNMENT_BYTES: u64 = 32 * 1024;
 
-/// Everything that changes, under the segment's short lock: held for copies and bookkeeping,
-/// never for I/O.
+/// The mutable state of a segment. Its lock is held for memory copies and bookkeeping, never for I/O. The module
+/// documentation lists the legal combinations of the flags.
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own; together they are no state machine")]
+#[expect(clippy::struct_excessive_bools, reason = "the module documentation lists the legal combinations")]
 pub(crate) struct State {
-    /// Batches that are not being written yet; only the last one takes records.
+    /// Batches waiting to be written. Only the last one accepts records.
     pub(crate) pending: VecDeque<Batch>,
     pub(crate) pending_bytes: u64,
     pub(crate) next_index: u64,
-    /// In the queue for a writer.
+    /// The segment has been handed to the write queue.
     pub(crate) queued: bool,
-    /// One batch is being written; never two of a segment at once.
+    /// A thread is writing a batch, creating the file or removing the clean marker. At most one does so at a time.
     pub(crate) in_flight: bool,
     /// File position after the last durable batch.
     pub(crate) durable_position: u64,
     pub(crate) index: SparseIndex,
-    /// Is `index` (and `durable_position`) filled in? False for sealed segments until a read.
+    /// `index` and `durable_position` are filled in. A sealed segment loads them on its first read.
     pub(crate) loaded: bool,
     pub(crate) closed: bool,
     pub(crate) failure: Option<StoreError>,
-    /// A flush has failed: what of the file is on the device is not known.
-    pub(crate) flush_failed: bool,
+    /// An fsync has failed, so it is unknown which parts of the file are on the device.
+    pub(crate) fsync_failed: bool,
     pub(crate) sealed_count: Option<u64>,
-    /// The file exists with its header; space is reserved up to here.
+    /// End of the space reserved in the file, or 0 if the file does not exist yet.
     pub(crate) reserved_end: u64,
-    /// When that was done.
+    /// When space was last reserved.
     pub(crate) reserved_at: Option<Instant>,
-    /// Writeback was started up to here.
+    /// File position up to which writeback has been started.
     pub(crate) writeback_position: u64,
-    /// The current half of the journal holds batches of it.
+    /// The current half of the journal holds batches of this segment.
     pub(crate) journaled: bool,
-    /// Index ranges that recovery found damaged.
-    pub(crate) damaged: Vec<std::ops::Range<u64>>,
-    /// On the background thread's list of segments to flush.
+    /// Ranges of record indices that recovery found corrupt.
+    pub(crate) corrupt_ranges: Vec<std::ops::Range<u64>>,
+    /// The segment is on the background thread's list for the next fsync.
     pub(crate) dirty: bool,
-    /// The file is on the device up to here.
-    pub(crate) flushed_position: u64,
-    /// It is on record that everything is flushed and nothing is being appended: see [`crate::replica::clean_marker`].
-    pub(crate) settled: bool,
-    /// Appends of an older epoch than this are refused.
-    pub(crate) promised: u64,
-    /// Index and footer are being written, or are there.
+    /// File position up to which the data has been fsynced.
+    pub(crate) fsynced_position: u64,
+    /// The segment may have a clean marker, which must be removed before the next write. See
+    /// [`crate::replica::clean_marker`].
+    pub(crate) clean: bool,
+    /// Appends from an older epoch are rejected.
+    pub(crate) fence_epoch: u64,
+    /// Writing the index and footer has been requested, is done, or must not be attempted.
     pub(crate) finishing: bool,
-    /// They are there, flushed.
+    /// The index and footer are written and fsynced.
     pub(crate) finished: bool,
-    /// They could not be written, or are not wanted any more.
+    /// Writing the index and footer failed or is not needed.
     pub(crate) unfinished: bool,
-    /// It is on record that this node has a copy.
-    pub(crate) known: bool,
-    /// Whoever waits for the commit of a record below this is told that its outcome is not known.
+    /// The replica has a durable fence entry.
+    pub(crate) registered: bool,
+    /// Waits for the commit of a record below this index fail with [`StoreError::Undecided`].
     pub(crate) undecided_below: u64,
 }
 
 impl State {
-    /// Is the first batch so large that whoever appends should write it, and nobody writing?
+    /// Returns true if the appending thread should write the first batch: it is large and no write is in flight.
     pub(crate) fn is_grown(&self, durability: Durability) -> bool {
-        let large = |batch: &Batch| batch.is_filled_up() || batch.total_bytes() >= group_commit::WRITE_HERE_BYTES_MIN;
+        let large = |batch: &Batch| batch.is_padded() || batch.total_bytes() >= group_commit::WRITE_HERE_BYTES_MIN;
         durability == Durability::PageCache && !self.in_flight && self.pending.front().is_some_and(large)
     }
 
-    /// Is there something to write, and nobody on the way to do it?
+    /// Returns true if batches are pending but the segment is neither queued nor being written.
     pub(crate) fn wants_writer(&self) -> bool {
         !self.pending.is_empty() && !self.queued && !self.in_flight
     }
 
-    /// Closes the segment if it has reached a limit; says whether it has.
+    /// Closes the segment if it has reached a size limit. Returns true if it has.
     pub(crate) fn close_if_full(&mut self, spec: &SegmentSpec) -> bool {
         self.closed = self.next_index >= spec.segment_entries || self.file_end() >= spec.segment_bytes;
         self.closed
     }
 
-    /// Where the file will end once everything is written.
+    /// Returns the size that the file will have once all pending batches are written.
     fn file_end(&self) -> u64 {
         self.durable_position.max(DATA_START) + self.pending_bytes
     }
 
-    /// Ends the last batch at a place where a large write ends well, if `bytes` more would cross it. (A pool
-    /// that has no memory for the zeros has none for those bytes either, so that nothing is lost then.)
-    fn fill_up_before(&mut self, bytes: usize, pool: &Pool) {
-        let unit = if pool.is_scattered() { SCATTERED_FILL_UP_TO_BYTES } else { FILL_UP_TO_BYTES };
+    /// Pads the last batch to the next alignment boundary if `bytes` more would cross it. If the pool has no memory for
+    /// the padding, it has none for the append either, so no chance to align is missed.
+    fn pad_before(&mut self, bytes: usize, pool: &Pool) {
+        let unit = if pool.has_many_batches() { SMALL_ALIGNMENT_BYTES } else { ALIGNMENT_BYTES };
         let gap = self.file_end().next_multiple_of(unit) - self.file_end();
         if gap >= bytes as u64 || gap > FILLER_BYTES_MAX as u64 {
             return;
         }
-        let open = self.pending.back_mut().filter(|batch| !batch.is_raw() && !batch.is_filled_up());
+        let open = self.pending.back_mut().filter(|batch| !batch.is_raw() && !batch.is_padded());
         if let Some(batch) = open
             && batch.reserve(gap as usize)
         {
-            batch.fill_up(gap as usize);
+            batch.pad(gap as usize);
             self.pending_bytes += gap;
         }
     }
 
-    /// Copies what comes into the last pending batch or a new one.
+    /// Copies `incoming` into the last pending batch, or into a new batch if it does not fit.
     pub(crate) fn copy_in(
         &mut self,
         incoming: Incoming<'_>,
@@ -127,10 +175,10 @@ impl State {
         let bytes = incoming.bytes();
         pool.check_size(bytes)?;
         if durability == Durability::PageCache {
-            self.fill_up_before(bytes, pool);
+            self.pad_before(bytes, pool);
         }
         let (form, count) = (incoming.form(), incoming.count());
-        let fits = self.pending.back().is_some_and(|batch| batch.takes(form, bytes, count, durability));
+        let fits = self.pending.back().is_some_and(|batch| batch.accepts(form, bytes, count, durability));
         let mut fresh = (!fits).then(|| Batch::new(self.next_index, form, pool));
         let batch = match &mut fresh {
             Some(batch) => batch,
@@ -155,14 +203,14 @@ impl State {
     }
 }
 
-/// Records that are to be copied into a batch.
+/// The records of one append.
 #[derive(Clone, Copy)]
 pub(crate) enum Incoming<'a> {
-    /// One by one.
+    /// Separate payloads.
     Records(&'a [&'a [u8]]),
-    /// So many, in the form that they have in a batch.
+    /// `count` payloads that already have their length prefixes.
     List { bytes: &'a [u8], count: u64 },
-    /// As a Kafka client has sent them, for a segment whose first record has this offset.
+    /// A Kafka record batch. `base_offset` is the offset of the segment's first record.
     RecordBatch { batch: RecordBatch<'a>, base_offset: Offset },
 }
 
@@ -175,7 +223,7 @@ impl Incoming<'_> {
         }
     }
 
-    /// How they are written.
+    /// Returns the format in which the records are stored.
     pub(crate) fn form(&self) -> RecordFormat {
         match self {
             Incoming::Records(_) | Incoming::List { .. } => RecordFormat::Plain,
@@ -183,7 +231,7 @@ impl Incoming<'_> {
         }
     }
 
-    /// Bytes that they take in a batch.
+    /// Returns their encoded size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Incoming::Records(records) => Batch::size_of(records),
@@ -205,7 +253,7 @@ mod tests {
         Arc::new(Pool::new(8 << 20))
     }
 
-    /// Appends until a second batch is begun, and gives back the first, closed as for a write.
+    /// Appends until a second batch starts, then closes and returns the first.
     fn first_batch(record: &[u8], durability: Durability, pool: &Arc<Pool>) -> (BatchHeader, Vec<u8>) {
         let mut state = State::default();
         while state.pending.len() < 2 {
@@ -217,7 +265,7 @@ mod tests {
         closed(state.pending.pop_front().unwrap(), record)
     }
 
-    /// Closes it as for a write, and checks that its header finds the records, all as long as `record`.
+    /// Closes the batch and checks that its header describes records of the same length as `record`.
     fn closed(mut batch: Batch, record: &[u8]) -> (BatchHeader, Vec<u8>) {
         let uid = SegmentUid { partition_id: 1, number: 1 };
         batch.close(BatchHeader {
@@ -235,41 +283,41 @@ mod tests {
         let header = BatchHeader::decode(&bytes).unwrap();
         header.verify(&bytes).unwrap();
         let records = header.count as usize * (RECORD_PREFIX_BYTES + record.len());
-        assert_eq!(header.records().len(), records, "the filler is none of the records");
+        assert_eq!(header.records().len(), records, "the padding is not part of the records");
         assert_eq!(bytes.len() - header.records().end, header.filler as usize);
         (header, bytes)
     }
 
     #[test]
-    fn a_batch_ends_at_a_multiple_in_the_file_and_its_filler_is_less_than_a_record() {
+    fn a_batch_is_aligned_with_less_than_one_record_of_padding() {
         let (header, bytes) = first_batch(&RECORD, Durability::PageCache, &pool());
-        assert_eq!(DATA_START + header.total_bytes(), FILL_UP_TO_BYTES);
+        assert_eq!(DATA_START + header.total_bytes(), ALIGNMENT_BYTES);
         assert!(header.filler > 0 && (header.filler as usize) < RECORD_PREFIX_BYTES + RECORD.len());
         assert!(bytes[header.records().end..].iter().all(|byte| *byte == 0));
     }
 
     #[test]
-    fn while_many_topics_share_the_pool_batches_end_at_smaller_multiples() {
+    fn alignment_is_smaller_while_many_partitions_share_the_pool() {
         let pool = pool();
         let others: Vec<Batch> = (0..200).map(|_| Batch::new(0, RecordFormat::Plain, &pool)).collect();
         let (header, _) = first_batch(&RECORD, Durability::PageCache, &pool);
-        assert_eq!(DATA_START + header.total_bytes(), SCATTERED_FILL_UP_TO_BYTES);
+        assert_eq!(DATA_START + header.total_bytes(), SMALL_ALIGNMENT_BYTES);
         drop(others);
         let (header, _) = first_batch(&RECORD, Durability::PageCache, &pool);
-        assert_eq!(DATA_START + header.total_bytes(), FILL_UP_TO_BYTES);
+        assert_eq!(DATA_START + header.total_bytes(), ALIGNMENT_BYTES);
     }
 
     #[test]
-    fn a_filled_up_batch_stays_as_it_is_while_the_pool_has_no_memory_for_the_next() {
-        // As large as a batch up to the smaller multiple, and not a chunk larger.
-        let pool = Arc::new(Pool::new(SCATTERED_FILL_UP_TO_BYTES as usize));
+    fn a_padded_batch_is_unchanged_when_the_pool_is_exhausted() {
+        // The pool holds exactly one batch of the smaller alignment.
+        let pool = Arc::new(Pool::new(SMALL_ALIGNMENT_BYTES as usize));
         let _others: Vec<Batch> = (0..200).map(|_| Batch::new(0, RecordFormat::Plain, &pool)).collect();
         let mut state = State::default();
         let append = |state: &mut State| state.copy_in(Incoming::Records(&[&RECORD]), Durability::PageCache, &pool);
         while append(&mut state).is_ok() {}
         let before = (state.next_index, state.file_end());
-        assert!(state.is_grown(Durability::PageCache), "whoever waits for memory writes it");
-        assert_eq!(state.file_end(), SCATTERED_FILL_UP_TO_BYTES);
+        assert!(state.is_grown(Durability::PageCache), "the thread that waits for memory writes the batch");
+        assert_eq!(state.file_end(), SMALL_ALIGNMENT_BYTES);
         assert!(matches!(append(&mut state), Err(StoreError::PoolEmpty)));
         assert_eq!((state.next_index, state.file_end(), state.pending.len()), (before.0, before.1, 1));
         closed(state.pending.pop_front().unwrap(), &RECORD);
@@ -277,11 +325,11 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_filled_up_at_the_cost_of_a_page_or_where_it_gains_nothing() {
+    fn large_gaps_and_synced_batches_are_not_padded() {
         for (record_bytes, durability) in [(50_000, Durability::PageCache), (1_000, Durability::Synced)] {
             let (header, _) = first_batch(&vec![7; record_bytes], durability, &pool());
             assert_eq!(header.filler, 0, "records of {record_bytes} bytes, {durability:?}");
-            assert_ne!((DATA_START + header.total_bytes()) % SCATTERED_FILL_UP_TO_BYTES, 0);
+            assert_ne!((DATA_START + header.total_bytes()) % SMALL_ALIGNMENT_BYTES, 0);
         }
     }
 }

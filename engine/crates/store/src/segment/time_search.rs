@@ -1,5 +1,5 @@
-//! When the batches of a segment were written, by the clock of the node that led it: a search for what is young need not
-//! read what is old.
+//! Finds positions in a segment by write time, so that a search for recent records can skip old ones. Write times come
+//! from the clock of the segment's leader.
 
 use std::io;
 
@@ -8,49 +8,48 @@ use walrus_common::platform::lock::lock;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader};
 use crate::{Segment, StoreError, recovery};
 
-/// A batch that the index notes: its first record, and where it lies.
-type Noted = (u64, u64);
+/// An entry of the sparse index: a batch's first record index and its file position.
+type IndexEntry = (u64, u64);
 
 impl Segment {
-    /// Index of a record before which everything was written earlier than `time_ms`, in milliseconds since 1970. (Behind a
-    /// clock that was set back in the meantime, it may pass over batches that bear a later time.) Blocking I/O: it looks at
-    /// a few batches.
+    /// Returns a record index before which every batch was written earlier than `time_ms` (Unix time). If the leader's
+    /// clock jumped back, batches with a later time may be skipped. Blocks to read a few batch headers.
     pub fn first_since(&self, time_ms: u64) -> Result<u64, StoreError> {
-        let noted = self.noted()?;
-        let first = self.partition_by_time(&noted, time_ms).map_err(|error| self.failed(error))?;
-        Ok(noted.get(first).map_or(0, |(index, _)| *index))
+        let index_entries = self.index_entries()?;
+        let first = self.partition_by_time(&index_entries, time_ms).map_err(|error| self.failed(error))?;
+        Ok(index_entries.get(first).map_or(0, |(index, _)| *index))
     }
 
-    /// Index of a record behind which there is everything that was written in the last `ms` milliseconds before the last
-    /// batch, and the last `bytes` of the file: a clock that was set forward makes young batches look old. Blocking I/O, as
-    /// [`Segment::first_since`].
+    /// Returns a record index from which the segment includes both its last `ms` milliseconds of writes and its last
+    /// `bytes` bytes. The byte bound covers a clock that jumped forward, which makes recent batches look old. Blocks
+    /// like [`Segment::first_since`].
     pub fn first_recent(&self, ms: u64, bytes: u64) -> Result<u64, StoreError> {
-        let noted = self.noted()?;
-        let Some((_, end)) = noted.last().copied() else { return Ok(0) };
+        let index_entries = self.index_entries()?;
+        let Some((_, end)) = index_entries.last().copied() else { return Ok(0) };
         let first = || {
             let last_ms = self.written_ms(end)?.unwrap_or_default();
-            self.partition_by_time(&noted, last_ms.saturating_sub(ms))
+            self.partition_by_time(&index_entries, last_ms.saturating_sub(ms))
         };
         let by_time = first().map_err(|error| self.failed(error))?;
-        let by_bytes = noted.partition_point(|(_, position)| position + bytes < end);
-        Ok(noted.get(by_time.min(by_bytes.saturating_sub(1))).map_or(0, |(index, _)| *index))
+        let by_bytes = index_entries.partition_point(|(_, position)| position + bytes < end);
+        Ok(index_entries.get(by_time.min(by_bytes.saturating_sub(1))).map_or(0, |(index, _)| *index))
     }
 
-    fn noted(&self) -> Result<Vec<Noted>, StoreError> {
+    fn index_entries(&self) -> Result<Vec<IndexEntry>, StoreError> {
         recovery::load_if_sealed(self.inner())?;
         Ok(lock(&self.inner().state).index.entries().to_vec())
     }
 
-    /// The last noted batch before which everything is older.
-    fn partition_by_time(&self, noted: &[Noted], time_ms: u64) -> io::Result<usize> {
-        let (mut from, mut to) = (0, noted.len());
+    /// Returns the position in `index_entries` of the last entry before which all batches are older than `time_ms`.
+    fn partition_by_time(&self, index_entries: &[IndexEntry], time_ms: u64) -> io::Result<usize> {
+        let (mut from, mut to) = (0, index_entries.len());
         while from < to {
             let middle = usize::midpoint(from, to);
-            // One that is damaged tells no time, and may be young.
-            let is_older = self.written_ms(noted[middle].1)?.is_some_and(|written_ms| written_ms < time_ms);
+            // A corrupt header has no time, so treat the batch as recent.
+            let is_older = self.written_ms(index_entries[middle].1)?.is_some_and(|written_ms| written_ms < time_ms);
             (from, to) = if is_older { (middle + 1, to) } else { (from, middle) };
         }
-        // Between two noted batches there may be others.
+        // Step back one entry, because the index is sparse and skips batches.
         Ok(from.saturating_sub(1))
     }
 
@@ -62,7 +61,7 @@ impl Segment {
     }
 
     fn failed(&self, error: io::Error) -> StoreError {
-        StoreError::io(format!("looking at the times of segment {}", self.spec().uid), error)
+        StoreError::io(format!("searching segment {} by time", self.spec().uid), error)
     }
 }
 
@@ -74,10 +73,10 @@ mod tests {
 
     use crate::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
-    /// More than lies between two noted batches.
+    /// Larger than the index stride, so that every batch is indexed.
     static LARGE: [u8; 100_000] = [7; 100_000];
 
-    /// Waits until the clock shows another time, writes three records, and returns that time.
+    /// Waits for the clock to tick, writes three records, and returns the time at which it started writing.
     fn write(segment: &Segment) -> u64 {
         let before = now_ms();
         while now_ms() == before {
@@ -92,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_begins_shortly_before_the_time_that_is_asked_for() {
+    fn a_search_starts_shortly_before_the_requested_time() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let uid = SegmentUid { partition_id: 1, number: 1 };
@@ -108,9 +107,9 @@ mod tests {
         let times = [write(&segment), write(&segment), write(&segment)];
         let since = |time_ms| segment.first_since(time_ms).unwrap();
         assert_eq!([since(0), since(times[0]), since(times[1]), since(times[2])], [0, 0, 2, 5]);
-        assert_eq!(since(u64::MAX), 8, "what comes next may be as young");
-        assert!((5..8).contains(&segment.first_recent(0, 0).unwrap()), "what was written last");
+        assert_eq!(since(u64::MAX), 8, "the batches after the last entry may be recent");
+        assert!((5..8).contains(&segment.first_recent(0, 0).unwrap()), "the most recent write");
         assert_eq!(segment.first_recent(u64::MAX, 0).unwrap(), 0);
-        assert_eq!(segment.first_recent(0, 350_000).unwrap(), 4, "so many bytes count, whatever the time");
+        assert_eq!(segment.first_recent(0, 350_000).unwrap(), 4, "the byte bound applies regardless of time");
     }
 }

@@ -1,8 +1,8 @@
-//! What the store promises on a disk that fails.
+//! Tests of the store's guarantees on a failing disk.
 
 use std::io;
 
-use super::replicas::Nobody;
+use super::replicas::NoopObserver;
 use super::*;
 use crate::BatchError;
 use crate::recovery::salvage;
@@ -15,7 +15,7 @@ fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
     (store, disk)
 }
 
-/// Ends the threads, so that the test does their work, in its own order.
+/// Stops the store's threads, so that the test can perform their steps in a chosen order.
 fn without_threads(store: &Store) -> &Shared {
     let threads = lock(&store.running.threads).take().unwrap();
     assert!(threads.stop(&store.running.shared));
@@ -48,7 +48,7 @@ fn after_a_failed_write_nothing_is_acknowledged() {
 }
 
 #[test]
-fn a_failed_flush_ends_a_synced_segment() {
+fn a_failed_fsync_ends_a_synced_segment() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
     let (small, large) = (store.create(spec(1, Durability::Synced)), store.create(spec(2, Durability::Synced)));
@@ -60,38 +60,38 @@ fn a_failed_flush_ends_a_synced_segment() {
     assert!(small.wait_local_end_blocking(6).is_err());
     assert!(large.wait_local_end_blocking(1000).is_err());
     disk.set(Fault::None);
-    assert!(small.try_append(&[b"no"], SplitPolicy::UpToLimit).is_err(), "a failed flush is never tried again");
+    assert!(small.try_append(&[b"no"], SplitPolicy::UpToLimit).is_err(), "a failed fsync is never retried");
     expect(&small, 0..5);
 }
 
-/// Else a recovery that needs this copy would wait for ever.
+/// Otherwise a recovery that needs this replica would wait forever.
 #[test]
-fn a_copy_that_a_full_disk_has_stopped_goes_on_once_there_is_space() {
+fn a_replica_stopped_by_a_full_disk_resumes_once_there_is_space() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((here, _), (there, disk)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        let leader = here.create_observed(spec(topic, durability), Arc::new(Nobody));
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let leader = here.create_observed(spec(partition, durability), Arc::new(NoopObserver));
         append_durably(&leader, 0..5);
-        let copy = there.open_replica(spec(topic, durability), Arc::new(Nobody)).unwrap().0;
+        let replica = there.open_replica(spec(partition, durability), Arc::new(NoopObserver)).unwrap().0;
         let sent = leader.read_batches(0, 1 << 20).unwrap().bytes;
         let take = || {
-            copy.append_batches(3, &sent)?;
-            copy.start_writing();
-            Ok::<_, BatchError>(copy.wait_local_end_blocking(5)?)
+            replica.append_batches(3, &sent)?;
+            replica.start_writing();
+            Ok::<_, BatchError>(replica.wait_local_end_blocking(5)?)
         };
         disk.set(Fault::Full);
         assert!(matches!(take(), Err(BatchError::Store(StoreError::DiskFull))));
         disk.set(Fault::None);
-        assert!(take().is_err(), "nobody has tried yet whether there is space");
+        assert!(take().is_err(), "writes stay blocked until a trial succeeds");
         while !there.try_again() {}
         take().unwrap();
-        copy.end_at(5);
-        expect(&copy, 0..5);
+        replica.end_at(5);
+        expect(&replica, 0..5);
     }
 }
 
 #[test]
-fn a_full_disk_is_said_so_and_reads_go_on() {
+fn a_full_disk_is_reported_and_reads_continue() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
     let segment = store.create(spec(1, Durability::PageCache));
@@ -106,7 +106,7 @@ fn a_full_disk_is_said_so_and_reads_go_on() {
 }
 
 #[test]
-fn a_write_that_ends_after_a_failed_flush_is_not_acknowledged() {
+fn a_write_that_completes_after_a_failed_fsync_is_not_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = store_on(dir.path());
     without_threads(&store);
@@ -114,8 +114,8 @@ fn a_write_that_ends_after_a_failed_flush_is_not_acknowledged() {
     append_durably(&segment, 0..5);
     append(&segment, 5..10);
     let write = group_commit::prepare(inner(&segment)).unwrap();
-    segment.inner().fail(&io::Error::from_raw_os_error(libc::EIO), "flushing");
-    // Whoever seals it now seals it at 5.
+    segment.inner().fail(&io::Error::from_raw_os_error(libc::EIO), "fsync");
+    // A seal at this point would be at 5.
     assert_eq!(segment.next_index(), 5);
     let result = write.run();
     group_commit::complete(write, result);
@@ -125,7 +125,7 @@ fn a_write_that_ends_after_a_failed_flush_is_not_acknowledged() {
 }
 
 #[test]
-fn what_the_journal_alone_may_hold_is_not_overwritten() {
+fn the_journal_is_not_overwritten_after_a_failed_segment_fsync() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
     let segment = store.create(spec(1, Durability::Synced));
@@ -140,13 +140,13 @@ fn what_the_journal_alone_may_hold_is_not_overwritten() {
     (0..5).for_each(|index| append_durably(&other, index..index + 1));
     let path = store.running.shared.files.path(segment.spec().uid);
     crash(store);
-    // The device never got the segment's own pages.
+    // Simulate that the segment's own pages never reached the device.
     std::fs::File::options().write(true).open(path).unwrap().set_len(DATA_START + 100).unwrap();
     pretend_reboot(dir.path());
     let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-    for topic in [1, 2] {
-        let (segment, recovered) = store.recover(spec(topic, Durability::Synced)).unwrap();
-        assert_eq!(recovered.count, 5, "topic {topic}");
+    for partition in [1, 2] {
+        let (segment, recovered) = store.recover(spec(partition, Durability::Synced)).unwrap();
+        assert_eq!(recovered.count, 5, "partition {partition}");
         expect(&segment, 0..5);
     }
 }
@@ -160,7 +160,7 @@ fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
     let path = store.running.shared.files.path(segment.spec().uid);
     crash(store);
     pretend_reboot(dir.path());
-    // The device never got the segment's own pages, and at the first start the file cannot be opened.
+    // The segment's own pages never reached the device, and the first startup fails to open the file.
     std::fs::File::options().write(true).open(&path).unwrap().set_len(DATA_START + 100).unwrap();
     let aside = path.with_extension("aside");
     std::fs::rename(&path, &aside).unwrap();
@@ -174,9 +174,10 @@ fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
     expect(&segment, 0..5);
 }
 
-/// A large synced write goes to the file itself, and its flush is told of pages that small ones have left there.
+/// A large synced write bypasses the journal, so its fsync also reports errors for the pages of earlier journaled
+/// writes.
 #[test]
-fn a_device_without_space_that_tells_it_late_puts_what_the_journal_holds_in_doubt() {
+fn running_out_of_space_during_an_fsync_preserves_the_journal() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
     let segment = store.create(spec(1, Durability::Synced));
@@ -191,65 +192,65 @@ fn a_device_without_space_that_tells_it_late_puts_what_the_journal_holds_in_doub
     assert!(journal.is_held());
 }
 
-/// The kernel takes the pages for clean, so that only another write gets them to the device.
+/// After a failed fsync the kernel marks the pages clean, so only a rewrite gets them to the device.
 #[test]
-fn a_copy_whose_flush_failed_is_written_once_more_when_it_is_opened_again() {
+fn a_replica_whose_fsync_failed_is_rewritten_when_it_is_reopened() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((here, _), (there, disk)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
-    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(NoopObserver));
     append_durably(&leader, 0..5);
-    let open = || there.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody)).unwrap().0;
-    let copy = open();
-    copy.append_batches(3, &leader.read_batches(0, 1 << 20).unwrap().bytes).unwrap();
-    copy.start_writing();
-    copy.wait_local_end_blocking(5).unwrap();
+    let open = || there.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver)).unwrap().0;
+    let replica = open();
+    replica.append_batches(3, &leader.read_batches(0, 1 << 20).unwrap().bytes).unwrap();
+    replica.start_writing();
+    replica.wait_local_end_blocking(5).unwrap();
     disk.set(Fault::Hang);
-    copy.end_at(5);
-    assert!(copy.is_being_finished(), "what can be read is not flushed yet");
+    replica.end_at(5);
+    assert!(replica.is_being_finished(), "the records are readable but not yet fsynced");
     disk.set(Fault::Flush { errno: libc::EIO });
-    assert!(!is_finished(&copy) && !copy.is_being_finished());
-    assert!(!copy.is_whole().unwrap(), "what can be read may be in the cache alone");
+    assert!(!is_finished(&replica) && !replica.is_being_finished());
+    assert!(!replica.is_complete().unwrap(), "the records may be only in the page cache");
     let known_sealed = there.sealed(spec(1, Durability::PageCache), 5);
-    assert!(!known_sealed.is_whole().unwrap(), "whoever looks at it anew must not be fooled either");
+    assert!(!known_sealed.is_complete().unwrap(), "a new handle must also see the failure");
     disk.set(Fault::None);
     let written = disk.written();
     let again = open();
-    assert!(disk.written() - written >= copy.size_bytes());
+    assert!(disk.written() - written >= replica.size_bytes());
     again.end_at(5);
-    assert!(is_finished(&again) && again.is_whole().unwrap());
+    assert!(is_finished(&again) && again.is_complete().unwrap());
 }
 
-/// With a footer it would pass for whole, and nobody would look at it again.
+/// With a footer the replica would look complete and would never be scanned again.
 #[test]
-fn a_copy_with_damage_gets_its_footer_once_it_is_mended() {
+fn a_corrupt_replica_gets_its_footer_once_it_is_repaired() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ((here, _), (there, _)) = (store_on(dirs[0].path()), store_on(dirs[1].path()));
-    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(Nobody));
+    let leader = here.create_observed(spec(1, Durability::PageCache), Arc::new(NoopObserver));
     (0..3).for_each(|batch| append_durably(&leader, 10 * batch..10 * batch + 10));
-    let open = |store: &Store| store.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody)).unwrap();
-    let copy = open(&there).0;
-    while copy.next_index() < 30 {
-        copy.append_batches(3, &leader.read_batches(copy.next_index(), 1).unwrap().bytes).unwrap();
-        copy.start_writing();
+    let open = |store: &Store| store.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver)).unwrap();
+    let replica = open(&there).0;
+    while replica.next_index() < 30 {
+        replica.append_batches(3, &leader.read_batches(replica.next_index(), 1).unwrap().bytes).unwrap();
+        replica.start_writing();
     }
-    copy.wait_local_end_blocking(30).unwrap();
-    drop(copy);
+    replica.wait_local_end_blocking(30).unwrap();
+    drop(replica);
     let file = segment_file(&there, leader.spec().uid);
     there.shutdown();
     drop(there);
     let batch_bytes = (leader.size_bytes() - DATA_START) / 3;
     file.write_all_at(&[0xff; 80], DATA_START + batch_bytes).unwrap();
     let (there, _) = store_on(dirs[1].path());
-    let (copy, found) = open(&there);
-    assert_eq!((found.count, found.damaged.as_slice()), (30, std::slice::from_ref(&(10..20))));
-    copy.end_at(30);
-    assert!(!is_finished(&copy) && !copy.is_whole().unwrap());
-    copy.mend(&leader.read_batches(10, 1).unwrap().bytes).unwrap();
-    assert!(is_finished(&copy) && copy.is_whole().unwrap());
+    let (replica, found) = open(&there);
+    assert_eq!((found.count, found.corrupt_ranges.as_slice()), (30, std::slice::from_ref(&(10..20))));
+    replica.end_at(30);
+    assert!(!is_finished(&replica) && !replica.is_complete().unwrap());
+    replica.repair(&leader.read_batches(10, 1).unwrap().bytes).unwrap();
+    assert!(is_finished(&replica) && replica.is_complete().unwrap());
 }
 
 #[test]
-fn a_file_whose_flush_failed_gets_no_footer_and_no_clean_end() {
+fn a_failed_fsync_prevents_the_footer_and_a_clean_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
     let segment = store.create(spec(1, Durability::PageCache));
@@ -258,7 +259,7 @@ fn a_file_whose_flush_failed_gets_no_footer_and_no_clean_end() {
     disk.set(Fault::Flush { errno: libc::EIO });
     segment.seal(5).unwrap();
     assert!(!is_finished(&segment));
-    // The kernel tells of a failure once; that a second flush succeeds means nothing.
+    // The kernel reports a failure only once, so a successful second fsync proves nothing.
     disk.set(Fault::None);
     footer::write_all(&store.running.shared, &[inner(&segment)]);
     assert!(!is_finished(&segment));
@@ -279,10 +280,10 @@ fn an_abandoned_segment_is_never_finished() {
     assert!(!is_finished(&segment));
 }
 
-/// A copy of three large records in a store that has ended in order.
+/// Writes three large records, shuts down cleanly and returns the segment's file.
 fn three_large_records(dir: &Path, durability: Durability) -> std::fs::File {
     let (store, _) = store_on(dir);
-    let segment = store.create_observed(spec(1, durability), Arc::new(Nobody));
+    let segment = store.create_observed(spec(1, durability), Arc::new(NoopObserver));
     for index in 0..3 {
         segment.append_blocking(&[&[b'x'; 10_000]], SplitPolicy::AllOrNone).unwrap();
         segment.wait_local_end_blocking(index + 1).unwrap();
@@ -293,54 +294,54 @@ fn three_large_records(dir: &Path, durability: Durability) -> std::fs::File {
 }
 
 #[test]
-fn what_a_device_cannot_read_costs_no_more_than_the_records_there() {
+fn a_bad_sector_loses_only_the_records_on_it() {
     let dir = tempfile::tempdir().unwrap();
     three_large_records(dir.path(), Durability::PageCache);
     let (store, disk) = store_on(dir.path());
-    let open = || store.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody));
+    let open = || store.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver));
     disk.set(Fault::BadSector { position: DATA_START + 15_000 });
-    assert!(open().is_err(), "it may pass");
+    assert!(open().is_err(), "the error may be transient");
     store.salvage(spec(1, Durability::PageCache).uid).unwrap();
-    let (copy, found) = open().unwrap();
-    assert_eq!((found.count, found.damaged.as_slice()), (3, std::slice::from_ref(&(1..2))));
-    assert!(store.is_suspect(&copy));
+    let (replica, found) = open().unwrap();
+    assert_eq!((found.count, found.corrupt_ranges.as_slice()), (3, std::slice::from_ref(&(1..2))));
+    assert!(store.is_suspect(&replica));
 }
 
 #[test]
-fn a_copy_whose_header_is_gone_keeps_its_records_and_swears_to_nothing() {
+fn a_replica_without_a_header_keeps_its_records_and_is_suspect() {
     let dir = tempfile::tempdir().unwrap();
     let file = three_large_records(dir.path(), Durability::PageCache);
     let open = || {
         let (store, _) = store_on(dir.path());
-        let (copy, found) = store.open_replica(spec(1, Durability::PageCache), Arc::new(Nobody)).unwrap();
-        assert!(store.is_suspect(&copy));
-        (found.count, found.damaged)
+        let (replica, found) = store.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver)).unwrap();
+        assert!(store.is_suspect(&replica));
+        (found.count, found.corrupt_ranges)
     };
     file.write_all_at(&[0; DATA_START as usize], 0).unwrap();
     assert_eq!([open(), open()], [(3, Vec::new()), (3, Vec::new())]);
-    // The first batch as well, and the one in the midst.
+    // Also corrupt the first and the second batch.
     file.write_all_at(&[0; DATA_START as usize + 100], 0).unwrap();
     file.write_all_at(&[0; 100], DATA_START + 15_000).unwrap();
     let (count, damaged) = open();
     assert_eq!((count, damaged.as_slice()), (3, std::slice::from_ref(&(0..2))));
 }
 
-/// The start that gives a page up may not get to noting the doubt.
+/// The startup that zeroes a page may crash before it persists the suspect flag.
 #[test]
-fn a_file_of_which_a_replay_has_given_up_a_page_says_so_itself() {
+fn a_file_with_a_page_zeroed_by_replay_is_suspect() {
     let dir = tempfile::tempdir().unwrap();
     let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
     disk.set(Fault::BadSector { position: DATA_START + 15_000 });
-    salvage::give_up_unreadable(&file, &disk).unwrap();
+    salvage::zero_unreadable(&file, &disk).unwrap();
     let (store, _) = store_on(dir.path());
-    let (copy, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(Nobody)).unwrap();
-    assert_eq!((found.count, found.damaged.as_slice()), (3, std::slice::from_ref(&(1..2))));
-    assert!(store.is_suspect(&copy));
+    let (replica, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
+    assert_eq!((found.count, found.corrupt_ranges.as_slice()), (3, std::slice::from_ref(&(1..2))));
+    assert!(store.is_suspect(&replica));
 }
 
-/// The page cache has gone with the mount, while the machine has been running all the time.
+/// A remount discards the page cache without changing the boot id.
 #[test]
-fn a_file_system_that_was_mounted_anew_after_a_crash_puts_what_was_not_flushed_in_doubt() {
+fn a_remount_after_a_crash_is_treated_like_power_loss() {
     for remounted in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (store, disk) = store_on(dir.path());
@@ -355,7 +356,7 @@ fn a_file_system_that_was_mounted_anew_after_a_crash_puts_what_was_not_flushed_i
 }
 
 #[test]
-fn a_journal_that_the_device_cannot_read_everywhere_costs_no_more_than_what_is_there() {
+fn a_bad_sector_in_the_journal_loses_only_the_records_on_it() {
     for bad_page in [0, 10] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_on(dir.path());
@@ -364,22 +365,25 @@ fn a_journal_that_the_device_cannot_read_everywhere_costs_no_more_than_what_is_t
         (0..20).for_each(|index| append_durably(&segment, index..index + 1));
         let path = store.running.shared.files.path(segment.spec().uid);
         crash(store);
-        // The device never got the segment's own pages.
+        // Simulate that the segment's own pages never reached the device.
         std::fs::File::options().write(true).open(path).unwrap().set_len(DATA_START).unwrap();
         pretend_reboot(dir.path());
         let disk = Arc::new(FaultDisk::default());
         disk.set(Fault::BadSector { position: bad_page * 4096 + 100 });
         let store = Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
         disk.set(Fault::None);
-        let (copy, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(Nobody)).unwrap();
-        assert!(store.is_suspect(&copy));
-        assert_eq!((found.count, found.damaged.as_slice()), (20, std::slice::from_ref(&(bad_page..bad_page + 1))));
+        let (replica, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
+        assert!(store.is_suspect(&replica));
+        assert_eq!(
+            (found.count, found.corrupt_ranges.as_slice()),
+            (20, std::slice::from_ref(&(bad_page..bad_page + 1)))
+        );
     }
 }
 
-/// It may be back at the next start, and what it alone has was acknowledged.
+/// The device may work again at the next startup, and only its journal holds the acknowledged records.
 #[test]
-fn a_device_that_reads_nothing_at_a_start_costs_nothing() {
+fn a_device_that_is_unreadable_at_startup_loses_no_records() {
     let dir = tempfile::tempdir().unwrap();
     let (store, disk) = store_on(dir.path());
     let segment = store.create(spec(1, Durability::Synced));

@@ -1,4 +1,4 @@
-//! When segments get their files, and where in them batches end.
+//! Tests of segment file creation, batch alignment and footers.
 
 use super::*;
 use crate::format::{BatchHeader, DATA_START, FOOTER_BYTES, Footer};
@@ -22,7 +22,7 @@ pub fn a_file_made_ahead_takes_appends_that_come_meanwhile(config: StoreConfig) 
     assert!(exists(100));
     let synced = store.create(spec(101, Durability::Synced));
     synced.make_file_ahead();
-    assert!(!exists(101), "its creation would have to be flushed");
+    assert!(!exists(101), "creating it would need an fsync");
     let closed = store.create(spec(102, Durability::PageCache));
     closed.abandon();
     closed.make_file_ahead();
@@ -36,7 +36,7 @@ pub fn a_file_made_ahead_takes_appends_that_come_meanwhile(config: StoreConfig) 
     expect(&recovered, 0..40);
 }
 
-pub fn large_batches_end_at_multiples_in_the_file_and_no_reader_sees_it(config: StoreConfig) {
+pub fn large_batches_are_aligned_and_readers_never_see_the_padding(config: StoreConfig) {
     const RECORDS: u64 = 4_000;
     let store = Store::open(config.clone()).unwrap();
     let tail = {
@@ -56,12 +56,12 @@ pub fn large_batches_end_at_multiples_in_the_file_and_no_reader_sees_it(config: 
         ends.push(position);
         filled.extend((header.filler > 0).then(|| header.base_index + u64::from(header.count)));
     }
-    // A writer may come at any time and take a batch away before it is filled up.
+    // A writer thread may take any batch before it is padded, so only some are aligned.
     assert!(config.hand_over_always || ends.iter().any(|end| end % (256 * 1024) == 0), "{ends:?}");
     crash(store);
     let store = Store::open(config).unwrap();
     let (segment, found) = store.recover(spec(1, Durability::PageCache)).unwrap();
-    assert_eq!((found.count, found.damaged.len()), (RECORDS, 0));
+    assert_eq!((found.count, found.corrupt_ranges.len()), (RECORDS, 0));
     for end in filled {
         expect(&segment, end - 2..RECORDS);
     }
@@ -83,16 +83,16 @@ pub fn segments_that_end_together_all_get_footers_before_the_store_stops(config:
     store.shutdown();
     drop(store);
     let store = Store::open(config).unwrap();
-    let promised =
+    let has_entry =
         |partition_id| store.running.shared.fences.get(spec(partition_id, Durability::PageCache).uid).is_some();
     for partition_id in 1..=39 {
         let bytes =
             std::fs::read(store.running.shared.files.path(spec(partition_id, Durability::PageCache).uid)).unwrap();
         let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap();
         assert_eq!((footer.uid.partition_id, footer.count), (partition_id, 20));
-        assert!(!promised(partition_id), "nothing that was promised for it matters any more");
+        assert!(!has_entry(partition_id), "a finished segment needs no fence entry");
     }
-    assert!(promised(40), "it may still be fenced");
+    assert!(has_entry(40), "it may still be fenced");
 }
 
 pub fn a_file_that_cannot_be_made_ahead_is_made_by_the_first_write(config: StoreConfig) {

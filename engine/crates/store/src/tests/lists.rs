@@ -1,4 +1,4 @@
-//! Lists of records, which may go to the file from where they lie.
+//! Tests of appending encoded record lists, including zero-copy writes.
 
 use super::*;
 
@@ -19,9 +19,9 @@ fn append_list(segment: &Segment, indices: std::ops::Range<u64>) -> Appended {
 
 pub fn lists_and_records_follow_one_another(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        let segment = store.create(spec(topic, durability));
-        // Nothing before it, then behind a record that is pending, a small one, and two in a row.
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let segment = store.create(spec(partition, durability));
+        // Append a list to an empty segment, one after a pending record, a small one, and two in a row.
         assert_eq!(append_list(&segment, 0..400), Appended { first_index: 0, count: 400, full: false });
         append(&segment, 400..401);
         assert_eq!(append_list(&segment, 401..800).first_index, 401);
@@ -35,9 +35,9 @@ pub fn lists_and_records_follow_one_another(config: StoreConfig) {
     }
     crash(store);
     let store = Store::open(config).unwrap();
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        let (segment, recovered) = store.recover(spec(topic, durability)).unwrap();
-        assert_eq!((recovered.count, recovered.damaged.len()), (1600, 0));
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let (segment, recovered) = store.recover(spec(partition, durability)).unwrap();
+        assert_eq!((recovered.count, recovered.corrupt_ranges.len()), (1600, 0));
         expect(&segment, 0..1600);
     }
 }
@@ -47,7 +47,7 @@ pub fn a_large_list_is_in_the_kernel_when_the_append_returns(config: StoreConfig
     let store = Store::open(config.clone()).unwrap();
     let segment = store.create(spec(1, Durability::PageCache));
     append_list(&segment, 0..200);
-    assert!(pressed || segment.local_end() == 200, "nobody has to wait for it");
+    assert!(pressed || segment.local_end() == 200, "the list is written without a wait");
     segment.wait_local_end_blocking(200).unwrap();
     let synced = store.create(spec(2, Durability::Synced));
     append_list(&synced, 0..200);
@@ -61,7 +61,7 @@ pub fn a_large_list_is_in_the_kernel_when_the_append_returns(config: StoreConfig
 pub fn lists_of_many_writers_are_dense_and_in_their_order(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let segment = store.create(spec(1, Durability::PageCache));
-    // Each list is one writer's: 40 KiB that say whose it is, and which.
+    // Each list is one 40 KiB record that names its writer and its sequence number.
     let (writers, lists) = (4_u8, 60_u8);
     std::thread::scope(|scope| {
         for writer in 0..writers {
@@ -72,7 +72,7 @@ pub fn lists_of_many_writers_are_dense_and_in_their_order(config: StoreConfig) {
                     bytes.resize(4 + (40 << 10), writer);
                     bytes[4] = number;
                     let appended = segment.try_append_list(&bytes, 1).unwrap();
-                    // Some wait for each of theirs, some run ahead.
+                    // Half of the writers wait for each list, and the others run ahead.
                     if writer % 2 == 0 {
                         segment.wait_local_end_blocking(appended.first_index + 1).unwrap();
                     }
@@ -87,31 +87,31 @@ pub fn lists_of_many_writers_are_dense_and_in_their_order(config: StoreConfig) {
     let mut next = vec![0; writers.into()];
     for record in records {
         let writer = record[1];
-        assert!(record[1..].iter().all(|&byte| byte == writer), "records are whole");
+        assert!(record[1..].iter().all(|&byte| byte == writer), "records are not interleaved");
         assert_eq!(record[0], next[usize::from(writer)], "writer {writer}");
         next[usize::from(writer)] += 1;
     }
 }
 
-/// Adds up the records that others are told of.
+/// Counts the records submitted to the observer.
 #[derive(Debug, Default)]
-struct Told(std::sync::atomic::AtomicU64);
+struct RecordCounter(std::sync::atomic::AtomicU64);
 
-impl Observer for Told {
+impl Observer for RecordCounter {
     fn submitted(&self, _segment: &Segment, batch: &Arc<Batch>) {
         self.0.fetch_add(batch.count, std::sync::atomic::Ordering::SeqCst);
     }
     fn progressed(&self, _segment: &Segment) {}
 }
 
-pub fn other_nodes_are_told_of_lists_too(config: StoreConfig) {
+pub fn the_observer_sees_lists_too(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let told = Arc::new(Told::default());
-    let segment = store.create_observed(spec(1, Durability::PageCache), Arc::<Told>::clone(&told));
+    let counter = Arc::new(RecordCounter::default());
+    let segment = store.create_observed(spec(1, Durability::PageCache), Arc::<RecordCounter>::clone(&counter));
     append_list(&segment, 0..400);
     segment.wait_local_end_blocking(400).unwrap();
-    assert_eq!(told.0.load(std::sync::atomic::Ordering::SeqCst), 400);
-    assert_eq!(segment.readable_end(), 0, "they have not confirmed it");
+    assert_eq!(counter.0.load(std::sync::atomic::Ordering::SeqCst), 400);
+    assert_eq!(segment.readable_end(), 0, "the records are not committed");
 }
 
 pub fn lists_fill_a_segment_and_end_it(config: StoreConfig) {
@@ -124,7 +124,7 @@ pub fn lists_fill_a_segment_and_end_it(config: StoreConfig) {
     segment.wait_local_end_blocking(800).unwrap();
     segment.seal(800).unwrap();
     expect(&segment, 0..800);
-    // Whether it would have been buffered makes no difference.
+    // The size limit also applies to zero-copy writes.
     let segment = store.create(spec(2, Durability::PageCache));
     let bytes = vec![0; 64 << 20];
     assert!(matches!(segment.try_append_list(&bytes, 16 << 20), Err(StoreError::TooLarge { .. })));
@@ -149,6 +149,6 @@ pub fn a_list_that_cannot_be_written_ends_the_segment(config: StoreConfig) {
     crash(store);
     let store = Store::open(config).unwrap();
     let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
-    assert_eq!(recovered.count, 200, "half a list is none");
+    assert_eq!(recovered.count, 200, "a partially written list is discarded");
     expect(&segment, 0..200);
 }

@@ -1,13 +1,14 @@
-//! The pool that all segments share.
+//! Tests of the buffer pool that all segments share.
 
 use walrus_common::platform::disk::PIECES_MAX;
 
 use super::*;
 use crate::write::buffer_pool::CHUNK_BYTES;
 
-pub fn many_topics_share_a_small_pool(config: StoreConfig) {
+pub fn many_partitions_share_a_small_pool(config: StoreConfig) {
     let store = Store::open(StoreConfig { pool_bytes: 512 * 1024, ..config }).unwrap();
-    let segments: Vec<Segment> = (0..100).map(|topic| store.create(spec(topic, Durability::PageCache))).collect();
+    let segments: Vec<Segment> =
+        (0..100).map(|partition| store.create(spec(partition, Durability::PageCache))).collect();
     std::thread::scope(|scope| {
         for half in segments.chunks(50) {
             scope.spawn(move || {
@@ -25,14 +26,15 @@ pub fn many_topics_share_a_small_pool(config: StoreConfig) {
     }
 }
 
-/// Nobody waits for any of them, so nothing is written before the last one has its place.
-pub fn thousands_of_topics_have_records_pending_at_once(config: StoreConfig) {
-    const TOPICS: u64 = 4000;
+/// No append is awaited, so all of them are buffered before any is written.
+pub fn thousands_of_partitions_have_records_pending_at_once(config: StoreConfig) {
+    const PARTITIONS: u64 = 4000;
     let store = Store::open(config).unwrap();
-    let segments: Vec<Segment> = (1..=TOPICS).map(|topic| store.create(spec(topic, Durability::PageCache))).collect();
+    let segments: Vec<Segment> =
+        (1..=PARTITIONS).map(|partition| store.create(spec(partition, Durability::PageCache))).collect();
     let record = record(7);
     for segment in &segments {
-        segment.try_append(&[&record], SplitPolicy::AllOrNone).expect("the default pool has room for all of them");
+        segment.try_append(&[&record], SplitPolicy::AllOrNone).expect("the default pool fits all of them");
     }
     for segment in &segments {
         segment.wait_local_end_blocking(1).unwrap();
@@ -40,11 +42,11 @@ pub fn thousands_of_topics_have_records_pending_at_once(config: StoreConfig) {
     }
 }
 
-pub fn a_batch_of_more_pieces_than_the_kernel_takes_is_written(config: StoreConfig) {
+pub fn a_batch_with_more_chunks_than_the_iovec_limit_is_written(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let record = vec![b'x'; (PIECES_MAX + 10) * CHUNK_BYTES];
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        let segment = store.create(spec(topic, durability));
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let segment = store.create(spec(partition, durability));
         append(&segment, 0..1);
         segment.append_blocking(&[&record], SplitPolicy::AllOrNone).unwrap();
         append_durably(&segment, 2..3);
@@ -54,9 +56,8 @@ pub fn a_batch_of_more_pieces_than_the_kernel_takes_is_written(config: StoreConf
     }
 }
 
-/// The queue for the store's threads is as long as there are segments with something to write, however many
-/// records were written and however many segments are gone.
-pub fn who_writes_its_own_records_leaves_nothing_in_the_queue(config: StoreConfig) {
+/// The write queue must not grow with the number of records written or segments deleted.
+pub fn inline_writes_do_not_grow_the_queue(config: StoreConfig) {
     let store = Store::open(config).unwrap();
     let queue = &store.running.shared.queue;
     let segment = store.create(spec(1, Durability::PageCache));
@@ -64,8 +65,8 @@ pub fn who_writes_its_own_records_leaves_nothing_in_the_queue(config: StoreConfi
         append_durably(&segment, index..index + 1);
     }
     assert!(queue.len() <= 1, "{} entries for one segment", queue.len());
-    for topic in 2..2_000 {
-        let segment = store.create(spec(topic, Durability::PageCache));
+    for partition in 2..2_000 {
+        let segment = store.create(spec(partition, Durability::PageCache));
         append_durably(&segment, 0..1);
         segment.abandon();
         store.remove(segment.spec().uid).unwrap();

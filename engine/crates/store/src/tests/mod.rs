@@ -1,13 +1,12 @@
-//! One suite for every backend: what the store promises, told as scenarios.
+//! Scenario tests of the store's guarantees, run on every backend.
 //!
-//! Crashes of the process are played by leaking the store's shutdown (the threads are stopped,
-//! nothing is flushed or noted) and opening the directory again; crashes of the machine by an
-//! altered boot id on top.
+//! A process crash is simulated by detaching the store's threads without a clean shutdown and reopening the directory.
+//! A power failure also changes the boot id in `store.json`.
 
 #![allow(
     clippy::unwrap_used,
     clippy::needless_pass_by_value,
-    reason = "scenarios are told one after another, each with its own store"
+    reason = "all scenarios share one signature and own their config"
 )]
 
 use std::os::unix::fs::FileExt;
@@ -84,13 +83,13 @@ fn expect(segment: &Segment, indices: std::ops::Range<u64>) {
     }
 }
 
-/// Ends the store as a kill would: the lock is released, nothing else happens.
+/// Simulates a killed process: releases the directory lock without a clean shutdown.
 fn crash(store: Store) {
     let threads = lock(&store.running.threads).take();
     store.running.shared.queue.stop();
     store.running.shared.journal.stop();
     if let Some(threads) = threads {
-        // Their work so far is in the kernel; what they would do later never happens.
+        // Detach the threads. Their completed writes stay in the page cache.
         drop(threads);
     }
     drop(store);
@@ -113,7 +112,7 @@ macro_rules! on_every_backend {
         mod io_uring_backend {
             $(#[test] fn $name() { super::with_backend(false, false, super::$name); })*
         }
-        // As while the kernel holds writers back: the ring writes everything.
+        // Behaves as if the kernel were throttling writers, so that the io_uring thread does every write.
         mod io_uring_backend_under_pressure {
             $(#[test] fn $name() { super::with_backend(false, true, super::$name); })*
         }
@@ -139,49 +138,49 @@ on_every_backend!(
     appended_records_are_read_back,
     synced_small_and_large_batches_are_read_back,
     an_append_is_atomic_or_takes_what_fits,
-    only_what_was_not_settled_is_in_doubt_after_a_crash_of_the_machine,
-    an_empty_copy_that_was_put_on_record_along_with_a_busy_one_is_never_in_doubt,
-    an_empty_copy_that_was_on_record_before_a_crash_survives_the_next_one,
-    a_segment_that_begins_after_a_crash_is_in_doubt_only_if_it_had_records,
-    a_copy_without_records_that_was_fenced_survives_a_crash_before_its_seal,
+    only_replicas_without_a_clean_marker_are_suspect_after_power_loss,
+    an_empty_replica_registered_with_a_busy_one_is_not_suspect,
+    an_empty_replica_registered_before_a_crash_survives_the_next_crash,
+    a_segment_opened_after_a_crash_is_suspect_only_if_it_had_records,
+    an_empty_fenced_replica_survives_a_crash_before_its_seal,
     lists_and_records_follow_one_another,
     a_large_list_is_in_the_kernel_when_the_append_returns,
     lists_of_many_writers_are_dense_and_in_their_order,
-    other_nodes_are_told_of_lists_too,
+    the_observer_sees_lists_too,
     lists_fill_a_segment_and_end_it,
     a_list_that_cannot_be_written_ends_the_segment,
     a_file_made_ahead_takes_appends_that_come_meanwhile,
     a_file_that_cannot_be_made_ahead_is_made_by_the_first_write,
-    large_batches_end_at_multiples_in_the_file_and_no_reader_sees_it,
+    large_batches_are_aligned_and_readers_never_see_the_padding,
     segments_that_end_together_all_get_footers_before_the_store_stops,
     limits_close_the_segment,
     a_clean_restart_loses_nothing,
     a_crash_of_the_process_loses_nothing_acknowledged,
     a_torn_tail_is_cut,
-    damage_below_the_mark_is_reported_and_what_follows_stays,
+    corruption_below_the_flushed_mark_is_reported_and_later_records_are_kept,
     a_flipped_bit_is_corrupt_and_never_skipped,
     a_machine_restart_is_reported,
-    a_run_answers_for_what_earlier_ones_have_written,
+    a_clean_shutdown_also_fsyncs_data_of_earlier_incarnations,
     the_journal_restores_what_the_segment_file_lost,
     a_sealed_segment_reads_with_and_without_its_footer,
     removed_segments_are_gone,
-    a_second_process_and_another_version_are_refused,
-    many_topics_share_a_small_pool,
-    who_writes_its_own_records_leaves_nothing_in_the_queue,
-    thousands_of_topics_have_records_pending_at_once,
-    a_batch_of_more_pieces_than_the_kernel_takes_is_written,
+    a_second_process_and_an_unsupported_version_are_rejected,
+    many_partitions_share_a_small_pool,
+    inline_writes_do_not_grow_the_queue,
+    thousands_of_partitions_have_records_pending_at_once,
+    a_batch_with_more_chunks_than_the_iovec_limit_is_written,
     reads_start_anywhere_and_keep_their_limits,
-    a_copy_is_the_same_bytes,
-    a_copy_takes_batches_that_are_larger_than_its_own_buffers,
-    damage_is_mended_piece_by_piece,
-    only_the_next_index_of_this_segment_is_taken,
+    replicas_are_byte_identical,
+    a_replica_accepts_batches_larger_than_its_buffer_pool,
+    corruption_is_repaired_batch_by_batch,
+    a_replica_accepts_only_the_next_batch_of_its_segment,
     a_fence_holds_across_restarts,
-    a_sealed_copy_stays_closed_across_restarts,
-    a_fenced_leader_takes_nothing_more,
-    a_rebooted_copy_is_in_doubt_until_it_is_whole_again,
-    a_seal_cuts_what_lies_past_it_and_settles_who_waits,
-    a_short_copy_serves_what_it_has_and_is_finished_when_it_is_whole,
-    a_new_handle_is_bound_by_what_was_promised_before,
+    a_sealed_replica_stays_closed_across_restarts,
+    a_fenced_leader_rejects_appends,
+    a_replica_is_suspect_after_power_loss_until_it_is_cleared,
+    a_seal_truncates_later_records_and_completes_waiters,
+    an_incomplete_replica_serves_its_records_and_catches_up_to_the_seal,
+    a_new_handle_inherits_the_fence_epoch,
     everything_pending_is_written_before_the_store_stops,
 );
 
@@ -209,7 +208,7 @@ fn appended_records_are_read_back(config: StoreConfig) {
 
 fn synced_small_and_large_batches_are_read_back(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segments: Vec<Segment> = (1..=5).map(|topic| store.create(spec(topic, Durability::Synced))).collect();
+    let segments: Vec<Segment> = (1..=5).map(|partition| store.create(spec(partition, Durability::Synced))).collect();
     std::thread::scope(|scope| {
         for segment in &segments {
             scope.spawn(|| {
@@ -264,7 +263,7 @@ fn a_clean_restart_loses_nothing(config: StoreConfig) {
         store.shutdown();
     }
     pretend_reboot(&config.data_dir);
-    // Nobody needs the journal by now, so nobody minds that it cannot be read.
+    // After a clean shutdown the journal is not needed, so it may be unreadable.
     let journal = config.data_dir.join("journal");
     std::fs::remove_file(&journal).unwrap();
     std::fs::create_dir(&journal).unwrap();
@@ -279,17 +278,17 @@ fn a_clean_restart_loses_nothing(config: StoreConfig) {
 
 fn a_crash_of_the_process_loses_nothing_acknowledged(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        let segment = store.create(spec(topic, durability));
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let segment = store.create(spec(partition, durability));
         append_durably(&segment, 0..300);
         append_durably(&segment, 300..301);
     }
     crash(store);
     let store = Store::open(config).unwrap();
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        let (segment, recovered) = store.recover(spec(topic, durability)).unwrap();
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        let (segment, recovered) = store.recover(spec(partition, durability)).unwrap();
         assert_eq!((recovered.count, recovered.possible_loss), (301, false));
-        assert!(recovered.damaged.is_empty());
+        assert!(recovered.corrupt_ranges.is_empty());
         expect(&segment, 0..301);
     }
 }
@@ -303,15 +302,15 @@ fn a_torn_tail_is_cut(config: StoreConfig) {
     let end = segment.size_bytes();
     crash(store);
     let store = Store::open(config.clone()).unwrap();
-    // As if the second batch had been torn in the midst of its write.
+    // Simulate a torn write of the second batch.
     segment_file(&store, spec(1, Durability::PageCache).uid).set_len(end - 5).unwrap();
     let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
-    assert_eq!((recovered.count, recovered.damaged.len()), (10, 0));
+    assert_eq!((recovered.count, recovered.corrupt_ranges.len()), (10, 0));
     assert_eq!(segment.size_bytes(), whole);
     expect(&segment, 0..10);
 }
 
-fn damage_below_the_mark_is_reported_and_what_follows_stays(config: StoreConfig) {
+fn corruption_below_the_flushed_mark_is_reported_and_later_records_are_kept(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
     let segment = store.create(spec(1, Durability::PageCache));
     append_durably(&segment, 0..10);
@@ -324,12 +323,12 @@ fn damage_below_the_mark_is_reported_and_what_follows_stays(config: StoreConfig)
     segment_file(&store, segment.spec().uid).write_all_at(&[0xff; 80], second).unwrap();
     let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
     assert_eq!(recovered.count, 30);
-    assert_eq!(recovered.damaged.first(), Some(&(10..20)));
-    assert_eq!(recovered.damaged.len(), 1);
+    assert_eq!(recovered.corrupt_ranges.first(), Some(&(10..20)));
+    assert_eq!(recovered.corrupt_ranges.len(), 1);
     assert!(matches!(segment.read(12, 1, 1), Err(StoreError::Corrupt { first_index: 12, end_index: 20, .. })));
     expect(&segment, 20..30);
     let before = segment.read(0, 100, 1 << 20).unwrap();
-    assert_eq!(before.iter().map(|batch| batch.count).sum::<u64>(), 10, "what lies before is served");
+    assert_eq!(before.iter().map(|batch| batch.count).sum::<u64>(), 10, "records before the corruption are served");
 }
 
 fn a_flipped_bit_is_corrupt_and_never_skipped(config: StoreConfig) {
@@ -345,8 +344,8 @@ fn a_flipped_bit_is_corrupt_and_never_skipped(config: StoreConfig) {
 
 fn a_machine_restart_is_reported(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
-    for (topic, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
-        append_durably(&store.create(spec(topic, durability)), 0..5);
+    for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
+        append_durably(&store.create(spec(partition, durability)), 0..5);
     }
     crash(store);
     pretend_reboot(&config.data_dir);
@@ -356,22 +355,22 @@ fn a_machine_restart_is_reported(config: StoreConfig) {
     assert_eq!((synced.count, synced.possible_loss), (5, false));
 }
 
-/// A process is killed, and the next one has nothing to do with what it has left in the page cache.
-fn a_run_answers_for_what_earlier_ones_have_written(config: StoreConfig) {
-    for (in_order, may_be_lost) in [(false, true), (true, false)] {
+/// A killed process leaves dirty pages in files that the next process never opens.
+fn a_clean_shutdown_also_fsyncs_data_of_earlier_incarnations(config: StoreConfig) {
+    for (graceful, may_be_lost) in [(false, true), (true, false)] {
         let store = Store::open(config.clone()).unwrap();
-        let topic = 1 + u64::from(in_order);
-        append_durably(&store.create(spec(topic, Durability::PageCache)), 0..5);
+        let partition = 1 + u64::from(graceful);
+        append_durably(&store.create(spec(partition, Durability::PageCache)), 0..5);
         crash(store);
         let store = Store::open(config.clone()).unwrap();
-        if in_order {
+        if graceful {
             store.shutdown();
         }
-        // Else as after a start that fails.
+        // Without a shutdown, this is like a failed startup.
         drop(store);
         pretend_reboot(&config.data_dir);
         let store = Store::open(config.clone()).unwrap();
-        assert_eq!(store.recover(spec(topic, Durability::PageCache)).unwrap().1.possible_loss, may_be_lost);
+        assert_eq!(store.recover(spec(partition, Durability::PageCache)).unwrap().1.possible_loss, may_be_lost);
     }
 }
 
@@ -383,7 +382,7 @@ fn the_journal_restores_what_the_segment_file_lost(config: StoreConfig) {
     }
     let path = store.running.shared.files.path(segment.spec().uid);
     crash(store);
-    // The machine went down before the segment's own pages reached the device.
+    // Simulate a power failure before the segment's own pages reached the device.
     let file = std::fs::File::options().write(true).open(path).unwrap();
     file.set_len(DATA_START + 100).unwrap();
     pretend_reboot(&config.data_dir);
@@ -419,7 +418,8 @@ fn a_sealed_segment_reads_with_and_without_its_footer(config: StoreConfig) {
 
 fn removed_segments_are_gone(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    let segments: Vec<Segment> = (1..=3).map(|topic| store.create(spec(topic, Durability::PageCache))).collect();
+    let segments: Vec<Segment> =
+        (1..=3).map(|partition| store.create(spec(partition, Durability::PageCache))).collect();
     for segment in &segments {
         append_durably(segment, 0..3);
     }
@@ -431,7 +431,7 @@ fn removed_segments_are_gone(config: StoreConfig) {
     assert!(segments[1].read(0, 1, 1).is_err());
 }
 
-fn a_second_process_and_another_version_are_refused(config: StoreConfig) {
+fn a_second_process_and_an_unsupported_version_are_rejected(config: StoreConfig) {
     let store = Store::open(config.clone()).unwrap();
     match Store::open(config.clone()) {
         Err(StoreError::InUse { pid, .. }) => assert_eq!(pid, std::process::id()),
@@ -466,12 +466,12 @@ fn reads_start_anywhere_and_keep_their_limits(config: StoreConfig) {
 fn everything_pending_is_written_before_the_store_stops(config: StoreConfig) {
     for round in 0..20 {
         let store = Store::open(config.clone()).unwrap();
-        let of_round = |topic| SegmentSpec {
-            uid: SegmentUid { partition_id: topic, number: round + 1 },
+        let of_round = |partition| SegmentSpec {
+            uid: SegmentUid { partition_id: partition, number: round + 1 },
             ..spec(1, Durability::Synced)
         };
         // Small batches: while one is in the journal, the next one is pending.
-        for segment in (1..=4).map(|topic| store.create(of_round(topic))) {
+        for segment in (1..=4).map(|partition| store.create(of_round(partition))) {
             for index in 0..10 + round {
                 append(&segment, index..index + 1);
             }
@@ -479,8 +479,8 @@ fn everything_pending_is_written_before_the_store_stops(config: StoreConfig) {
         store.shutdown();
         drop(store);
         let store = Store::open(config.clone()).unwrap();
-        for topic in 1..=4 {
-            assert_eq!(store.recover(of_round(topic)).unwrap().1.count, 10 + round);
+        for partition in 1..=4 {
+            assert_eq!(store.recover(of_round(partition)).unwrap().1.count, 10 + round);
         }
     }
 }

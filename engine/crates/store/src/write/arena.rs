@@ -1,9 +1,8 @@
-//! The memory behind the pool: cut into chunks from large mappings.
+//! The memory behind the buffer pool: large anonymous mappings that are cut into chunks.
 //!
-//! In large pieces the kernel can back it with huge pages. A record that goes to one of a thousand topics
-//! then finds its chunk with fewer steps through the page tables (of which a virtual machine has twice
-//! as many), and memory that is used for the first time costs one fault for two megabytes, not for four
-//! kilobytes.
+//! The kernel can back a large mapping with huge pages. That shortens the page-table walks when appends are spread over
+//! thousands of partitions, especially in a virtual machine, and first use costs one page fault per 2 MiB instead of
+//! one per 4 KiB.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
@@ -12,7 +11,7 @@ use std::sync::Arc;
 
 use super::buffer_pool::CHUNK_BYTES;
 
-/// A piece of a batch buffer, of [`CHUNK_BYTES`]. Zeros when it is new.
+/// A buffer of [`CHUNK_BYTES`] bytes, initially zeroed.
 #[derive(Debug)]
 pub struct Chunk {
     start: NonNull<u8>,
@@ -20,8 +19,8 @@ pub struct Chunk {
     _mapping: Arc<Mapping>,
 }
 
-// SAFETY: a chunk is the only way to its bytes (see `Region::cut`), so it moves like a `Box<[u8]>`, and
-// shared references to it only read.
+// SAFETY: a chunk has exclusive access to its bytes (see `Region::cut`), like a `Box<[u8]>`, and shared references only
+// read them.
 unsafe impl Send for Chunk {}
 // SAFETY: as above.
 unsafe impl Sync for Chunk {}
@@ -30,8 +29,8 @@ impl Deref for Chunk {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `start` begins `CHUNK_BYTES` of the mapping, which are initialised (an anonymous mapping
-        // holds zeros) and belong to this chunk alone.
+        // SAFETY: `start` points to `CHUNK_BYTES` bytes of the mapping that only this chunk owns. They are initialized,
+        // because anonymous mappings are zeroed.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), CHUNK_BYTES) }
     }
 }
@@ -43,45 +42,45 @@ impl DerefMut for Chunk {
     }
 }
 
-/// Where new chunks come from.
+/// Allocates new chunks.
 #[derive(Debug)]
 pub struct Region {
-    /// Chunks of one mapping.
+    /// Number of chunks per mapping.
     chunks: usize,
     mapping: Option<Arc<Mapping>>,
-    /// Chunks of `mapping` that were given out.
+    /// Number of chunks already cut from `mapping`.
     cut: usize,
 }
 
 impl Region {
-    /// One of `chunks` chunks. No memory is taken from the system yet.
+    /// Creates a region of `chunks` chunks. Maps no memory yet.
     pub fn new(chunks: usize) -> Self {
         Region { chunks, mapping: None, cut: 0 }
     }
 
-    /// A new chunk. More than the region has are cut from another mapping of its size.
+    /// Returns a new chunk. If the current mapping is used up, creates another one of the same size.
     pub fn cut(&mut self) -> Chunk {
         if self.cut == self.chunks {
             self.mapping = None;
             self.cut = 0;
         }
         let mapping = self.mapping.get_or_insert_with(|| Arc::new(Mapping::new(self.chunks * CHUNK_BYTES)));
-        // SAFETY: less than `chunks` were cut, so the chunk lies within the mapping. No other begins there:
-        // `cut` only rises while the mapping is the same.
+        // SAFETY: `cut < chunks`, so the chunk is within the mapping. It overlaps no other chunk, because `cut` only
+        // increases for a given mapping.
         let start = unsafe { mapping.start.add(self.cut * CHUNK_BYTES) };
         self.cut += 1;
         Chunk { start, _mapping: Arc::clone(mapping) }
     }
 }
 
-/// Anonymous memory from the system; given back when the last chunk is gone.
+/// An anonymous memory mapping. It is unmapped when its last chunk is dropped.
 #[derive(Debug)]
 struct Mapping {
     start: NonNull<u8>,
     bytes: usize,
 }
 
-// SAFETY: it only holds the bytes; whoever reads or writes them does it through a chunk.
+// SAFETY: a mapping only owns the memory. All access goes through a chunk.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
@@ -89,13 +88,13 @@ unsafe impl Sync for Mapping {}
 impl Mapping {
     fn new(bytes: usize) -> Self {
         const FLAGS: libc::c_int = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: asks for new memory and touches none that is there.
+        // SAFETY: creates a new mapping and affects no existing memory.
         let start = unsafe { libc::mmap(ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, FLAGS, -1, 0) };
         let Some(start) = NonNull::new(start.cast::<u8>()).filter(|_| start != libc::MAP_FAILED) else {
-            // As for any other memory that the system does not have.
+            // Handle this like any other allocation failure.
             handle_alloc_error(Layout::array::<u8>(bytes).unwrap_or(Layout::new::<u8>()));
         };
-        // Advice only: without huge pages it works as well.
+        // Only a hint: the pool also works without huge pages.
         #[cfg(target_os = "linux")]
         // SAFETY: the range was mapped just now.
         unsafe {
@@ -126,7 +125,7 @@ mod tests {
             chunk.fill(at as u8 + 1);
         }
         for (at, chunk) in chunks.iter().enumerate() {
-            assert!(chunk.iter().all(|&byte| byte == at as u8 + 1), "chunk {at} was written by another");
+            assert!(chunk.iter().all(|&byte| byte == at as u8 + 1), "chunk {at} overlaps another chunk");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What may happen later than an acknowledgement: writeback, flushes, footers.
+//! The background thread, which does the I/O that acknowledgements do not wait for: writeback, fsync and footers.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -20,14 +20,14 @@ use crate::Shared;
 use crate::format::{FlushedMark, MARK_POSITION};
 use crate::segment::{Inner, footer};
 
-/// Segments that are flushed at the same time.
+/// Maximum number of concurrent fsyncs.
 #[cfg(not(feature = "sim"))]
 const FLUSH_THREADS: usize = 8;
-/// Tasks that are taken from the queue at once.
+/// Maximum number of tasks that are processed together.
 #[cfg(not(feature = "sim"))]
 const TASKS_MAX: usize = 256;
 
-/// Bounds of what may lag behind, and what may where the kernel does not say when it begins itself.
+/// Bounds of the writeback threshold, and its default if the kernel's setting is unknown.
 const LAG_BYTES_MIN: u64 = 64 << 20;
 const LAG_BYTES_MAX: u64 = 8 << 30;
 const LAG_BYTES_UNKNOWN: u64 = 1 << 30;
@@ -35,25 +35,25 @@ const LAG_BYTES_UNKNOWN: u64 = 1 << 30;
 /// Work for the background thread.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Start writing a range to the device, so that dirty pages stay few.
+    /// Starts writeback of a range, to limit the number of dirty pages.
     Writeback { segment: Arc<Inner>, position: u64, length: u64 },
-    /// Flush the segment and end its file with index and footer.
+    /// Fsyncs a sealed segment and writes its index and footer.
     Seal(Arc<Inner>),
-    /// Flush what a half of the journal holds, then let it be overwritten.
+    /// Fsyncs the segments in one half of the journal, then frees that half.
     ReleaseJournal { half: usize },
-    /// Flush what is dirty and end the thread.
+    /// Fsyncs all dirty segments and exits the thread.
     Stop,
 }
 
-/// The sending side.
+/// The handle through which other threads give work to the background thread.
 #[derive(Debug)]
 pub(crate) struct Background {
     tasks: Sender<Task>,
     dirty: Mutex<Vec<Arc<Inner>>>,
-    /// Bytes written for which neither writeback nor a flush was started.
+    /// Bytes written for which neither writeback nor an fsync has started.
     lag_bytes: AtomicU64,
-    /// With more than this, writeback starts. A burst keeps the CPU to itself, and a long run
-    /// leaves the kernel no flood. (The regular flush bounds the time.)
+    /// The value of `lag_bytes` at which writeback starts. A short burst stays below it and keeps the CPU to itself,
+    /// while sustained load does not flood the kernel with dirty pages. The periodic fsync bounds their age.
     lag_bytes_max: u64,
 }
 
@@ -66,37 +66,37 @@ impl Background {
         )
     }
 
-    /// Queues a task; once the thread has ended there is nothing left to do for it.
+    /// Queues a task. The task is dropped if the thread has exited.
     pub(crate) fn send(&self, task: Task) {
         let _ = self.tasks.send(task);
     }
 
-    /// So much more was written. Returns whether writeback should start.
-    pub(crate) fn note_written(&self, bytes: u64) -> bool {
+    /// Records newly written bytes. Returns true if writeback should start.
+    pub(crate) fn record_written(&self, bytes: u64) -> bool {
         self.lag_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.lag_bytes_max
     }
 
-    /// Starts to write a range to the device.
+    /// Queues writeback of a range of the segment's file.
     pub(crate) fn start_writeback(&self, segment: &Arc<Inner>, position: u64, length: u64) {
         self.caught_up(length);
         self.send(Task::Writeback { segment: Arc::clone(segment), position, length });
     }
 
-    /// So many bytes lag behind no more.
+    /// Subtracts `bytes` from the writeback lag.
     fn caught_up(&self, bytes: u64) {
         let less = |lag: u64| Some(lag.saturating_sub(bytes));
         // Cannot fail: the closure always returns a value.
         let _ = self.lag_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
-    /// The segment has unflushed data; it is flushed within the flush interval.
+    /// Schedules an fsync of the segment within the flush interval.
     pub(crate) fn list_dirty(&self, segment: &Arc<Inner>) {
         lock(&self.dirty).push(Arc::clone(segment));
     }
 }
 
-/// Dirty bytes at which the kernel begins to write by itself (`vm.dirty_background_*`): earlier
-/// writeback would only take CPU from the writers.
+/// Returns the dirty bytes at which the kernel starts writeback by itself (`vm.dirty_background_*`). Starting earlier
+/// would only take CPU time from the writers.
 fn lag_bytes_max() -> u64 {
     let number = |name: &str| -> Option<u64> {
         std::fs::read_to_string(format!("/proc/sys/vm/dirty_background_{name}")).ok()?.trim().parse().ok()
@@ -111,7 +111,7 @@ fn lag_bytes_max() -> u64 {
     bytes.unwrap_or(LAG_BYTES_UNKNOWN).clamp(LAG_BYTES_MIN, LAG_BYTES_MAX)
 }
 
-/// Starts the thread.
+/// Starts the background thread.
 #[cfg(not(feature = "sim"))]
 pub(crate) fn start(shared: &Arc<Shared>, tasks: Receiver<Task>) -> io::Result<JoinHandle<()>> {
     let shared = Arc::clone(shared);
@@ -126,7 +126,7 @@ fn run(shared: &Arc<Shared>, tasks: &Receiver<Task>) {
     loop {
         match tasks.recv_timeout(next_flush.saturating_duration_since(Instant::now())) {
             Err(RecvTimeoutError::Disconnected) => {
-                flush_dirty(shared);
+                fsync_dirty(shared);
                 return;
             }
             Err(RecvTimeoutError::Timeout) => {}
@@ -135,14 +135,14 @@ fn run(shared: &Arc<Shared>, tasks: &Receiver<Task>) {
                 let stop = together.iter().any(|task| matches!(task, Task::Stop));
                 perform(shared, together);
                 if stop {
-                    flush_dirty(shared);
+                    fsync_dirty(shared);
                     return;
                 }
             }
         }
-        // Also while tasks never cease to come.
+        // Checked after every group of tasks, so that a busy queue cannot starve the periodic fsync.
         if Instant::now() >= next_flush {
-            let busy = flush_dirty(shared);
+            let busy = fsync_dirty(shared);
             if was_busy && !busy {
                 // After thousands of segments have been closed, the allocator holds tens of MB.
                 walrus_common::platform::allocator::release_free_pages();
@@ -153,7 +153,7 @@ fn run(shared: &Arc<Shared>, tasks: &Receiver<Task>) {
     }
 }
 
-/// Performs tasks. Segments that are to be ended come last, all together: after a failover they are many.
+/// Runs tasks. Footers are written last and in parallel, because a failover seals many segments at once.
 pub(crate) fn perform(shared: &Shared, tasks: Vec<Task>) {
     let mut sealed = Vec::new();
     for task in tasks {
@@ -165,31 +165,30 @@ pub(crate) fn perform(shared: &Shared, tasks: Vec<Task>) {
             }
             Task::Seal(segment) => sealed.push(segment),
             Task::ReleaseJournal { half } => shared.journal.release(half),
-            // The thread's loop sees to it, after everything that came before it.
+            // Handled by the caller's loop, after the other tasks.
             Task::Stop => {}
         }
     }
     footer::write_all(shared, &sealed);
 }
 
-/// Flushes what was written since the last time. Returns whether there was anything.
-pub(crate) fn flush_dirty(shared: &Shared) -> bool {
+/// Fsyncs the segment directory and all dirty segments. Returns true if any segment was dirty.
+pub(crate) fn fsync_dirty(shared: &Shared) -> bool {
     if let Err(error) = shared.files.sync_dir() {
-        tracing::warn!(%error, "flushing the segment directory failed");
-        shared.flush_failed.store(true, Ordering::Relaxed);
+        tracing::warn!(%error, "failed to fsync the segment directory");
+        shared.fsync_failed.store(true, Ordering::Relaxed);
     }
     let dirty = std::mem::take(&mut *lock(&shared.background.dirty));
-    each(&dirty, flush_or_fail);
+    each(&dirty, fsync_or_fail);
     let busy = !dirty.is_empty();
-    shared.settling.flushed(shared, dirty);
+    shared.clean_markers.flushed(shared, dirty);
     busy
 }
 
-/// Does something to segments, several at once: the device and the file system's journal take the
-/// flushes of many together.
+/// Runs `work` on the segments in parallel, so that the device and the file system can batch the fsyncs.
 #[cfg(not(feature = "sim"))]
 pub(crate) fn each<T: Sync>(segments: &[T], work: impl Fn(&T) + Sync) {
-    // Most lists have one, which is not worth a thread.
+    // The common case of one segment is not worth a thread.
     if let [only] = segments {
         return work(only);
     }
@@ -198,7 +197,7 @@ pub(crate) fn each<T: Sync>(segments: &[T], work: impl Fn(&T) + Sync) {
     thread::scope(|scope| {
         for some in segments.chunks(share) {
             let run = move || some.iter().for_each(work);
-            // The system may have no thread left, and this one must go on.
+            // If no thread can be spawned, do the work here.
             if thread::Builder::new().spawn_scoped(scope, run).is_err() {
                 run();
             }
@@ -206,39 +205,39 @@ pub(crate) fn each<T: Sync>(segments: &[T], work: impl Fn(&T) + Sync) {
     });
 }
 
-/// Does something to segments, one after the other: there is one thread.
+/// Runs `work` on the segments in order, because the simulation has only one thread.
 #[cfg(feature = "sim")]
 pub(crate) fn each<T>(segments: &[T], work: impl Fn(&T)) {
     segments.iter().for_each(work);
 }
 
-/// A failed flush is never tried again: the kernel may have dropped the pages (design: failure
-/// rules), so the segment ends here.
-pub(crate) fn flush_or_fail(segment: &Arc<Inner>) {
+/// Fsyncs the segment and fails it on error. A failed fsync is never retried, because the kernel may have dropped the
+/// dirty pages.
+pub(crate) fn fsync_or_fail(segment: &Arc<Inner>) {
     match flush(segment) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => segment.fail(&error, "flushing"),
-        // Removed meanwhile: there is nothing to flush.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => segment.fail(&error, "fsync"),
+        // A segment that was deleted in the meantime needs no fsync.
         _ => {}
     }
 }
 
-/// Flushes what is durable in the page cache, then moves the flushed mark. After a failure it fails
-/// for ever: the kernel tells of a lost page only once, and the next flush would look like a success.
+/// Fsyncs the segment's file, then advances the flushed mark. After one failure every later call fails too: the kernel
+/// reports a lost page only once, so another fsync would appear to succeed.
 pub(crate) fn flush(segment: &Inner) -> io::Result<()> {
-    once_failed_always_failed(segment, || flush_and_mark(segment))
+    with_sticky_failure(segment, || flush_and_mark(segment))
 }
 
-/// Does a flush of the segment's file under the rule of [`flush`].
-pub(crate) fn once_failed_always_failed(segment: &Inner, flush: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+/// Runs `flush`, an fsync of the segment's file, unless an earlier one failed. A failure marks the replica suspect.
+pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let _one_at_a_time = lock(&segment.flushing);
-    if lock(&segment.state).flush_failed {
-        return Err(io::Error::other("an earlier flush failed"));
+    if lock(&segment.state).fsync_failed {
+        return Err(io::Error::other("an earlier fsync failed"));
     }
     flush().inspect_err(|error| {
-        // Removed meanwhile: there is nothing to flush.
+        // A segment that was deleted in the meantime needs no fsync.
         if error.kind() != io::ErrorKind::NotFound {
-            lock(&segment.state).flush_failed = true;
-            segment.shared.flush_failed.store(true, Ordering::Relaxed);
+            lock(&segment.state).fsync_failed = true;
+            segment.shared.fsync_failed.store(true, Ordering::Relaxed);
             segment.mark_suspect();
         }
     })
@@ -258,23 +257,23 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
     }
     let file = segment.shared.files.get(segment.spec.uid)?;
     segment.shared.disk.flush(&file)?;
-    // It counts as a write that has ended: while a busy device flushes thousands of files, it does not hang.
+    // Report progress to the stall detector: a device that is busy with thousands of fsyncs is not stalled.
     drop(segment.begin_operation());
-    // All of it is on the device, whatever becomes of the mark: an older one only claims less.
+    // The data is durable even if this fails, and a stale mark only understates that.
     if let Err(error) = write_mark(segment, &file, mark) {
-        tracing::warn!(segment = %segment.spec.uid, %error, "the flushed mark could not be moved");
+        tracing::warn!(segment = %segment.spec.uid, %error, "failed to advance the flushed mark");
     }
     Ok(())
 }
 
-/// Moves the flushed mark to the end of a file that is on the device already.
+/// Advances the flushed mark to the end of a file that is already durable.
 pub(crate) fn mark(segment: &Inner) -> io::Result<()> {
     let mark = FlushedMark { position: lock(&segment.state).durable_position, index: segment.local_end() };
     write_mark(segment, &*segment.shared.files.get(segment.spec.uid)?, mark)
 }
 
 fn write_mark(segment: &Inner, file: &File, mark: FlushedMark) -> io::Result<()> {
-    lock(&segment.state).flushed_position = mark.position;
-    // The mark itself may reach the device later: an older mark only claims less.
+    lock(&segment.state).fsynced_position = mark.position;
+    // The mark needs no fsync of its own, because a stale mark only understates what is durable.
     segment.shared.disk.write(file, MARK_POSITION, &mut [IoSlice::new(&mark.encode())], false)
 }

@@ -1,4 +1,4 @@
-//! A batch in memory: records copied into pool chunks, with room for the header in front.
+//! An in-memory batch: records copied into pool chunks, after space for the header.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -10,9 +10,10 @@ use super::arena::Chunk;
 use super::buffer_pool::{CHUNK_BYTES, Pool};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, RECORD_PREFIX_BYTES};
 
-/// A batch takes no more appends once it holds this much. One append is never split, so a batch
-/// can be larger. In the page cache it is twice what makes an append write it: the kernel takes large
-/// writes in large folios (docs/decisions/004). A flush costs the same for any size.
+/// Returns the size at which a batch stops accepting appends. An append is never split, so a batch can be larger.
+///
+/// For page-cache durability this is twice the size that triggers an inline write, because the kernel stores large
+/// writes in large folios (`docs/decisions/004`). Synced batches are larger, to spread the fixed cost of an fsync.
 fn batch_bytes_max(durability: Durability) -> usize {
     match durability {
         Durability::PageCache => 512 * 1024,
@@ -20,33 +21,31 @@ fn batch_bytes_max(durability: Durability) -> usize {
     }
 }
 
-/// At most so many zeros end a batch: less than a page of the page cache.
+/// Maximum padding at the end of a batch: less than one page.
 pub(crate) const FILLER_BYTES_MAX: usize = 4095;
 
-/// Records on their way to the disk, and to the replicas. Its memory goes back to the pool when
-/// the last of them has let go of it.
+/// Records that are being written to disk and sent to followers. Dropping the batch returns its chunks to the pool.
 #[derive(Debug)]
 pub struct Batch {
     pool: Arc<Pool>,
     chunks: Vec<Chunk>,
-    /// How its records are written; `None`: it is made of whole batches that were closed elsewhere, and nothing is
-    /// added or summed up here.
+    /// The format of the records. `None` for a raw batch, which holds complete batches from another replica and needs
+    /// no header or checksum of its own.
     form: Option<RecordFormat>,
     used: usize,
-    /// Zeros behind the last record, once it is filled up: then nothing more is added.
+    /// Bytes of padding after the last record. Once this is set, the batch accepts no more records.
     filler: Option<u32>,
-    /// Of the records up to `checked`: chunks are summed up as they fill, while they are in the
-    /// CPU's cache.
+    /// Checksum of the records up to `checked`. It is updated as each chunk fills, while the chunk is in the CPU cache.
     crc: Crc,
     checked: usize,
-    /// Index within the segment of the first record.
+    /// Index of the first record within the segment.
     pub base_index: u64,
     /// Number of records.
     pub count: u64,
 }
 
 impl Batch {
-    /// An empty one. Has no memory until [`Batch::reserve`].
+    /// Creates an empty batch. It has no memory until [`Batch::reserve`].
     pub(crate) fn new(base_index: u64, form: RecordFormat, pool: &Arc<Pool>) -> Self {
         pool.add_batch();
         Batch {
@@ -62,7 +61,7 @@ impl Batch {
         }
     }
 
-    /// An empty run of batches that were closed elsewhere.
+    /// Creates an empty container for complete batches from another replica.
     pub(crate) fn raw(base_index: u64, pool: &Arc<Pool>) -> Self {
         let mut batch = Batch::new(base_index, RecordFormat::default(), pool);
         batch.form = None;
@@ -71,54 +70,54 @@ impl Batch {
         batch
     }
 
-    /// Was it closed elsewhere?
+    /// Returns true if it was created by [`Batch::raw`].
     pub(crate) fn is_raw(&self) -> bool {
         self.form.is_none()
     }
 
-    /// Bytes that `records` will take in a batch.
+    /// Returns the encoded size of `records`, in bytes.
     pub fn size_of(records: &[&[u8]]) -> usize {
         records.iter().map(|record| RECORD_PREFIX_BYTES + record.len()).sum()
     }
 
-    /// Does it take `count` more records of this form, of so many bytes?
-    pub(crate) fn takes(&self, form: RecordFormat, bytes: usize, count: u64, durability: Durability) -> bool {
-        self.form == Some(form) && self.has_room(bytes, durability) && u32::try_from(self.count + count).is_ok()
+    /// Returns true if `count` more records of this format and total size fit in the batch.
+    pub(crate) fn accepts(&self, form: RecordFormat, bytes: usize, count: u64, durability: Durability) -> bool {
+        self.form == Some(form) && self.has_capacity(bytes, durability) && u32::try_from(self.count + count).is_ok()
     }
 
-    /// Would `bytes` more keep it within what suits the tier?
-    pub fn has_room(&self, bytes: usize, durability: Durability) -> bool {
+    /// Returns true if `bytes` more fit within the batch size limit for `durability`.
+    pub fn has_capacity(&self, bytes: usize, durability: Durability) -> bool {
         self.filler.is_none() && self.used + bytes <= BATCH_HEADER_BYTES + batch_bytes_max(durability)
     }
 
-    /// Takes chunks for `bytes` more from the pool; false, and nothing changed, if it has none.
+    /// Takes chunks for `bytes` more from the pool. Returns false and changes nothing if the pool is exhausted.
     pub fn reserve(&mut self, bytes: usize) -> bool {
         let wanted = (self.used + bytes).div_ceil(CHUNK_BYTES);
         self.pool.take(wanted.saturating_sub(self.chunks.len()), &mut self.chunks)
     }
 
-    /// Copies a record; space was reserved.
+    /// Appends a record. The caller must have reserved the space.
     pub fn push(&mut self, record: &[u8]) {
         self.copy(&(record.len() as u32).to_le_bytes());
         self.copy(record);
         self.count += 1;
     }
 
-    /// Copies what is encoded already: `count` records in the batch's form, or, into a raw one, whole batches.
-    /// Space was reserved.
+    /// Appends `count` encoded records, or complete batches if this is a raw batch. The caller must have reserved the
+    /// space.
     pub(crate) fn push_encoded(&mut self, bytes: &[u8], count: u64) {
         self.copy(bytes);
         self.count += count;
     }
 
-    /// Ends it with so many zeros, for which there is memory; it takes nothing more.
-    pub(crate) fn fill_up(&mut self, bytes: usize) {
+    /// Ends the batch with `bytes` zeros. The caller must have reserved the space.
+    pub(crate) fn pad(&mut self, bytes: usize) {
         self.copy(&[0; FILLER_BYTES_MAX][..bytes]);
         self.filler = Some(bytes as u32);
     }
 
-    /// Does it end where a large write ends well?
-    pub(crate) fn is_filled_up(&self) -> bool {
+    /// Returns true if the batch was padded to an aligned file position.
+    pub(crate) fn is_padded(&self) -> bool {
         self.filler.is_some()
     }
 
@@ -130,14 +129,13 @@ impl Batch {
             self.used += length;
             bytes = &bytes[length..];
             if at + length == CHUNK_BYTES && !self.is_raw() {
-                self.sum_up();
+                self.update_crc();
             }
         }
     }
 
-    /// Takes what the last chunk in use holds into the checksum. It is called as each chunk
-    /// fills, so nothing before that chunk is missing.
-    fn sum_up(&mut self) {
+    /// Adds the new bytes of the last chunk to the checksum. Earlier chunks were added when they filled.
+    fn update_crc(&mut self) {
         if self.checked < self.used {
             let chunk = self.checked / CHUNK_BYTES;
             let from = self.checked % CHUNK_BYTES;
@@ -146,41 +144,40 @@ impl Batch {
         }
     }
 
-    /// Bytes of header, records and filler.
+    /// Returns the size of the header, records and padding, in bytes.
     pub fn total_bytes(&self) -> usize {
         self.used
     }
 
-    /// Index after the last record.
+    /// Returns the index after the last record.
     pub fn end_index(&self) -> u64 {
         self.base_index + self.count
     }
 
-    /// Header and records as contiguous pieces.
+    /// Returns the encoded batch as a sequence of slices.
     pub fn pieces(&self) -> impl Iterator<Item = &[u8]> {
         let used = self.used;
         self.chunks.iter().enumerate().map(move |(at, chunk)| &chunk[..(used - at * CHUNK_BYTES).min(CHUNK_BYTES)])
     }
 
-    /// The pieces for a vectored write.
+    /// Returns the slices for a vectored write.
     pub fn io_slices(&self) -> Vec<IoSlice<'_>> {
         self.pieces().map(IoSlice::new).collect()
     }
 
-    /// Writes the header, with the CRC over everything, into its place. What it says of the records is filled in here.
+    /// Fills in the format, sizes, base index and checksum of `header`, and writes it to the front of the batch.
     pub fn close(&mut self, mut header: BatchHeader) {
         header.form = self.form.unwrap_or_default();
         header.length = (self.used - BATCH_HEADER_BYTES) as u32;
         header.count = self.count as u32;
         header.filler = self.filler.unwrap_or(0);
         header.base_index = self.base_index;
-        self.sum_up();
+        self.update_crc();
         let encoded = header.seal(std::mem::take(&mut self.crc));
         self.chunks[0][..BATCH_HEADER_BYTES].copy_from_slice(&encoded);
     }
 
-    /// The batch will never be dropped, since the kernel may read its chunks at any time: the pool is
-    /// not to wait for them.
+    /// Removes the chunks from the pool's accounting. Call this before leaking a batch that the kernel may still read.
     pub(crate) fn write_off(&self) {
         self.pool.write_off(self.chunks.len());
     }

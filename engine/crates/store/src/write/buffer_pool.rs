@@ -1,7 +1,7 @@
-//! Memory for records that are not written yet: one bounded pool of fixed chunks for the node.
+//! The node-wide, bounded pool of fixed-size chunks that buffer records until they are written.
 //!
-//! A topic holds chunks only while it has unwritten records, so that 10,000 idle topics cost
-//! nothing, and a full pool is the backpressure that producers feel.
+//! A partition holds chunks only while it has unwritten records, so idle partitions use no buffer memory. An exhausted
+//! pool applies backpressure to producers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -12,50 +12,49 @@ use super::arena::{Chunk, Region};
 use crate::StoreError;
 use crate::waiters::Waiters;
 
-/// Bytes of one chunk: the least memory of a topic that has unwritten records, so small enough that
-/// eight thousand of those share the default pool, and large enough that the pool is asked once for ten
-/// records of usual size. (Measured with ten thousand topics: 2.8 times the records of chunks of 32 KiB
-/// over the network, where most topics waited for memory; with ten and with a thousand the ratios, 0.87 to
-/// 1.17, are within the noise.)
+/// Size of a chunk, and so the minimum memory of a partition with unwritten records.
+///
+/// It is small enough for 8,000 such partitions to share the default pool, and large enough for about ten typical
+/// records. With 10,000 partitions, network throughput measured 2.8 times that of 32 KiB chunks, with which most
+/// partitions waited for memory. With 10 and 1,000 partitions the ratios (0.87 to 1.17) were within the noise.
 pub const CHUNK_BYTES: usize = 8 * 1024;
 
-/// With more than this lent, chunks that come back are not in the processor's cache any more when they are
-/// lent again.
+/// When more than this is in use, a returned chunk has left the CPU cache by the time it is reused.
 const CACHED_BYTES: usize = 4 << 20;
 
-/// More batches than this at a time are of so many topics that few of them grow large.
-const SCATTERED_BATCHES: usize = 128;
+/// With more batches than this, appends are spread over so many partitions that few batches grow large.
+const MANY_BATCHES: usize = 128;
 
-/// The pool.
+/// A bounded pool of write buffers.
 #[derive(Debug)]
 pub struct Pool {
     inner: Mutex<Free>,
-    /// Chunks that are lent; changes under the lock of `inner`.
+    /// Number of chunks in use. Modified only while `inner` is locked.
     lent: AtomicUsize,
-    /// Batches that are made of its chunks.
+    /// Number of live batches that use this pool.
     batches: AtomicUsize,
     waiters: Waiters,
-    /// Somebody has asked for space, and it was not there since.
+    /// A caller has checked for space and may be waiting. Cleared when the waiters are woken.
     awaited: AtomicBool,
     total: usize,
 }
 
 #[derive(Debug)]
 struct Free {
-    // Last in, first out: the chunk that was used last is the one still in the CPU's cache.
+    // A stack, because the most recently used chunk is most likely still in the CPU cache.
     chunks: Vec<Chunk>,
-    // Where a chunk comes from when none is free.
+    // Supplies new chunks when the stack is empty.
     region: Region,
-    // The largest request that was refused since the last one that was granted.
-    refused: usize,
+    // The largest request, in chunks, that was rejected since the last granted one.
+    largest_rejected: usize,
 }
 
 impl Pool {
-    /// A pool of at most `bytes`; memory is taken from the system when it is first needed.
+    /// Creates a pool of `bytes`. Memory is mapped on first use.
     pub fn new(bytes: usize) -> Self {
         let total = (bytes / CHUNK_BYTES).max(4);
         Pool {
-            inner: Mutex::new(Free { chunks: Vec::new(), region: Region::new(total), refused: 0 }),
+            inner: Mutex::new(Free { chunks: Vec::new(), region: Region::new(total), largest_rejected: 0 }),
             lent: AtomicUsize::new(0),
             batches: AtomicUsize::new(0),
             waiters: Waiters::default(),
@@ -64,12 +63,12 @@ impl Pool {
         }
     }
 
-    /// Largest number of chunks that one append may ask for.
+    /// Returns the maximum number of chunks for one append.
     pub fn max_request(&self) -> usize {
         self.total / 2
     }
 
-    /// Refuses an append of more bytes than the pool lends to one.
+    /// Fails with [`StoreError::TooLarge`] if an append of `bytes` exceeds [`Pool::max_request`].
     pub fn check_size(&self, bytes: usize) -> Result<(), StoreError> {
         let limit = self.max_request();
         if bytes.div_ceil(CHUNK_BYTES) < limit {
@@ -78,8 +77,8 @@ impl Pool {
         Err(StoreError::TooLarge { bytes, limit: limit * CHUNK_BYTES })
     }
 
-    /// Moves `count` chunks into `into`, or none and false. One request that is larger than the pool lends to an
-    /// append (another node's batch, see [`Pool::max_request`]) gets them as soon as half of the pool is free.
+    /// Moves `count` chunks into `into`, or returns false and moves none. A request above [`Pool::max_request`], which
+    /// can come from a leader with a larger pool, is granted once half of the pool is free.
     pub fn take(&self, count: usize, into: &mut Vec<Chunk>) -> bool {
         if count == 0 {
             return true;
@@ -87,10 +86,10 @@ impl Pool {
         let mut free = lock(&self.inner);
         let needed = count.min(self.max_request());
         if self.lent() + needed > self.total {
-            free.refused = free.refused.max(needed);
+            free.largest_rejected = free.largest_rejected.max(needed);
             return false;
         }
-        free.refused = 0;
+        free.largest_rejected = 0;
         self.lent.fetch_add(count, Ordering::Relaxed);
         for _ in 0..count {
             let chunk = free.chunks.pop().unwrap_or_else(|| free.region.cut());
@@ -99,7 +98,7 @@ impl Pool {
         true
     }
 
-    /// Takes chunks back and wakes whoever waits for space.
+    /// Returns chunks to the pool and wakes the waiters if enough are free.
     pub fn give_back(&self, chunks: &mut Vec<Chunk>) {
         if chunks.is_empty() {
             return;
@@ -107,68 +106,68 @@ impl Pool {
         let mut free = lock(&self.inner);
         self.lent.fetch_sub(chunks.len(), Ordering::Relaxed);
         free.chunks.append(chunks);
-        self.wake_if_room(free);
+        self.wake_if_available(free);
     }
 
-    /// So many lent chunks will never come back: others take their places.
+    /// Stops counting `count` leaked chunks as in use, so that new chunks can replace them.
     pub fn write_off(&self, count: usize) {
         let free = lock(&self.inner);
         self.lent.fetch_sub(count, Ordering::Relaxed);
-        self.wake_if_room(free);
+        self.wake_if_available(free);
     }
 
-    /// Wakes whoever waits for space, once there is enough.
-    fn wake_if_room(&self, free: MutexGuard<'_, Free>) {
-        let room = self.has_room(&free);
+    /// Wakes the waiters if enough chunks are free.
+    fn wake_if_available(&self, free: MutexGuard<'_, Free>) {
+        let available = self.has_capacity(&free);
         drop(free);
-        if room {
+        if available {
             self.awaited.store(false, Ordering::SeqCst);
             self.waiters.wake_all();
         }
     }
 
-    /// Is there room for what was refused, and an eighth of the pool besides? (Waking producers
-    /// for a single chunk would make them fight over it.) Whoever asks may go on to wait: see
+    /// Returns true if the largest rejected request would fit and at least an eighth of the pool is free. Waking
+    /// producers for a single chunk would only make them compete for it. Also records that the caller may wait; see
     /// [`Pool::is_awaited`].
     pub fn has_space(&self) -> bool {
         self.awaited.store(true, Ordering::SeqCst);
-        self.has_room(&lock(&self.inner))
+        self.has_capacity(&lock(&self.inner))
     }
 
-    fn has_room(&self, free: &Free) -> bool {
-        self.lent() + free.refused.max(self.total / 8) <= self.total
+    fn has_capacity(&self, free: &Free) -> bool {
+        self.lent() + free.largest_rejected.max(self.total / 8) <= self.total
     }
 
-    /// So much is lent that what is copied into a chunk goes to cold memory.
-    pub fn is_crowded(&self) -> bool {
+    /// Returns true if so many chunks are in use that a copy into one is likely to miss the CPU cache.
+    pub fn exceeds_cpu_cache(&self) -> bool {
         self.lent() * CHUNK_BYTES > CACHED_BYTES
     }
 
-    /// A batch will be made of chunks of this pool, until [`Pool::remove_batch`].
+    /// Counts a new batch, until [`Pool::remove_batch`].
     pub fn add_batch(&self) {
         self.batches.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A batch is gone.
+    /// Stops counting a dropped batch.
     pub fn remove_batch(&self) {
         self.batches.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Do so many batches share the pool that few of them get large?
-    pub fn is_scattered(&self) -> bool {
-        self.batches.load(Ordering::Relaxed) > SCATTERED_BATCHES
+    /// Returns true if so many batches share the pool that few of them will grow large.
+    pub fn has_many_batches(&self) -> bool {
+        self.batches.load(Ordering::Relaxed) > MANY_BATCHES
     }
 
     fn lent(&self) -> usize {
         self.lent.load(Ordering::Relaxed)
     }
 
-    /// Somebody may wait for chunks, so whatever is pending is to be written, whoever it belongs to.
+    /// Returns true if a caller may be waiting for chunks. All pending batches should then be written promptly.
     pub fn is_awaited(&self) -> bool {
         self.awaited.load(Ordering::SeqCst)
     }
 
-    /// Those who wait for space.
+    /// Returns the tasks and threads that wait for space.
     pub fn waiters(&self) -> &Waiters {
         &self.waiters
     }
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_is_woken_once_there_is_room_and_not_for_each_chunk() {
+    fn waiters_are_woken_once_enough_chunks_are_free() {
         let pool = Pool::new(32 * CHUNK_BYTES);
         let mut lent = Vec::new();
         assert!(pool.take(32, &mut lent) && !pool.take(1, &mut Vec::new()));
@@ -204,7 +203,7 @@ mod tests {
             pool.give_back(&mut vec![lent.pop().unwrap()]);
         }
         assert_eq!(woken.0.load(Ordering::Relaxed), 0, "an eighth of the pool is four chunks");
-        assert!(pool.is_awaited(), "who waits was not woken, and waits on");
+        assert!(pool.is_awaited(), "the waiter is still waiting");
         pool.write_off(1);
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
         assert!(!pool.is_awaited());

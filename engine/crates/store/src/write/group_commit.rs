@@ -1,12 +1,12 @@
-//! Group commit: what happens to a segment's batches between the append and the watermark.
+//! Group commit: takes a segment's batches from the append to the point where the local end advances.
 //!
 //! ```text
 //! try_append ─▶ Queue ─▶ prepare ─▶ (io_uring │ blocking thread │ journal) ─▶ complete
 //!                 ▲                                                              │
 //!                 └────────────── more is pending ◀──────────────────────────────┘
 //! ```
-//! While one batch of a segment is in flight the next one fills, so batches grow with the load
-//! and cost nothing when idle.
+//! While one batch of a segment is in flight, the next one fills. Batches therefore grow with the load, and an idle
+//! segment adds no delay.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -29,38 +29,38 @@ use crate::format::{BatchHeader, DATA_START};
 use crate::replica::clean_marker;
 use crate::segment::Inner;
 
-/// Writeback is started for this much of a segment at a time, once too much lags behind.
+/// Minimum range of a segment for which writeback is started, once too much data is dirty.
 const WRITEBACK_STEP_BYTES: u64 = 8 * 1024 * 1024;
 /// Synced batches up to this size go through the shared journal.
 const JOURNAL_BATCH_BYTES_MAX: usize = 64 * 1024;
 
-/// Segments that may stay on the list though there is nothing to write for them.
+/// Minimum queue length at which segments with nothing to write are swept out.
 const SWEEP_MIN: usize = 1024;
 
-/// Segments that have something to write, in order of arrival.
+/// The segments that have pending batches, in arrival order.
 #[derive(Debug)]
 pub(crate) struct Queue {
     ready: Mutex<Ready>,
     arrived: Condvar,
-    /// Rings when something arrives and the io_uring thread may be asleep in the kernel.
-    bell: Option<crate::backend::eventfd::EventFd>,
+    /// Wakes the io_uring thread, which sleeps in the kernel instead of on `arrived`.
+    event_fd: Option<crate::backend::eventfd::EventFd>,
 }
 
 #[derive(Debug, Default)]
 struct Ready {
-    /// Each segment at most once (`Inner::listed`). Who waits for its records may have written them
-    /// meanwhile; the segment may even be gone.
+    /// Holds each segment at most once (see `Inner::listed`). An entry may be stale: a waiting thread may have written
+    /// the batches itself, or the segment may have been deleted.
     segments: VecDeque<Arc<Inner>>,
-    /// With so many of them, those that have nothing to write are taken off.
+    /// Queue length at which stale entries are removed.
     sweep_at: usize,
     sleepers: usize,
     stopping: bool,
-    /// Who listened to the bell waits on the condition now.
-    deaf: bool,
+    /// The io_uring thread has fallen back to waiting on the condition variable.
+    event_fd_disabled: bool,
 }
 
 impl Ready {
-    /// Adds a segment, unless it is there.
+    /// Adds a segment unless it is already listed.
     fn add(&mut self, segment: Arc<Inner>) {
         if segment.listed.swap(true, Ordering::Relaxed) {
             return;
@@ -72,7 +72,7 @@ impl Ready {
         self.segments.push_back(segment);
     }
 
-    /// Takes the first one off the list.
+    /// Removes and returns the first segment.
     fn take(&mut self) -> Option<Arc<Inner>> {
         let segment = self.segments.pop_front()?;
         segment.listed.store(false, Ordering::Relaxed);
@@ -80,7 +80,7 @@ impl Ready {
     }
 }
 
-/// Is there still something to write for a listed segment? If not, it is no longer listed.
+/// Returns true if a listed segment still has pending batches. Otherwise clears its `listed` flag.
 fn has_work(segment: &Arc<Inner>) -> bool {
     segment.listed.store(false, Ordering::Relaxed);
     let has_work = !lock(&segment.state).pending.is_empty();
@@ -89,57 +89,56 @@ fn has_work(segment: &Arc<Inner>) -> bool {
 }
 
 impl Queue {
-    pub(crate) fn new(bell: Option<crate::backend::eventfd::EventFd>) -> Self {
+    pub(crate) fn new(event_fd: Option<crate::backend::eventfd::EventFd>) -> Self {
         let ready = Ready { sweep_at: SWEEP_MIN, ..Ready::default() };
-        Queue { ready: Mutex::new(ready), arrived: Condvar::new(), bell }
+        Queue { ready: Mutex::new(ready), arrived: Condvar::new(), event_fd }
     }
 
-    /// Adds a segment, which the caller marked queued, and wakes a writer for it.
+    /// Adds a segment and wakes a writer thread. The caller has set the segment's `queued` flag.
     pub(crate) fn push(&self, segment: Arc<Inner>) {
         let mut ready = lock(&self.ready);
         ready.add(segment);
         self.wake_if(ready.sleepers > 0, ready);
     }
 
-    /// Adds a segment, which the caller marked queued, for whoever comes first: a thread that waits
-    /// for its records and writes them, or a writer that is awake.
+    /// Like [`Queue::push`], but wakes no thread. The batch is written by a thread that waits for its records or by a
+    /// writer thread that is already awake, whichever comes first.
     pub(crate) fn push_quietly(&self, segment: Arc<Inner>) {
-        // Mostly it is there: those who write their own records take nothing off the list.
+        // The segment is usually still listed, because inline writes do not remove it.
         if !segment.listed.load(Ordering::Relaxed) {
             lock(&self.ready).add(segment);
         }
     }
 
-    /// Wakes a writer if anything was added quietly.
+    /// Wakes a writer thread if any segment is queued.
     pub(crate) fn write_pending(&self) {
         let ready = lock(&self.ready);
         self.wake_if(ready.sleepers > 0 && !ready.segments.is_empty(), ready);
     }
 
     fn wake_if(&self, needed: bool, ready: MutexGuard<'_, Ready>) {
-        let bell = self.bell.as_ref().filter(|_| !ready.deaf);
+        let event_fd = self.event_fd.as_ref().filter(|_| !ready.event_fd_disabled);
         drop(ready);
-        match bell {
+        match event_fd {
             _ if !needed => {}
-            Some(bell) => bell.ring(),
+            Some(event_fd) => event_fd.notify(),
             None => self.arrived.notify_one(),
         }
     }
 
-    /// Segments on the list.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         lock(&self.ready).segments.len()
     }
 
-    /// Nobody listens to the bell any more: writers wait in [`Queue::pop_blocking`].
-    pub(crate) fn give_up_bell(&self) {
+    /// Switches wakeups from the eventfd to the condition variable that [`Queue::pop_blocking`] waits on.
+    pub(crate) fn disable_event_fd(&self) {
         let mut ready = lock(&self.ready);
-        ready.deaf = true;
+        ready.event_fd_disabled = true;
         ready.sleepers = 0;
     }
 
-    /// The next segment; waits for one. `None`: the store stops and nothing is left.
+    /// Waits for the next segment. Returns `None` once the queue is stopped and empty.
     pub(crate) fn pop_blocking(&self) -> Option<Arc<Inner>> {
         let mut ready = lock(&self.ready);
         loop {
@@ -155,7 +154,7 @@ impl Queue {
         }
     }
 
-    /// The next segment if there is one. If there is none, arrivals ring the bell from now on.
+    /// Returns the next segment without blocking. If there is none, the next push notifies the eventfd.
     pub(crate) fn pop_or_sleep(&self) -> Option<Arc<Inner>> {
         let mut ready = lock(&self.ready);
         let next = ready.take();
@@ -163,12 +162,12 @@ impl Queue {
         next
     }
 
-    /// No more segments will come, once those that are there are written.
+    /// Makes the writer threads exit once the queue is empty.
     pub(crate) fn stop(&self) {
         lock(&self.ready).stopping = true;
         self.arrived.notify_all();
-        if let Some(bell) = &self.bell {
-            bell.ring();
+        if let Some(event_fd) = &self.event_fd {
+            event_fd.notify();
         }
     }
 
@@ -177,63 +176,63 @@ impl Queue {
     }
 }
 
-/// Whoever appends writes batches of this size itself; smaller ones are left to grow.
+/// Size at which the appending thread writes a batch itself. Smaller batches are left to grow.
 pub(crate) const WRITE_HERE_BYTES_MIN: usize = 256 * 1024;
-/// A write into the page cache that sleeps and takes longer was held back by the kernel.
+/// A page-cache write that sleeps and takes longer than this was throttled by the kernel.
 const SLOW_WRITE: Duration = Duration::from_millis(5);
-/// For so long after one, batches are left to the store's threads.
+/// How long writes are left to the store's threads after a throttled write.
 const SLOW_TIME: Duration = Duration::from_millis(200);
-/// For so long after a write that took longer, it is looked whether writes sleep, which costs a system call each.
+/// How long to check whether writes sleep, after one was slow. The check costs extra system calls.
 const SUSPICIOUS_TIME: Duration = Duration::from_secs(1);
 
-/// One batch on its way to its place in a file.
+/// A batch that is ready to be written, with its file and position.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) segment: Arc<Inner>,
     pub(crate) batch: Arc<Batch>,
     pub(crate) file: Arc<File>,
     pub(crate) position: u64,
-    /// It is under way until this is dropped.
-    pub(crate) beat: IoGuard,
+    /// Counts the write as in flight for stall detection.
+    pub(crate) io_guard: IoGuard,
 }
 
 impl Write {
-    /// Must it be flushed before it counts?
+    /// Returns true if the batch must be fsynced before it is acknowledged.
     pub(crate) fn is_synced(&self) -> bool {
         self.segment.spec.durability == Durability::Synced
     }
 
-    /// Does it share a flush with the small writes of other segments?
+    /// Returns true if the batch should share an fsync with other small batches through the journal.
     pub(crate) fn wants_journal(&self) -> bool {
         self.is_synced()
             && self.batch.total_bytes() <= JOURNAL_BATCH_BYTES_MAX
             && !self.segment.shared.journal.is_held()
     }
 
-    /// Writes it here and now.
+    /// Writes the batch on the calling thread, with an fsync if its durability requires one.
     pub(crate) fn run(&self) -> io::Result<()> {
         let disk = &self.segment.shared.disk;
         disk.write(&self.file, self.position, &mut self.batch.io_slices(), self.is_synced())
     }
 
-    /// Writes it here and now, to be flushed later (the journal holds it until then).
+    /// Writes the batch without an fsync. The journal keeps it durable until the segment is fsynced.
     pub(crate) fn run_unsynced(&self) -> io::Result<()> {
         let disk = &self.segment.shared.disk;
         disk.write(&self.file, self.position, &mut self.batch.io_slices(), false)
     }
 }
 
-/// Takes the first pending batch of a segment, closes it, and makes its place ready.
-/// `None`: there was nothing to write, or its place could not be had (the segment failed).
+/// Takes the segment's first pending batch, fills in its header and reserves file space for it. Returns `None` if there
+/// is nothing to write now, or if the reservation failed and with it the segment.
 pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
     let (mut batch, position, reserved_end) = {
         let mut state = lock(&segment.state);
         state.queued = false;
-        // Whoever writes it now queues it again when more is pending.
+        // The current writer requeues the segment if more is pending when it finishes.
         if state.in_flight {
             return None;
         }
-        if state.settled && !state.pending.is_empty() {
+        if state.clean && !state.pending.is_empty() {
             state.in_flight = true;
             drop(state);
             return clean_marker::wake(segment);
@@ -242,7 +241,7 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
         state.in_flight = true;
         (batch, state.durable_position.max(DATA_START), state.reserved_end)
     };
-    let beat = segment.begin_operation();
+    let io_guard = segment.begin_operation();
     if !batch.is_raw() {
         batch.close(BatchHeader {
             form: RecordFormat::default(),
@@ -256,21 +255,21 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
             timestamp_ms: now_ms(),
         });
     }
-    match preallocate::make_place(&segment, position + batch.total_bytes() as u64, reserved_end) {
+    match preallocate::prepare_file(&segment, position + batch.total_bytes() as u64, reserved_end) {
         Ok(file) => {
             let batch = Arc::new(batch);
             segment.submitted(&batch);
-            Some(Write { segment, batch, file, position, beat })
+            Some(Write { segment, batch, file, position, io_guard })
         }
         Err(error) => {
-            segment.fail_unwritten(&error, "making room");
+            segment.fail_unwritten(&error, "reserving space");
             None
         }
     }
 }
 
-/// Writes the first pending batch here and now, while it is still in this CPU's cache; false if
-/// there is none, or another thread is writing. Page-cache tier only: a flush is worth sharing.
+/// Writes the first pending batch on the calling thread, while it is still in this CPU's cache. Returns false if there
+/// is none or another thread is writing. Meant for page-cache durability, where there is no fsync to share.
 pub(crate) fn write_here(segment: &Arc<Inner>) -> bool {
     let Some(write) = prepare(Arc::clone(segment)) else { return false };
     let result = segment.shared.slow_writes.watch(|| write.run());
@@ -278,8 +277,7 @@ pub(crate) fn write_here(segment: &Arc<Inner>) -> bool {
     true
 }
 
-/// Writes the first pending batch here and now, or leaves it to the journal if that is to share its
-/// flush.
+/// Writes the first pending batch on the calling thread, or submits it to the journal if it is small and synced.
 pub(crate) fn write_next(segment: Arc<Inner>) {
     let Some(write) = prepare(segment) else { return };
     if write.wants_journal() {
@@ -291,8 +289,8 @@ pub(crate) fn write_next(segment: Arc<Inner>) {
     }
 }
 
-/// Somebody waits for the record before `index`: writes what is pending up to there, or sees to it
-/// that it is written.
+/// Writes the pending page-cache batches below `index` for a caller that waits for them. While the kernel throttles
+/// writes, wakes a writer thread instead.
 pub(crate) fn write_up_to(segment: &Arc<Inner>, index: u64) {
     if segment.spec.durability == Durability::Synced {
         return;
@@ -303,14 +301,14 @@ pub(crate) fn write_up_to(segment: &Arc<Inner>, index: u64) {
     while segment.local_end() < index && write_here(segment) {}
 }
 
-/// Whether the kernel holds writers back at the moment, because too much is dirty. Then nobody but
-/// the store's own threads should wait for it.
+/// Detects when the kernel throttles writers because too many pages are dirty. During that time only the store's own
+/// threads write, so that async workers are not blocked.
 #[derive(Debug)]
 pub(crate) struct SlowWrites {
     start: Instant,
-    /// In milliseconds since `start`.
+    /// When writes stop counting as throttled, in milliseconds since `start`.
     until_ms: AtomicU64,
-    /// Until then writes may turn out to be slow, likewise.
+    /// When to stop checking whether writes sleep, in milliseconds since `start`.
     suspicious_until_ms: AtomicU64,
 }
 
@@ -319,12 +317,12 @@ impl SlowWrites {
         SlowWrites { start: Instant::now(), until_ms: AtomicU64::new(0), suspicious_until_ms: AtomicU64::new(0) }
     }
 
-    /// Does a write into the page cache, and notes it if the kernel held it back.
+    /// Runs a page-cache write and records whether the kernel throttled it.
     pub(crate) fn watch<T>(&self, write: impl FnOnce() -> T) -> T {
         let slept = self.is_before(&self.suspicious_until_ms).then(disk::times_slept);
         let began = Instant::now();
         let done = write();
-        // In the simulation real time does not count.
+        // The simulation must not depend on real time.
         if !cfg!(feature = "sim") && began.elapsed() > SLOW_WRITE {
             self.extend(&self.suspicious_until_ms, SUSPICIOUS_TIME);
             // A thread that was merely preempted did not sleep.
@@ -344,7 +342,7 @@ impl SlowWrites {
         until_ms > 0 && (self.start.elapsed().as_millis() as u64) < until_ms
     }
 
-    /// From now on writes count as slow for good.
+    /// Treats all future writes as throttled.
     #[cfg(test)]
     pub(crate) fn pin(&self) {
         self.until_ms.store(u64::MAX, Ordering::Relaxed);
@@ -359,10 +357,10 @@ impl SlowWrites {
     }
 }
 
-/// The write returned (and, in the synced tier, was flushed, in place or in the journal).
+/// Completes a write. With synced durability the batch has been fsynced, in its own file or in the journal.
 pub(crate) fn complete(write: Write, result: io::Result<()>) {
-    let Write { segment, batch, position, beat, .. } = write;
-    drop(beat);
+    let Write { segment, batch, position, io_guard, .. } = write;
+    drop(io_guard);
     let (bytes, records) = (batch.total_bytes() as u64, batch.base_index..batch.end_index());
     let raw = batch.is_raw();
     drop(batch);
@@ -372,26 +370,26 @@ pub(crate) fn complete(write: Write, result: io::Result<()>) {
     }
     let more = written(&segment, position, bytes, records);
     if more && raw {
-        // Nobody waits here for what another node has sent.
+        // No local thread waits for replicated batches, so a writer thread must be woken.
         segment.shared.queue.push(segment.clone());
     } else if more {
         segment.hand_over();
     }
 }
 
-/// These records lie in the file: moves the watermark, and keeps dirty pages few. Returns whether the
-/// segment must be queued again.
+/// Advances the local end past `records` and starts writeback if needed. Returns true if the segment must be queued
+/// again.
 pub(crate) fn written(segment: &Arc<Inner>, position: u64, bytes: u64, records: Range<u64>) -> bool {
     let more = segment.advance(bytes, records.start, records.end);
     start_writeback(segment, position + bytes, bytes);
     more
 }
 
-/// Keeps dirty pages few: hands what lags behind to the device, some megabytes at a time, without
-/// waiting, and lists the segment for the next background flush.
+/// Lists the segment for the next background fsync. If too much data is dirty, also starts asynchronous writeback of
+/// the segment's unwritten range.
 fn start_writeback(segment: &Arc<Inner>, end: u64, written: u64) {
     let background = &segment.shared.background;
-    let is_late = background.note_written(written);
+    let is_late = background.record_written(written);
     let mut state = lock(&segment.state);
     let newly_dirty = !std::mem::replace(&mut state.dirty, true);
     let from = state.writeback_position;
@@ -413,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_write_that_sleeps_shows_that_the_kernel_holds_writers_back() {
+    fn throttling_is_detected_at_the_second_write_that_sleeps() {
         let writes = SlowWrites::new();
         let sleeps = || std::thread::sleep(2 * SLOW_WRITE);
         writes.watch(sleeps);

@@ -1,14 +1,14 @@
-//! The shared journal: one flush for the small synced batches of many segments.
+//! The shared journal, which lets small synced batches of many segments share one fsync.
 //!
-//! Ten producers that each wait for their own record would cost ten flushes of ten files. Here
-//! the batches that are ready at the same time are written one behind the other into one
-//! preallocated, zero-filled file, with one flush, and acknowledged; their own files get the same
-//! bytes at once, but unflushed. The file has two halves: when one is full, the segments that it
-//! holds batches of are flushed in the background, and only then may it be overwritten. After a
-//! crash [`replay`] writes what the journal holds into the segments again: the bytes are the same
-//! at the same place, so doing it twice is harmless.
+//! Without it, ten producers that each wait for one record would cost ten fsyncs of ten files. Instead, all batches
+//! that are ready form a *round*, which is written to one preallocated, zero-filled file with a single fsync. Each
+//! batch is then written to its segment file without an fsync and acknowledged.
 //!
-//! Large batches pay for their own flush and never come here.
+//! The file has two halves. When one is full, the segments with batches in it are fsynced in the background, and only
+//! then may it be overwritten. After a crash, [`replay`] writes the journaled batches to their segments again. Replay
+//! is idempotent because it writes the same bytes to the same positions.
+//!
+//! Large batches bypass the journal and are fsynced on their own.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -35,23 +35,23 @@ use crate::{Shared, StoreError, recovery};
 
 const HALF_BYTES: u64 = if cfg!(feature = "sim") { 256 << 10 } else { 32 << 20 };
 const PAGE: u64 = 4096;
-/// A round is acknowledged once it is on the device. Only the build that power cuts must catch leaves that out.
+/// Whether a round is fsynced before it is acknowledged. False only in the build that the power-cut tests must detect.
 const FLUSHED: bool = !cfg!(feature = "lying-flush");
-/// A round takes no more batches once it holds this much.
+/// Maximum size of a round.
 const ROUND_BYTES_MAX: usize = if cfg!(feature = "sim") { 128 << 10 } else { 1 << 20 };
 
-/// The queue in front of the journal's thread.
+/// The journal's queue and the state that its writer shares with other threads.
 #[derive(Debug)]
 pub(crate) struct Journal {
     path: PathBuf,
     id: u64,
     queue: Mutex<Pending>,
     arrived: Condvar,
-    /// May each half be overwritten?
+    /// Whether each half may be overwritten.
     half_free: [AtomicBool; 2],
-    /// Segments that a full half holds batches of, until somebody begins to flush them.
+    /// For each full half, the segments that must be fsynced. Taken by the first thread that starts the fsyncs.
     to_flush: [Mutex<Option<Vec<Arc<Inner>>>>; 2],
-    /// Nothing is written to it any more, see [`Journal::release`].
+    /// Set when the journal must be preserved for replay and accepts no more writes. See [`Journal::release`].
     held: AtomicBool,
 }
 
@@ -62,7 +62,7 @@ struct Pending {
 }
 
 impl Journal {
-    /// A journal at `path`, with a fresh random `id`. The file is made at the first round.
+    /// Creates a journal with a fresh random `id`. The file at `path` is created by the first round.
     pub(crate) fn new(path: PathBuf, id: u64) -> Self {
         Journal {
             path,
@@ -75,56 +75,58 @@ impl Journal {
         }
     }
 
-    /// Takes a write; its segment hears of it through [`complete`].
+    /// Queues a write. The result is delivered to its segment through [`complete`].
     pub(crate) fn submit(&self, write: Write) {
         lock(&self.queue).writes.push(write);
         self.arrived.notify_one();
     }
 
-    /// Is there nothing to write?
+    /// Returns true if no write is queued.
     #[cfg(feature = "sim")]
     pub(crate) fn is_idle(&self) -> bool {
         lock(&self.queue).writes.is_empty()
     }
 
-    /// Ends the thread once everything submitted is done.
+    /// Makes the thread exit once all queued writes are done.
     pub(crate) fn stop(&self) {
         lock(&self.queue).stopping = true;
         self.arrived.notify_all();
     }
 
-    /// Flushes the segments that a full half holds batches of, and lets it be overwritten; unless
-    /// somebody else has begun to. If a flush fails, the journal may have the only copy: it is left as
-    /// it is for the next start to replay, and every batch pays for a flush of its own from now on.
+    /// Fsyncs the segments that have batches in a full half, then frees the half. Does nothing if another thread has
+    /// already started.
+    ///
+    /// If an fsync fails, the journal may hold the only durable version of those batches. It is then held unchanged for
+    /// replay at the next startup, and every later batch is fsynced on its own.
     pub(crate) fn release(&self, half: usize) {
         let Some(segments) = lock(&self.to_flush[half]).take() else { return };
-        background_fsync::each(&segments, background_fsync::flush_or_fail);
-        if segments.iter().any(|segment| lock(&segment.state).flush_failed) {
+        background_fsync::each(&segments, background_fsync::fsync_or_fail);
+        if segments.iter().any(|segment| lock(&segment.state).fsync_failed) {
             self.held.store(true, Ordering::Release);
         } else {
             self.half_free[half].store(true, Ordering::Release);
         }
-        self.tell_writer();
+        self.wake_writer();
     }
 
-    /// A half is full: nothing of it may be overwritten before these segments are flushed.
+    /// Marks a half as full. It must not be overwritten until `segments` are fsynced.
     pub(crate) fn fill(&self, half: usize, segments: Vec<Arc<Inner>>) {
         self.half_free[half].store(false, Ordering::Release);
         *lock(&self.to_flush[half]) = Some(segments);
     }
 
-    /// Is nothing written to it any more?
+    /// Returns true if the journal is preserved for replay and accepts no more writes.
     pub(crate) fn is_held(&self) -> bool {
         self.held.load(Ordering::Acquire)
     }
 
-    fn tell_writer(&self) {
-        // The lock orders what was stored with a writer that is just about to wait.
+    fn wake_writer(&self) {
+        // Taking the lock prevents a lost wakeup of a writer that is about to wait.
         drop(lock(&self.queue));
         self.arrived.notify_all();
     }
 
-    /// Everything that is queued, up to a round's size; waits for the first. Empty: stop.
+    /// Waits for a write, then returns as many queued writes as fit in a round. Returns none once stopped.
     fn next_round(&self) -> Vec<Write> {
         let mut queue = lock(&self.queue);
         while queue.writes.is_empty() && !queue.stopping {
@@ -139,12 +141,12 @@ impl Journal {
         queue.writes.drain(..count).collect()
     }
 
-    /// Waits until a half may be overwritten; an error if that will not come.
+    /// Waits until a half may be overwritten. Fails if the journal is held.
     fn wait_for_half(&self, half: usize) -> io::Result<()> {
         let mut queue = lock(&self.queue);
         while !self.half_free[half].load(Ordering::Acquire) {
             if self.is_held() {
-                return Err(io::Error::other("the journal is held"));
+                return Err(io::Error::other("the journal is preserved for replay after a failed fsync"));
             }
             queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
@@ -162,27 +164,27 @@ pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
     })
 }
 
-/// The one who writes the journal.
+/// Writes rounds to the journal file.
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     file: Option<File>,
-    /// The half that is being filled. The position does not tell: where one half is exactly full, the
-    /// other one begins.
+    /// The half being filled. It cannot be derived from `position`, because the end of the first half is also the start
+    /// of the second.
     half: usize,
     position: u64,
     sequence: u64,
     /// Segments with batches in the current half.
     touched: Vec<Arc<Inner>>,
-    /// The last round could not be written.
-    is_refused: bool,
+    /// Avoids logging the same failure for every round.
+    last_round_failed: bool,
 }
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Writer { shared, file: None, half: 0, position: 0, sequence: 0, touched: Vec::new(), is_refused: false }
+        Writer { shared, file: None, half: 0, position: 0, sequence: 0, touched: Vec::new(), last_round_failed: false }
     }
 
-    /// Waits for the next round and writes it. False: the journal was stopped.
+    /// Waits for the next round and writes it. Returns false once the journal has stopped.
     pub(crate) fn write_next(&mut self) -> bool {
         let writes = self.shared.journal.next_round();
         if writes.is_empty() {
@@ -190,16 +192,16 @@ impl Writer {
         }
         let journaled =
             if self.shared.journal.is_held() { Err(io::ErrorKind::Other.into()) } else { self.write_round(&writes) };
-        let was_refused = std::mem::replace(&mut self.is_refused, journaled.is_err());
+        let had_failed = std::mem::replace(&mut self.last_round_failed, journaled.is_err());
         if let Err(error) = &journaled
-            && !was_refused
+            && !had_failed
             && !self.shared.journal.is_held()
         {
-            tracing::warn!(%error, "the journal cannot be written, and each batch is flushed by itself");
+            tracing::warn!(%error, "failed to write the journal; fsyncing each batch separately");
         }
         for write in writes {
-            // What the journal has is durable, and its own file follows, flushed later. What it does not take, the file may:
-            // the journal has no space yet, say, or a place that cannot be written.
+            // A journaled batch is already durable, so its segment file is fsynced later. If the journal write failed,
+            // for example on a full disk or a bad sector, a synced write to the segment file may still succeed.
             let result = if journaled.is_ok() { write.run_unsynced() } else { write.run() };
             self.touch(&write.segment);
             complete(write, result);
@@ -228,7 +230,7 @@ impl Writer {
         pieces.push(IoSlice::new(&header));
         pieces.extend(body().map(IoSlice::new));
         pieces.push(IoSlice::new(padding));
-        let position = self.place(unpadded.next_multiple_of(PAGE))?;
+        let position = self.next_position(unpadded.next_multiple_of(PAGE))?;
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
         self.shared.disk.write(file, position, &mut pieces, FLUSHED)?;
         self.position = position + unpadded.next_multiple_of(PAGE);
@@ -236,8 +238,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Where a round of `bytes` goes: behind the last one, or at the start of the other half.
-    fn place(&mut self, bytes: u64) -> io::Result<u64> {
+    /// Returns the position for a round of `bytes`: after the previous round, or at the start of the other half.
+    fn next_position(&mut self, bytes: u64) -> io::Result<u64> {
         if self.file.is_none() {
             self.file = Some(make_file(&self.shared.journal.path, &*self.shared.disk)?);
         }
@@ -253,7 +255,7 @@ impl Writer {
         journal.fill(half, std::mem::take(&mut self.touched));
         self.shared.background.send(Task::ReleaseJournal { half });
         let other = 1 - half;
-        // The background thread may be waiting for a write that is queued here: not for it alone.
+        // The background thread may be blocked on a write that is queued here, so relying on it could deadlock.
         journal.release(other);
         journal.wait_for_half(other)?;
         self.half = other;
@@ -272,14 +274,14 @@ fn part_header(write: &Write) -> PartHeader {
     PartHeader { uid: write.segment.spec.uid, position: write.position, length: write.batch.total_bytes() as u32 }
 }
 
-/// Makes the journal's file at its full size, with real zeros: overwriting them later changes no
-/// metadata of the file system, so that a flush is one write and one flush of the device.
+/// Creates the journal file at its full size and fills it with zeros. Overwriting allocated blocks changes no file
+/// system metadata, so each round costs one write and one device cache flush.
 fn make_file(path: &Path, disk: &dyn Disk) -> io::Result<File> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
     let zeros = vec![0; 1024 * 1024];
-    // Behind what a start has [marked](mark): a run that ended while it made the file may have left it empty.
+    // Keep the first page: if a crash left the file empty, `mark` has since written the journal id there.
     let mut position = file.metadata()?.len().next_multiple_of(PAGE);
-    // All or nothing: what a full disk has left is better used for records.
+    // Reserve all or nothing. The last free space of a disk is better spent on records.
     if position < 2 * HALF_BYTES {
         disk.reserve(&file, position, 2 * HALF_BYTES - position)?;
     }
@@ -293,8 +295,8 @@ fn make_file(path: &Path, disk: &dyn Disk) -> io::Result<File> {
     Ok(file)
 }
 
-/// Has the file, if there is one, begin with a round of journal `id` that holds nothing: the next start knows
-/// it from an older file. False: there is none yet.
+/// Writes an empty round with `id` to the start of the file, so that the next startup can tell it from a stale file.
+/// Returns false if the file does not exist yet.
 pub(crate) fn mark(path: &Path, id: u64, disk: &dyn Disk) -> io::Result<bool> {
     let file = match OpenOptions::new().write(true).open(path) {
         Ok(file) => file,
@@ -302,40 +304,39 @@ pub(crate) fn mark(path: &Path, id: u64, disk: &dyn Disk) -> io::Result<bool> {
         Err(error) => return Err(error),
     };
     let header = RoundHeader { crc: 0, sequence: 0, length: 0, parts: 0, journal_id: id }.seal(std::iter::empty());
-    // A whole page: should the device not be able to read what was there, it need not.
+    // Write a full page, so that the kernel need not first read a sector that may be unreadable.
     let mut page = [0; PAGE as usize];
     page[..header.len()].copy_from_slice(&header);
     disk.write(&file, 0, &mut [IoSlice::new(&page)], true)?;
     Ok(true)
 }
 
-/// Does the file begin with a round of journal `id`, whole or not?
+/// Returns true if the file starts with a round header of journal `id`. The round may be torn.
 pub(crate) fn is_marked(path: &Path, id: u64, disk: &dyn Disk) -> bool {
     let mut header = [0; RoundHeader::BYTES];
     let read = File::open(path).and_then(|file| disk.read(&file, 0, &mut header));
     if read.as_ref().is_err_and(salvage::is_unreadable) {
-        // That cannot be told. Should it be another one, then nothing of it is replayed.
+        // Assuming a match is safe, because replay ignores the rounds of any other journal.
         return true;
     }
     read.is_ok() && RoundHeader::decode(&header).is_ok_and(|header| header.journal_id == id)
 }
 
-/// A batch in the journal, and where in its segment's file it belongs.
+/// A journaled batch with its position in the segment file.
 type Part<'a> = (u64, &'a [u8]);
 
-/// What a replay has found and done.
+/// The result of a replay.
 #[derive(Debug, Default)]
 pub(crate) struct Replayed {
-    /// Segments that got batches. All of them were flushed.
+    /// The segments that were written to. All of them have been fsynced.
     pub(crate) segments: HashSet<SegmentUid>,
-    /// The device could not read all of the journal.
+    /// Part of the journal was unreadable.
     pub(crate) is_torn: bool,
 }
 
-/// Writes the batches of all complete rounds of journal `id` into their segments, in order, and
-/// flushes each segment once.
+/// Writes the batches of all valid rounds of journal `id` to their segments, in order, and fsyncs each segment once.
 pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Result<Replayed, StoreError> {
-    let (bytes, is_whole) = match File::open(path).and_then(|file| salvage::read_sound(&file, disk)) {
+    let (bytes, is_complete) = match File::open(path).and_then(|file| salvage::read_with_holes(&file, disk)) {
         Ok(read) => read,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Replayed::default()),
         Err(error) => return Err(StoreError::io(format!("reading {}", path.display()), error)),
@@ -343,14 +344,14 @@ pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Re
     let segments: Vec<(SegmentUid, Vec<Part<'_>>)> = parts_by_segment(&bytes, id).into_iter().collect();
     let results = Mutex::new(Vec::with_capacity(segments.len()));
     background_fsync::each(&segments, |(uid, parts)| {
-        // Any error may be over at the next start, and only the journal holds the batches.
+        // Fail the startup: the error may be transient, and only the journal has these batches.
         let failed = |error| StoreError::io(format!("replaying the journal into segment {uid}"), error);
         let result = replay_segment(*uid, parts, files, disk).map_err(failed);
         lock(&results).push(result.map(|written| written.then_some(*uid)));
     });
     let results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
     let segments = results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
-    Ok(Replayed { segments, is_torn: !is_whole })
+    Ok(Replayed { segments, is_torn: !is_complete })
 }
 
 fn parts_by_segment(bytes: &[u8], id: u64) -> BTreeMap<SegmentUid, Vec<Part<'_>>> {
@@ -368,17 +369,17 @@ fn parts_by_segment(bytes: &[u8], id: u64) -> BTreeMap<SegmentUid, Vec<Part<'_>>
     segments
 }
 
-/// False: there was nothing to be done.
+/// Replays the batches of one segment. Returns false if the segment did not need them.
 fn replay_segment(uid: SegmentUid, parts: &[Part<'_>], files: &Files, disk: &dyn Disk) -> io::Result<bool> {
     let file = match files.get(uid) {
         Ok(file) => file,
-        // It was removed.
+        // The segment was deleted.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(error),
     };
     match write_parts(uid, parts, &file, disk) {
         Err(error) if salvage::is_unreadable(&error) => {
-            salvage::give_up_unreadable(&file, disk)?;
+            salvage::zero_unreadable(&file, disk)?;
             write_parts(uid, parts, &file, disk)
         }
         written => written,
@@ -386,7 +387,7 @@ fn replay_segment(uid: SegmentUid, parts: &[Part<'_>], files: &Files, disk: &dyn
 }
 
 fn write_parts(uid: SegmentUid, parts: &[Part<'_>], file: &File, disk: &dyn Disk) -> io::Result<bool> {
-    // It was flushed before it got its footer.
+    // A file is fsynced before it gets its footer, so nothing is missing.
     if recovery::read_footer(file, disk, uid)?.is_some() {
         return Ok(false);
     }
@@ -397,7 +398,7 @@ fn write_parts(uid: SegmentUid, parts: &[Part<'_>], file: &File, disk: &dyn Disk
     Ok(true)
 }
 
-/// Rounds of this journal whose checksum holds, with their parts.
+/// Returns the header and body of every round of journal `id` that has a valid checksum.
 fn complete_rounds(bytes: &[u8], id: u64) -> Vec<(RoundHeader, &[u8])> {
     let mut rounds = Vec::new();
     let mut at = 0;
@@ -426,27 +427,27 @@ mod tests {
     use crate::{SegmentSpec, Store, StoreConfig};
 
     #[test]
-    fn a_half_that_is_exactly_full_is_left_as_any_other() {
+    fn the_writer_switches_halves_when_one_is_exactly_full() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path().join("data"))).unwrap();
         let segment = store.create(spec(1));
         let mut writer = Writer::new(Arc::clone(&store.running.shared));
         for start in [HALF_BYTES, 0, HALF_BYTES] {
             writer.touch(segment.inner());
-            let first = writer.place(PAGE).unwrap();
+            let first = writer.next_position(PAGE).unwrap();
             for page in 0..HALF_BYTES / PAGE {
-                assert_eq!(writer.place(PAGE).unwrap(), first + page * PAGE);
+                assert_eq!(writer.next_position(PAGE).unwrap(), first + page * PAGE);
                 writer.position += PAGE;
             }
             assert_eq!(writer.touched.len(), 1);
-            assert_eq!(writer.place(PAGE).unwrap(), start);
-            assert!(writer.touched.is_empty(), "what the full half holds is being flushed");
+            assert_eq!(writer.next_position(PAGE).unwrap(), start);
+            assert!(writer.touched.is_empty(), "the segments of the full half were handed over for fsync");
         }
     }
 
-    /// As after a power cut that came just when the file had been made. Without its mark the next start would refuse it.
+    /// Simulates a power cut right after the file was created. Without the id, the next startup would reject the file.
     #[test]
-    fn a_file_that_was_left_empty_keeps_the_mark_of_the_start() {
+    fn extending_an_empty_journal_file_keeps_its_id() {
         let dir = tempfile::tempdir().unwrap();
         let (path, disk) = (dir.path().join("journal"), RealDisk);
         File::create(&path).unwrap();
@@ -456,10 +457,10 @@ mod tests {
         assert_eq!(file.metadata().unwrap().len(), 2 * HALF_BYTES);
     }
 
-    /// The background thread ends a file once its last write is over. While that write waits here, the
-    /// journal must not wait for the background thread.
+    /// The background thread waits for a segment's last write before it writes the footer. That write may be queued in
+    /// the journal, so the journal must not wait for the background thread.
     #[test]
-    fn full_halves_wait_for_no_file_that_is_being_ended() {
+    fn switching_halves_does_not_wait_for_a_pending_footer() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path().join("data"))).unwrap();
         let (segment, sealed) = (store.create(spec(1)), store.create(spec(2)));
@@ -475,7 +476,7 @@ mod tests {
             let mut writer = Writer::new(shared);
             for _ in 0..4 {
                 writer.touch(segment.inner());
-                writer.place(HALF_BYTES).unwrap();
+                writer.next_position(HALF_BYTES).unwrap();
                 writer.position += HALF_BYTES;
             }
             done.send(()).unwrap();
@@ -483,7 +484,7 @@ mod tests {
         let waited = filled.recv_timeout(std::time::Duration::from_mins(1));
         lock(&inner.state).in_flight = false;
         inner.waiters.wake_all();
-        waited.expect("the halves are flushed and overwritten");
+        waited.expect("the halves are fsynced and reused");
     }
 
     fn spec(number: u64) -> SegmentSpec {

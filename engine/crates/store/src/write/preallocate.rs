@@ -1,4 +1,4 @@
-//! The place where a segment's next batch goes: its file, and space reserved in it.
+//! Creates segment files and preallocates disk space ahead of the writes.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -13,16 +13,17 @@ use crate::disk::segment_files;
 use crate::format::{DATA_START, FileHeader};
 use crate::segment::Inner;
 
-/// First step of the space reserved for a segment; doubles up to [`RESERVE_MAX_BYTES`].
+/// Size of a segment's first reservation. Later ones double, up to [`RESERVE_MAX_BYTES`].
 const RESERVE_MIN_BYTES: u64 = 1024 * 1024;
 const RESERVE_MAX_BYTES: u64 = 64 * 1024 * 1024;
-/// A segment that has filled such a step within this time gets all the space that it may take. The file system may have to read
-/// for it where there is space, and once the device is busy with all that data, everybody who writes there waits for that.
+/// A segment that fills its last reservation within this time gets all of its remaining space at once. A reservation
+/// may make the file system read its free-space maps, and on a saturated device that read stalls every writer.
 const FILLED_FAST: Duration = Duration::from_secs(2);
-/// But no more than this part of the free space: many segments may fill fast for a moment, and then never again.
+/// Limits that reservation to 1/16 of the free space, because many segments may fill quickly in a burst and then go
+/// idle.
 const FAST_SHARE: u64 = 16;
-/// The segment's file, made if this is its first write, with space reserved up to `end`.
-pub(crate) fn make_place(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> io::Result<Arc<File>> {
+/// Returns the segment's file with space reserved up to `end`. Creates the file on the first write.
+pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> io::Result<Arc<File>> {
     let shared = &segment.shared;
     let uid = segment.spec.uid;
     if end <= reserved_end {
@@ -33,7 +34,7 @@ pub(crate) fn make_place(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> i
     let free_bytes = || segment_files::free_bytes(shared.files.dir());
     let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, free_bytes);
     let mut outcome = Ok(());
-    // A nearly full disk may still have room for exactly this batch.
+    // A nearly full disk may still have space for this one batch.
     for target in [next.max(end), end] {
         outcome = shared.disk.reserve(&file, reserved_end, target - reserved_end);
         if outcome.is_ok() {
@@ -44,14 +45,15 @@ pub(crate) fn make_place(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> i
     outcome.map(|()| file)
 }
 
-/// Up to where a segment that may take `limit` bytes gets space next. `filled_in`: how soon it has filled the last step.
+/// Returns the end of the next reservation for a segment of at most `limit` bytes. `filled_in` is the time it took to
+/// fill the previous one.
 fn next_reservation(
     reserved_end: u64,
     limit: u64,
     filled_in: Option<Duration>,
     free_bytes: impl FnOnce() -> u64,
 ) -> u64 {
-    // Never more than the segment may take, so that small segments stay small.
+    // Never reserve past the limit, so that small segments stay small.
     let rest = limit.saturating_sub(reserved_end);
     let step = reserved_end.next_power_of_two().clamp(RESERVE_MIN_BYTES, RESERVE_MAX_BYTES);
     let fills_fast = step == RESERVE_MAX_BYTES && filled_in.is_some_and(|time| time < FILLED_FAST);
@@ -59,9 +61,8 @@ fn next_reservation(
     reserved_end + if takes_all { rest } else { step.min(rest) }
 }
 
-/// Makes the file of a segment that has none yet, so that its first write need not. A write that
-/// comes meanwhile waits for it. If it cannot be made, the first write tries again: until then nothing
-/// is lost, and a full disk may have space by then.
+/// Creates the segment's file early, to take that latency out of the first write. A concurrent write waits for it. A
+/// failure is ignored: the first write tries again, and a full disk may have space by then.
 pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
     {
         let mut state = lock(&segment.state);
@@ -70,11 +71,11 @@ pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
         }
         state.in_flight = true;
     }
-    let _beat = segment.begin_operation();
+    let _io_guard = segment.begin_operation();
     if let Err(error) = create_file(segment) {
-        tracing::debug!(segment = %segment.spec.uid, %error, "the file cannot be made ahead");
+        tracing::debug!(segment = %segment.spec.uid, %error, "failed to create the segment file early");
     }
-    if segment.let_others_write() {
+    if segment.release_write_slot() {
         segment.hand_over();
     }
     segment.waiters.wake_all();
@@ -85,7 +86,7 @@ fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     let shared = &segment.shared;
     let file = shared.files.create(uid)?;
     let header = FileHeader { uid, epoch, durability }.encode();
-    // The header page is written whole, so that the first batch starts in a page of its own.
+    // Write the entire header page, so that the first batch starts on a page boundary.
     let rest = [0; DATA_START as usize - FileHeader::BYTES];
     let synced = durability == Durability::Synced;
     shared.disk.write(&file, 0, &mut [IoSlice::new(&header), IoSlice::new(&rest)], synced)?;
@@ -112,8 +113,8 @@ mod tests {
         assert_eq!(next(64 * MIB, 1, 15_360 * MIB), 1024 * MIB);
         assert_eq!(next(64 * MIB, 1, 15_359 * MIB), 128 * MIB, "little is free");
         assert_eq!(next(64 * MIB, 2, u64::MAX), 128 * MIB, "it fills slowly");
-        assert_eq!(next(16 * MIB, 0, u64::MAX), 32 * MIB, "it has not shown yet that it fills fast");
-        assert_eq!(next(1000 * MIB, 2, u64::MAX), 1024 * MIB, "never more than it may take");
+        assert_eq!(next(16 * MIB, 0, u64::MAX), 32 * MIB, "the reservations are still growing");
+        assert_eq!(next(1000 * MIB, 2, u64::MAX), 1024 * MIB, "capped at the segment limit");
         assert_eq!(next(1025 * MIB, 0, u64::MAX), 1025 * MIB, "a batch has exceeded the limit");
     }
 }

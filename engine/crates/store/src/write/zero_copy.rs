@@ -1,8 +1,8 @@
-//! Encoded records that are enough for a write of their own go to the file from where they lie:
-//! they are not copied into a buffer first, and are in the kernel when the append returns.
+//! Zero-copy writes. A large append that is already encoded is written to the file straight from the caller's buffer
+//! and is in the page cache when the append returns.
 //!
-//! Only while nothing of the segment is pending or being written; else it is copied and joins what
-//! is. To everybody else it looks like a batch on its way (`in_flight`).
+//! This path is used only while the segment has no pending or in-flight batch. Otherwise the records are copied into
+//! the pending batch. Other threads see a zero-copy write as an ordinary in-flight batch.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, MutexGuard};
@@ -16,18 +16,18 @@ use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
 use crate::segment::Inner;
 use crate::segment::state::{Incoming, State};
 
-/// From here on a write of its own costs less than a copy and a share of a later, larger write.
+/// Size at which a separate write is cheaper than copying the records into a later, larger write.
 const BYTES_MIN: usize = 32 * 1024;
-/// The same if the copy would go to cold memory: that is so while many topics have something pending.
-const CROWDED_BYTES_MIN: usize = 16 * 1024;
+/// The lower threshold that applies while so much data is pending that the copy would miss the CPU cache.
+const COLD_BYTES_MIN: usize = 16 * 1024;
 
-/// Is a list of so many bytes worth a write of its own?
-pub(crate) fn is_worth_it(bytes: usize, pool: &Pool) -> bool {
-    bytes >= BYTES_MIN || bytes >= CROWDED_BYTES_MIN && pool.is_crowded()
+/// Returns true if an append of `bytes` is large enough for a write of its own.
+pub(crate) fn is_large_enough(bytes: usize, pool: &Pool) -> bool {
+    bytes >= BYTES_MIN || bytes >= COLD_BYTES_MIN && pool.exceeds_cpu_cache()
 }
 
-/// Gives encoded records the next indices and writes them here and now. How the write went
-/// shows in the watermark, or in the segment's failure.
+/// Assigns the next indices to encoded records and writes them on the calling thread. The caller learns the outcome
+/// from the segment's local end or failure.
 pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, incoming: Incoming<'_>) -> Appended {
     let (bytes, count) = ((BATCH_HEADER_BYTES + incoming.bytes()) as u64, incoming.count());
     let (first_index, position) = (state.next_index, state.durable_position.max(DATA_START));
@@ -38,7 +38,7 @@ pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, inco
     let full = state.close_if_full(&segment.spec);
     drop(state);
 
-    let beat = segment.begin_operation();
+    let io_guard = segment.begin_operation();
     let place;
     let pieces: [&[u8]; 2] = match incoming {
         Incoming::RecordBatch { batch, base_offset } => {
@@ -49,13 +49,13 @@ pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, inco
         Incoming::Records(_) => [&[], &[]],
     };
     let header = header(segment, first_index, &incoming, pieces);
-    let result = preallocate::make_place(segment, position + bytes, reserved_end).and_then(|file| {
+    let result = preallocate::prepare_file(segment, position + bytes, reserved_end).and_then(|file| {
         let disk = &segment.shared.disk;
         let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
         segment.shared.slow_writes.watch(|| disk.write(&file, position, pieces, false))
     });
-    drop(beat);
-    settle(segment, position, bytes, first_index..first_index + count, result);
+    drop(io_guard);
+    complete_write(segment, position, bytes, first_index..first_index + count, result);
     Appended { first_index, count, full }
 }
 
@@ -76,7 +76,13 @@ fn header(segment: &Inner, base_index: u64, incoming: &Incoming<'_>, pieces: [&[
     header.seal(crc)
 }
 
-fn settle(segment: &Arc<Inner>, position: u64, bytes: u64, records: std::ops::Range<u64>, result: io::Result<()>) {
+fn complete_write(
+    segment: &Arc<Inner>,
+    position: u64,
+    bytes: u64,
+    records: std::ops::Range<u64>,
+    result: io::Result<()>,
+) {
     match result {
         Ok(()) => {
             if group_commit::written(segment, position, bytes, records) {
@@ -92,13 +98,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn smaller_lists_are_worth_a_write_only_while_much_is_pending() {
+    fn smaller_lists_are_written_directly_only_while_the_pool_exceeds_the_cpu_cache() {
         let pool = Pool::new(16 << 20);
-        assert!(is_worth_it(BYTES_MIN, &pool) && !is_worth_it(BYTES_MIN - 1, &pool));
+        assert!(is_large_enough(BYTES_MIN, &pool) && !is_large_enough(BYTES_MIN - 1, &pool));
         let mut pending = Vec::new();
         assert!(pool.take(pool.max_request(), &mut pending), "half of the pool is free");
-        assert!(is_worth_it(CROWDED_BYTES_MIN, &pool) && !is_worth_it(CROWDED_BYTES_MIN - 1, &pool));
+        assert!(is_large_enough(COLD_BYTES_MIN, &pool) && !is_large_enough(COLD_BYTES_MIN - 1, &pool));
         pool.give_back(&mut pending);
-        assert!(!is_worth_it(CROWDED_BYTES_MIN, &pool), "nothing is pending any more");
+        assert!(!is_large_enough(COLD_BYTES_MIN, &pool), "nothing is pending");
     }
 }

@@ -16,20 +16,20 @@ impl Group {
     /// Checks that the assignments that the leader sent, by member id, fit the budget.
     pub(in crate::groups::kafka) fn check_assignment(
         &self,
-        given: &HashMap<String, Vec<u8>>,
+        assignments: &HashMap<String, Vec<u8>>,
         budget: &Arc<MemoryBudget>,
     ) -> Result<(), GroupError> {
         let (mut bytes, mut held) = (0, 0);
         for (id, member) in &self.members {
             bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
-            bytes += given.get(id).map_or(0, Vec::len);
+            bytes += assignments.get(id).map_or(0, Vec::len);
             held += member.memory.bytes();
         }
         check_capacity(budget, bytes, held)
     }
 
     /// Returns the members with the assignments that the leader sent, or with their current ones.
-    pub(in crate::groups::kafka) fn assignment(&self, given: Option<&HashMap<String, Vec<u8>>>) -> Assignment {
+    pub(in crate::groups::kafka) fn assignment(&self, assignments: Option<&HashMap<String, Vec<u8>>>) -> Assignment {
         let member = |(id, member): (&String, &Member)| Assigned {
             id: id.clone(),
             instance_id: member.instance_id.clone(),
@@ -38,8 +38,10 @@ impl Group {
             session_ms: member.session.as_millis() as u64,
             rebalance_ms: member.rebalance.as_millis() as u64,
             metadata: member.metadata(&self.protocol),
-            partitions: given
-                .map_or_else(|| member.partitions.clone(), |given| given.get(id).cloned().unwrap_or_default()),
+            partitions: assignments.map_or_else(
+                || member.partitions.clone(),
+                |assignments| assignments.get(id).cloned().unwrap_or_default(),
+            ),
         };
         Assignment {
             generation: self.generation,
@@ -51,7 +53,7 @@ impl Group {
     }
 
     /// Returns the current assignment, or `None` during a rebalance.
-    pub(in crate::groups::kafka) fn settled_assignment(&self) -> Option<Assignment> {
+    pub(in crate::groups::kafka) fn stable_assignment(&self) -> Option<Assignment> {
         matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
     }
 
@@ -62,7 +64,7 @@ impl Group {
         budget: &Arc<MemoryBudget>,
         now: Instant,
     ) {
-        self.answer_all(now);
+        self.complete_pending(now);
         let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
         self.has_members_in_log = !members.is_empty();
         self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };

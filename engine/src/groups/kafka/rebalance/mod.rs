@@ -1,12 +1,12 @@
-//! The rules for the members of a group (Kafka's classic protocol).
+//! The membership state machine of a group (Kafka's classic rebalance protocol).
 //!
 //! ```text
-//!            first joins          all have joined, or time is up        the leader has shared the partitions out
-//!   Empty ───────────────▶ Joining ───────────────────────────▶ Sharing ─────────────────────────────▶ Stable
-//!                             ▲                                    │  somebody comes, goes, or falls silent │
+//!            first member         all joined, or timeout                the leader sends the assignment
+//!   Empty ───────────────▶ Joining ───────────────────────────▶ Syncing ─────────────────────────────▶ Stable
+//!                             ▲                                    │  a member joins, leaves or expires     │
 //!                             └────────────────────────────────────┴────────────────────────────────────────┘
 //! ```
-//! Nothing here waits, and no timer runs: each request first [looks at the clock](Group::look_at).
+//! This module never waits and has no timers. Each request first calls [`Group::tick`] to apply elapsed deadlines.
 //!
 //! *Invariant:* heartbeats alone cannot prolong a rebalance. A member has the rebalance timeout to send `JoinGroup`,
 //! and the same time again to send `SyncGroup`. Only a static member may miss the first deadline, and the group does
@@ -26,24 +26,24 @@ use super::messages::{Description, JoinRequest, Joined, MemberDescription};
 use super::records::Committed;
 use crate::memory::{MemoryBudget, Reservation};
 
-/// How long an empty group waits for more members after the first one: they would have to share anew at once.
-const GATHER_TIME: Duration = Duration::from_millis(300);
+/// How long an empty group waits for more members after the first, to avoid one rebalance per member.
+const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(300);
 /// A pending member id expires after the session timeout, but at most after this time.
-const ID_TIME: Duration = Duration::from_mins(5);
+const PENDING_ID_TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Phase {
     #[default]
     Empty,
-    JoinRequest {
+    Joining {
         not_before: Instant,
         until: Instant,
     },
-    Sharing,
+    Syncing,
     Stable,
 }
 
-/// One group.
+/// A consumer group: its members, rebalance phase and committed offsets.
 #[derive(Default)]
 pub(super) struct Group {
     phase: Phase,
@@ -52,75 +52,75 @@ pub(super) struct Group {
     protocol: String,
     leader: String,
     members: BTreeMap<String, Box<Member>>,
-    /// The log names members: the next coordinator would wait for them.
+    /// The last assignment in the log has members, which the next coordinator would wait for.
     has_members_in_log: bool,
     /// Pending member ids, with their expiry times.
-    given: BTreeMap<String, (Instant, Reservation)>,
-    /// Positions by partition id.
+    pending_ids: BTreeMap<String, (Instant, Reservation)>,
+    /// Committed offsets by partition id.
     pub(super) offsets: HashMap<u64, Committed>,
 }
 
 impl Group {
-    /// Lets go who has been silent for too long, and ends a round of joining whose time has come. True: something has
-    /// changed that others may wait for.
-    pub(super) fn look_at(&mut self, now: Instant) -> bool {
-        self.given.retain(|_, (expiry, _)| now < *expiry);
+    /// Evicts expired members, and ends the join phase if it is due. Returns true if pending requests should check the
+    /// group again.
+    pub(super) fn tick(&mut self, now: Instant) -> bool {
+        self.pending_ids.retain(|_, (expiry, _)| now < *expiry);
         let before = self.members.len();
         self.members.retain(|_, member| member.deadline().is_none_or(|deadline| now < deadline));
         let mut changed = self.members.len() < before;
-        if changed && !matches!(self.phase, Phase::JoinRequest { .. }) {
-            self.begin_round(now, Duration::ZERO);
+        if changed && !matches!(self.phase, Phase::Joining { .. }) {
+            self.begin_rebalance(now, Duration::ZERO);
         }
-        if let Phase::JoinRequest { not_before, until } = self.phase
+        if let Phase::Joining { not_before, until } = self.phase
             && now >= not_before
         {
             if self.members.values().all(|member| member.waits) || now >= until && self.is_awaited() {
-                self.end_round(now);
+                self.end_join_phase(now);
                 changed = true;
             } else if now >= until {
                 // No member has rejoined, so there is no leader. Static members stay until their sessions expire.
                 self.members.retain(|_, member| member.instance_id.is_some());
-                self.begin_round(now, Duration::ZERO);
+                self.begin_rebalance(now, Duration::ZERO);
             }
         }
         changed
     }
 
-    /// Does a member wait for the others?
+    /// Returns true if any member has a request pending.
     fn is_awaited(&self) -> bool {
         self.members.values().any(|member| member.waits)
     }
 
-    /// When [`Group::look_at`] may find something new without any request.
-    pub(super) fn next_look(&self) -> Option<Instant> {
-        let silent = self.members.values().filter_map(|member| member.deadline());
+    /// Returns the next time at which [`Group::tick`] can change the group without a request.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let expiries = self.members.values().filter_map(|member| member.deadline());
         let round = match self.phase {
-            Phase::JoinRequest { not_before, until } => {
+            Phase::Joining { not_before, until } => {
                 Some(if self.members.values().all(|m| m.waits) { not_before } else { until })
             }
             _ => None,
         };
-        silent.chain(round).min()
+        expiries.chain(round).min()
     }
 
-    /// All members are to join again.
-    fn begin_round(&mut self, now: Instant, gather: Duration) {
-        self.answer_all(now);
+    /// Starts a rebalance, in which all members must rejoin. The join phase lasts at least `gather`.
+    fn begin_rebalance(&mut self, now: Instant, gather: Duration) {
+        self.complete_pending(now);
         if self.members.is_empty() {
             self.phase = Phase::Empty;
             self.generation += 1;
             return;
         }
         self.members.values_mut().for_each(|member| member.sync_by = None);
-        self.phase = Phase::JoinRequest { not_before: now + gather, until: now + self.rebalance_timeout().max(gather) };
+        self.phase = Phase::Joining { not_before: now + gather, until: now + self.rebalance_timeout().max(gather) };
     }
 
     fn rebalance_timeout(&self) -> Duration {
         self.members.values().map(|member| member.rebalance).max().unwrap_or_default()
     }
 
-    /// Whoever has not joined again is gone, unless it is known across restarts and merely late.
-    fn end_round(&mut self, now: Instant) {
+    /// Ends the join phase and starts a new generation. Evicts the members that have not rejoined, except static ones.
+    fn end_join_phase(&mut self, now: Instant) {
         self.members.retain(|_, member| member.waits || member.instance_id.is_some());
         self.generation += 1;
         if self.members.is_empty() {
@@ -132,20 +132,20 @@ impl Group {
             let first = self.members.iter().find(|(_, member)| member.waits);
             self.leader = first.map(|(id, _)| id.clone()).unwrap_or_default();
         }
-        self.answer_all(now);
+        self.complete_pending(now);
         let sync_by = Some(now + self.rebalance_timeout());
         self.members.values_mut().for_each(|member| (member.partitions, member.sync_by) = (Vec::new(), sync_by));
-        self.phase = Phase::Sharing;
+        self.phase = Phase::Syncing;
     }
 
-    /// Whoever waits gets an answer, and has the time of a session again to be heard of.
-    fn answer_all(&mut self, now: Instant) {
+    /// Completes all pending requests and restarts the session timeouts of their members.
+    fn complete_pending(&mut self, now: Instant) {
         for member in self.members.values_mut().filter(|member| member.waits) {
             (member.waits, member.seen) = (false, now);
         }
     }
 
-    /// Of the protocols that all members know, the one that most like best.
+    /// Returns the protocol that most members prefer among those that all members support.
     fn elected_protocol(&self) -> Option<String> {
         let known_by_all = |name: &&String| {
             self.members.values().all(|member| member.protocols.iter().any(|(known, _)| known == *name))
@@ -159,41 +159,41 @@ impl Group {
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.clone())
     }
 
-    fn can_share_with(&self, joining: &JoinRequest) -> bool {
-        let others = || self.members.iter().filter(|(id, _)| **id != joining.member_id).map(|(_, member)| member);
+    fn is_compatible(&self, request: &JoinRequest) -> bool {
+        let others = || self.members.iter().filter(|(id, _)| **id != request.member_id).map(|(_, member)| member);
         let is_known = |name: &String| others().all(|member| member.protocols.iter().any(|(known, _)| known == name));
         others().next().is_none()
-            || joining.protocol_type == self.protocol_type && joining.protocols.iter().any(|(name, _)| is_known(name))
+            || request.protocol_type == self.protocol_type && request.protocols.iter().any(|(name, _)| is_known(name))
     }
 
-    /// A member joins. `Err`: it is refused. `Ok`: its id, and the current generation if it has to wait for the next one.
+    /// Adds or updates a member. Returns its id and, if it must wait for the next generation, the current one.
     pub(super) fn join(
         &mut self,
-        joining: &JoinRequest,
+        request: &JoinRequest,
         budget: &Arc<MemoryBudget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<(String, Option<i32>), GroupError> {
-        if joining.protocols.is_empty() || !self.can_share_with(joining) {
+        if request.protocols.is_empty() || !self.is_compatible(request) {
             return Err(GroupError::NoCommonProtocol);
         }
-        let id = self.identify(joining, budget, new_id, now)?;
+        let id = self.identify(request, budget, new_id, now)?;
         let (held, assigned) =
             self.members.get(&id).map_or((0, 0), |known| (known.memory.bytes(), known.partitions.len()));
-        let bytes = member_bytes(&joining.client_id, joining.instance_id.as_deref(), &joining.protocols) + assigned;
+        let bytes = member_bytes(&request.client_id, request.instance_id.as_deref(), &request.protocols) + assigned;
         // An existing member keeps its reservation, so it can rejoin while the budget is full.
         check_capacity(budget, bytes, held)?;
-        self.given.remove(&id);
+        self.pending_ids.remove(&id);
         let before = self.members.remove(&id);
-        let says_the_same = before.as_ref().is_some_and(|before| before.protocols == joining.protocols);
-        let takes_over = before.is_some() && joining.member_id.is_empty();
+        let is_unchanged = before.as_ref().is_some_and(|before| before.protocols == request.protocols);
+        let takes_over = before.is_some() && request.member_id.is_empty();
         let member = Member {
-            instance_id: joining.instance_id.clone(),
-            client_id: joining.client_id.clone(),
-            address: joining.address,
-            session: joining.session,
-            rebalance: joining.rebalance,
-            protocols: joining.protocols.clone(),
+            instance_id: request.instance_id.clone(),
+            client_id: request.client_id.clone(),
+            address: request.address,
+            session: request.session,
+            rebalance: request.rebalance,
+            protocols: request.protocols.clone(),
             sync_by: before.as_ref().and_then(|before| before.sync_by),
             partitions: before.map(|before| before.partitions).unwrap_or_default(),
             seen: now,
@@ -202,18 +202,18 @@ impl Group {
             memory: budget.force_reserve(bytes.max(held)),
         };
         self.members.insert(id.clone(), Box::new(member));
-        self.protocol_type.clone_from(&joining.protocol_type);
+        self.protocol_type.clone_from(&request.protocol_type);
         match self.phase {
-            Phase::Empty => self.begin_round(now, GATHER_TIME),
-            Phase::JoinRequest { .. } => {}
-            // The answer to its last request was lost.
-            Phase::Sharing if says_the_same && !takes_over => return Ok((id, None)),
-            Phase::Stable if says_the_same && id != self.leader => return Ok((id, None)),
-            // What a process says of itself tells what it read before, and so differs once it was started again.
+            Phase::Empty => self.begin_rebalance(now, INITIAL_REBALANCE_DELAY),
+            Phase::Joining { .. } => {}
+            // The member is retrying because its response was lost.
+            Phase::Syncing if is_unchanged && !takes_over => return Ok((id, None)),
+            Phase::Stable if is_unchanged && id != self.leader => return Ok((id, None)),
+            // A restarted static member needs no rebalance. Its metadata may differ, since it lists owned partitions.
             Phase::Stable if takes_over && self.elected_protocol().as_ref() == Some(&self.protocol) => {
                 return Ok((id, None));
             }
-            Phase::Sharing | Phase::Stable => self.begin_round(now, Duration::ZERO),
+            Phase::Syncing | Phase::Stable => self.begin_rebalance(now, Duration::ZERO),
         }
         if let Some(member) = self.members.get_mut(&id) {
             member.waits = true;
@@ -221,24 +221,24 @@ impl Group {
         Ok((id, Some(self.generation)))
     }
 
-    /// The id of a member that joins.
+    /// Determines the id of a joining member, and allocates one if necessary.
     fn identify(
         &mut self,
-        joining: &JoinRequest,
+        request: &JoinRequest,
         budget: &Arc<MemoryBudget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<String, GroupError> {
-        let same_instance = joining.instance_id.as_ref().and_then(|instance_id| {
+        let same_instance = request.instance_id.as_ref().and_then(|instance_id| {
             self.members
                 .iter()
                 .find(|(_, member)| member.instance_id.as_ref() == Some(instance_id))
                 .map(|(id, _)| id.clone())
         });
-        match (same_instance, joining.member_id.as_str()) {
+        match (same_instance, request.member_id.as_str()) {
             (Some(before), "") => {
-                // The process was started again: it takes over, and the one of before is fenced. If that was the leader, the
-                // new one is: it has to notice when there are more partitions.
+                // A static member has restarted: the new instance replaces and fences the old one. It also inherits the
+                // leader role, because the leader must watch for new partitions.
                 let id = new_id();
                 if let Some(member) = self.members.remove(&before) {
                     self.members.insert(id.clone(), member);
@@ -249,20 +249,20 @@ impl Group {
                 Ok(id)
             }
             (Some(before), id) if before != id => Err(GroupError::Fenced),
-            (None, "") if joining.needs_id && joining.instance_id.is_none() => {
+            (None, "") if request.needs_id && request.instance_id.is_none() => {
                 let memory = budget.try_reserve(MEMBER_BYTES).ok_or(GroupError::TooManyMembers)?;
                 let id = new_id();
-                self.given.insert(id.clone(), (now + joining.session.min(ID_TIME), memory));
+                self.pending_ids.insert(id.clone(), (now + request.session.min(PENDING_ID_TIMEOUT), memory));
                 Err(GroupError::MemberIdRequired(id))
             }
             (None, "") => Ok(new_id()),
-            (_, id) if self.members.contains_key(id) || self.given.contains_key(id) => Ok(id.to_owned()),
+            (_, id) if self.members.contains_key(id) || self.pending_ids.contains_key(id) => Ok(id.to_owned()),
             _ => Err(GroupError::UnknownMember),
         }
     }
 
-    /// What a member that has joined is told; `None`: others have to join first. `before`: the generation in which it began
-    /// to wait, if it had to.
+    /// Returns a member's `JoinGroup` response, or `None` while it waits for other members. `before` is the generation
+    /// that [`Group::join`] returned.
     pub(super) fn joined(
         &self,
         member_id: &str,
@@ -274,32 +274,32 @@ impl Group {
             return None;
         }
         if before == Some(self.generation) {
-            // The log was read anew, which does not tell who was joining.
+            // The state was reloaded from the log, which does not record pending joins.
             return Some(Err(GroupError::NotCoordinator));
         }
-        // The next round may have begun already. The member hears of that when it asks what it reads: some clients take
-        // no such answer here.
+        // The next rebalance may already have started. `SyncGroup` reports that, because some clients cannot handle the
+        // error in a `JoinGroup` response.
         let all = || self.members.iter().map(|(id, m)| (id.clone(), m.instance_id.clone(), m.metadata(&self.protocol)));
-        // Whoever comes back as the leader shares out in vain, but watches the topics from then on.
-        let shares = member_id == self.leader;
+        // The assignment of a restarted leader is ignored, but it needs the members to know which topics to watch.
+        let is_leader = member_id == self.leader;
         Some(Ok(Joined {
             generation: self.generation,
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
             member_id: member_id.to_owned(),
-            members: if shares { all().collect() } else { Vec::new() },
+            members: if is_leader { all().collect() } else { Vec::new() },
         }))
     }
 
-    /// Why somebody is a member no more. A process whose place another one has taken must not take it back: they would go on
-    /// like this for ever.
+    /// Returns the error for a member that no longer exists. A replaced static member is fenced; if it rejoined, the
+    /// two instances would keep replacing each other.
     fn gone(&self, instance_id: Option<&str>) -> GroupError {
         let mut others = self.members.values();
         let is_replaced = instance_id.is_some() && others.any(|member| member.instance_id.as_deref() == instance_id);
         if is_replaced { GroupError::Fenced } else { GroupError::UnknownMember }
     }
 
-    /// Is this a member of the current generation? It has been heard of, then.
+    /// Checks that the member belongs to the current generation, and renews its session.
     pub(super) fn check(
         &mut self,
         member_id: &str,
@@ -316,24 +316,24 @@ impl Group {
         if generation == self.generation { Ok(()) } else { Err(GroupError::IllegalGeneration) }
     }
 
-    /// Are the members joining?
+    /// Returns true during the join phase of a rebalance.
     pub(super) fn is_joining(&self) -> bool {
-        matches!(self.phase, Phase::JoinRequest { .. })
+        matches!(self.phase, Phase::Joining { .. })
     }
 
-    /// Is it for this member to share the partitions out now?
-    pub(super) fn is_shared_by(&self, member_id: &str) -> bool {
-        self.phase == Phase::Sharing && self.leader == member_id
+    /// Returns true if the group is waiting for this member, its leader, to send the assignment.
+    pub(super) fn awaits_assignment_from(&self, member_id: &str) -> bool {
+        self.phase == Phase::Syncing && self.leader == member_id
     }
 
-    /// A member waits to hear what it reads.
-    pub(super) fn awaits_partitions(&mut self, member_id: &str) {
+    /// Records a follower's `SyncGroup` request.
+    pub(super) fn record_sync(&mut self, member_id: &str) {
         if let Some(member) = self.members.get_mut(member_id) {
-            (member.waits, member.sync_by) = (self.phase == Phase::Sharing, None);
+            (member.waits, member.sync_by) = (self.phase == Phase::Syncing, None);
         }
     }
 
-    /// What a member reads in this generation; `None`: that has not been shared out yet.
+    /// Returns a member's assignment in this generation, or `None` if the leader has not sent it yet.
     pub(super) fn partitions(
         &self,
         member_id: &str,
@@ -342,15 +342,15 @@ impl Group {
     ) -> Option<Result<Vec<u8>, GroupError>> {
         match (self.phase, self.members.get(member_id)) {
             (_, None) => Some(Err(self.gone(instance_id))),
-            (Phase::JoinRequest { .. }, _) => Some(Err(GroupError::Rebalancing)),
-            // The log was read anew, and does not tell of the round that this member waits for.
+            (Phase::Joining { .. }, _) => Some(Err(GroupError::Rebalancing)),
+            // The state may have been reloaded from a log that lacks the member's generation.
             _ if generation != self.generation => Some(Err(GroupError::IllegalGeneration)),
             (Phase::Stable, Some(member)) => Some(Ok(member.partitions.clone())),
-            (Phase::Empty | Phase::Sharing, _) => None,
+            (Phase::Empty | Phase::Syncing, _) => None,
         }
     }
 
-    /// A member goes. False: there is none.
+    /// Removes a member. Returns false if it does not exist.
     pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> bool {
         let by_instance = || {
             self.members
@@ -361,33 +361,32 @@ impl Group {
             if member_id.is_empty() { by_instance().map(|(id, _)| id.clone()) } else { Some(member_id.to_owned()) };
         let left = id.is_some_and(|id| self.members.remove(&id).is_some());
         if left && !self.is_joining() {
-            self.begin_round(now, Duration::ZERO);
+            self.begin_rebalance(now, Duration::ZERO);
         }
-        self.look_at(now);
+        self.tick(now);
         left
     }
 
-    /// Nobody is a member, or about to be.
     pub(super) fn has_no_members(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Its last member has gone without a word, and the log does not say so yet.
-    pub(super) fn has_been_left(&self) -> bool {
+    /// Returns true if the last member has expired, but the log still lists members.
+    pub(super) fn has_unrecorded_departure(&self) -> bool {
         self.members.is_empty() && self.has_members_in_log
     }
 
-    /// Nothing is known of it.
-    pub(super) fn is_unknown(&self) -> bool {
-        self.members.is_empty() && self.given.is_empty() && self.offsets.is_empty()
+    /// Returns true if the group has no members, pending member ids or committed offsets.
+    pub(super) fn is_unused(&self) -> bool {
+        self.members.is_empty() && self.pending_ids.is_empty() && self.offsets.is_empty()
     }
 
-    /// For people.
+    /// Returns the group's description for `DescribeGroups`.
     pub(super) fn describe(&self) -> Description {
         let state = match self.phase {
             Phase::Empty => "Empty",
-            Phase::JoinRequest { .. } => "PreparingRebalance",
-            Phase::Sharing => "CompletingRebalance",
+            Phase::Joining { .. } => "PreparingRebalance",
+            Phase::Syncing => "CompletingRebalance",
             Phase::Stable => "Stable",
         };
         let member = |(id, member): (&String, &Member)| MemberDescription {

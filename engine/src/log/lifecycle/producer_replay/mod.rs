@@ -1,4 +1,5 @@
-//! A leader reads in the log which numbered batches it must not store again, and whoever may lead next does so ahead.
+//! Rebuilds the state of idempotent producers from the log, so that a new leader can deduplicate retries. Followers
+//! replay sealed segments in advance to shorten a failover.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,48 +19,54 @@ use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::reader::{Limits, read};
 use crate::log::partition::{Partition, Route, SegmentEntry};
-use crate::log::read::{behind_damage, read_anywhere};
+use crate::log::read::{offset_after_corruption, read_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
-const REPEATED_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
-/// Bytes that are read at a time.
+const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
+/// Number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
-/// The end of a segment counts whatever its clock says: it may have been set forward.
+/// This many bytes at the end of a segment are always replayed, in case the clock jumped forward.
 const RECENT_BYTES: u64 = 64 << 20;
 
-/// Reads the last segments up to the one that takes records now. Returns at once if somebody else has done so.
-pub async fn learn(log: &Arc<Log>, topic: &Arc<Partition>) -> Result<(), BrokerError> {
-    // One at a time: the others find what it has learned.
-    let _learning = topic.learning.lock().await;
+/// Loads the producer state up to the open segment. Returns at once if it is already loaded.
+pub async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
+    // Concurrent callers wait here and then find the state loaded.
+    let _loading = partition.loading_producers.lock().await;
     let (route, open) = {
-        let chain = topic.chain();
+        let chain = partition.chain();
         (chain.route(), chain.opened())
     };
-    // What another node has taken would be missing here: the caller will be told who it is.
-    if route != Route::Here || topic.producers().follow(open) {
+    // Only the leader can load a complete state. On other nodes, the caller's retry is redirected.
+    if route != Route::Here || partition.producers().follow(open) {
         return Ok(());
     }
-    match read_sealed(log, topic, open.base_offset).await {
-        // Not the caller's fault: another node leads, or has led in between. It tries again, and hears who does.
-        Err(_) if topic.chain().route() != Route::Here || topic.chain().opened().number != open.number => return Ok(()),
+    match read_sealed(log, partition, open.base_offset).await {
+        // Leadership changed during the replay. The caller retries and finds the current leader.
+        Err(_) if partition.chain().route() != Route::Here || partition.chain().opened().number != open.number => {
+            return Ok(());
+        }
         read => read?,
     }
-    let mut producers = topic.producers();
+    let mut producers = partition.producers();
     if injected_bugs::is_on(Bug::ProducersForgotten) {
         *producers = Producers::default();
     }
-    tracing::debug!(topic = %topic.name, segment = open.number, producers = producers.count(), "loaded producer state");
+    tracing::debug!(partition = %partition.name, segment = open.number, producers = producers.count(), "loaded producer state");
     producers.finish_reading(open.number);
     Ok(())
 }
 
-/// To be called before records are deleted, if they alone say who has written them: the last batch may come again.
-pub async fn learn_before_deletion(log: &Arc<Log>, topic: &Arc<Partition>) -> Result<(), BrokerError> {
-    if is_numbered(log, topic, topic.bounds().1).await { learn(log, topic).await } else { Ok(()) }
+/// Loads the producer state before records are deleted, if the last batch is idempotent and could still be retried.
+pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
+    if ends_with_idempotent_batch(log, partition, partition.bounds().1).await {
+        load(log, partition).await
+    } else {
+        Ok(())
+    }
 }
 
-/// Reads what other nodes have sealed, topic by topic, until the broker stops: a node that takes over has only the last
-/// segment to read then, while producers wait.
+/// Replays the segments that other nodes seal, until the broker stops. After a failover, producers then wait only for
+/// the last segment to be replayed.
 pub async fn run(log: Arc<Log>) {
     tokio::select! {
         () = read_ahead_regularly(&log) => {}
@@ -68,56 +75,59 @@ pub async fn run(log: Arc<Log>) {
 }
 
 async fn read_ahead_regularly(log: &Arc<Log>) {
-    // The open segment that each topic had at the last look.
+    // The number of each partition's open segment at the previous check.
     let mut before = HashMap::new();
     loop {
         tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
         let mut now = HashMap::new();
-        for topic in log.partitions.all() {
-            let number = topic.chain().last().number;
-            if before.get(&topic.id) != Some(&number)
-                && let Err(rejection) = read_ahead(log, &topic).await
+        for partition in log.partitions.all() {
+            let number = partition.chain().last().number;
+            if before.get(&partition.id) != Some(&number)
+                && let Err(rejection) = read_ahead(log, &partition).await
             {
-                tracing::debug!(topic = %topic.name, %rejection, "it will be read by whoever leads next");
+                tracing::debug!(partition = %partition.name, %rejection, "failed to preload producer state");
             }
-            now.insert(topic.id, number);
+            now.insert(partition.id, number);
         }
         before = now;
     }
 }
 
-async fn read_ahead(log: &Arc<Log>, topic: &Arc<Partition>) -> Result<(), BrokerError> {
-    let _learning = topic.learning.lock().await;
+async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
+    let _loading = partition.loading_producers.lock().await;
     let (open, follows) = {
-        let chain = topic.chain();
+        let chain = partition.chain();
         (chain.opened(), matches!(chain.route(), Route::Node(_)))
     };
-    if !follows || topic.producers().reaches(open) || !is_numbered(log, topic, open.base_offset).await {
+    if !follows
+        || partition.producers().reaches(open)
+        || !ends_with_idempotent_batch(log, partition, open.base_offset).await
+    {
         return Ok(());
     }
-    let recent = first_recent(log, topic).await;
+    let recent = first_recent(log, partition).await;
     let may_lead = {
-        let chain = topic.chain();
-        let is_old = |link: &SegmentEntry| {
-            link.sealed_count.is_some() && recent.is_some_and(|recent| link.end_offset() <= recent)
+        let chain = partition.chain();
+        let is_old = |entry: &SegmentEntry| {
+            entry.sealed_count.is_some() && recent.is_some_and(|recent| entry.end_offset() <= recent)
         };
-        // Other nodes would have to be asked for what is not here, and may take long.
-        let has_copies = chain.segments.iter().all(|link| link.segment.is_some() || is_old(link));
-        // Not while it goes over to the next segment itself: it may take batches there before this is done.
-        has_copies && chain.opened().number == open.number && matches!(chain.route(), Route::Node(_))
+        // Preload only from local replicas, because remote reads can be slow.
+        let has_replicas = chain.segments.iter().all(|entry| entry.segment.is_some() || is_old(entry));
+        // Skip this during a local rollover: this node could accept batches before the replay ends.
+        has_replicas && chain.opened().number == open.number && matches!(chain.route(), Route::Node(_))
     };
     if !may_lead {
         return Ok(());
     }
-    // To the end, also if this node leads meanwhile: whoever has to learn then needs it, and goes on from there.
-    read_sealed(log, topic, open.base_offset).await?;
-    topic.producers().finish_reading(open.number - 1);
+    // Finish even if this node becomes the leader meanwhile, since `load` continues from this state.
+    read_sealed(log, partition, open.base_offset).await?;
+    partition.producers().finish_reading(open.number - 1);
     Ok(())
 }
 
-/// Does the last batch before `end` bear numbers?
-async fn is_numbered(log: &Log, topic: &Arc<Partition>, end: Offset) -> bool {
-    if end <= topic.bounds().0 {
+/// Returns true if the last batch before `end` comes from an idempotent producer.
+async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: Offset) -> bool {
+    if end <= partition.bounds().0 {
         return false;
     }
     let limits = Limits {
@@ -127,23 +137,23 @@ async fn is_numbered(log: &Log, topic: &Arc<Partition>, end: Offset) -> bool {
         reply_bytes_max: usize::MAX,
         form: RecordFormat::Kafka,
     };
-    let last = read(&log.read_budget, topic, limits).await.unwrap_or_default();
+    let last = read(&log.read_budget, partition, limits).await.unwrap_or_default();
     last.chunks.iter().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
 }
 
 /// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that
-/// the budget covers it meanwhile. The caller holds `topic.learning`.
-async fn read_sealed(log: &Arc<Log>, topic: &Arc<Partition>, end: Offset) -> Result<(), BrokerError> {
-    let recent = first_recent(log, topic).await.unwrap_or(end);
+/// the budget covers it meanwhile. The caller holds `partition.loading_producers`.
+async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) -> Result<(), BrokerError> {
+    let recent = first_recent(log, partition).await.unwrap_or(end);
     // If the start of the log is recent, the deleted records before it may be recent too.
-    let fresh_start = if recent <= topic.bounds().0 { Offset::default() } else { recent };
-    let mut offset = topic.resume_producers(recent).unwrap_or(fresh_start);
-    let written_at = write_times(log, topic, offset.max(topic.bounds().0), end);
+    let fresh_start = if recent <= partition.bounds().0 { Offset::default() } else { recent };
+    let mut offset = partition.resume_producers(recent).unwrap_or(fresh_start);
+    let written_at = write_times(log, partition, offset.max(partition.bounds().0), end);
     loop {
         // Records can be deleted at any time, also those in the middle of a segment.
-        let log_start = topic.bounds().0.min(end);
+        let log_start = partition.bounds().0.min(end);
         if offset < log_start {
-            topic.producers().note_deletion();
+            partition.producers().record_deletion();
             offset = log_start;
         }
         if offset >= end {
@@ -151,24 +161,24 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Partition>, end: Offset) -> Res
         }
         let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, RecordFormat::Kafka);
         let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
-        let read = match read_anywhere(log, topic, limits).await {
+        let read = match read_anywhere(log, partition, limits).await {
             Ok(read) => read,
-            Err(_) if offset < topic.bounds().0 => continue,
+            Err(_) if offset < partition.bounds().0 => continue,
             Err(error) => {
-                // Nobody has it any more; what follows counts.
-                offset = behind_damage(log, topic, &error, offset).await.ok_or(error)?;
-                topic.producers().note_loss();
+                // No replica has these records, so continue after them.
+                offset = offset_after_corruption(log, partition, &error, offset).await.ok_or(error)?;
+                partition.producers().record_loss();
                 continue;
             }
         };
-        let (mut producers, mut added) = (topic.producers(), 0);
+        let (mut producers, mut added) = (partition.producers(), 0);
         if read.count == 0 || read.first_offset() > offset {
-            producers.note_loss();
+            producers.record_loss();
         }
         for (head, _) in read.chunks.iter().flat_map(|chunk| kafka::batches(chunk)) {
             if let Some(stamp) = head.stamp {
                 let first = Offset(head.base_offset as u64);
-                added += usize::from(producers.note(stamp, first, head.span(), written_at(first + head.span())));
+                added += usize::from(producers.record(stamp, first, head.span(), written_at(first + head.span())));
             }
         }
         drop(producers);
@@ -184,17 +194,17 @@ async fn read_sealed(log: &Arc<Log>, topic: &Arc<Partition>, end: Offset) -> Res
 /// the times at which their segments were opened. Record timestamps are not used, because clients choose them.
 ///
 /// Eviction is ordered by these times, so that loading old producers from the log does not evict active ones.
-fn write_times(log: &Log, topic: &Partition, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
+fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
     let (now, now_ms) = (Instant::now(), now_ms());
     let [start_ms, end_ms] = [start, end].map(|offset| {
         let opened_at_ms = log.metadata.view(|state| {
-            let segments = &state.partition_by_id(topic.id)?.1.segments;
+            let segments = &state.partition_by_id(partition.id)?.1.segments;
             segments.iter().rfind(|segment| segment.base_offset <= offset).map(|segment| segment.opened_at_ms)
         });
         opened_at_ms.unwrap_or(now_ms)
     });
-    let end_age = Duration::from_millis(now_ms.saturating_sub(end_ms).min(REPEATED_MS));
-    let span = Duration::from_millis(end_ms.saturating_sub(start_ms).clamp(1, REPEATED_MS));
+    let end_age = Duration::from_millis(now_ms.saturating_sub(end_ms).min(RETRY_WINDOW_MS));
+    let span = Duration::from_millis(end_ms.saturating_sub(start_ms).clamp(1, RETRY_WINDOW_MS));
     let records = end.0.saturating_sub(start.0).max(1);
     move |offset| {
         let fraction = end.0.saturating_sub(offset.0).min(records) as f64 / records as f64;
@@ -202,19 +212,19 @@ fn write_times(log: &Log, topic: &Partition, start: Offset, end: Offset) -> impl
     }
 }
 
-/// From where on batches may come again. It lies in the first segment that was sealed so recently; the last one that was
-/// sealed always counts, since the clocks of its leader and of this node may differ by more than that.
-async fn first_recent(log: &Log, topic: &Partition) -> Option<Offset> {
+/// Returns the offset from which batches can still be retried. It is in the first segment sealed within the retry
+/// window. The last sealed segment always qualifies, because clock skew between nodes can exceed the window.
+async fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
     let (number, base_offset) = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(topic.id)?;
-        let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(REPEATED_MS);
+        let (_, info) = state.partition_by_id(partition.id)?;
+        let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(RETRY_WINDOW_MS);
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
         let segment = info.segments.iter().find(|segment| is_recent(&segment.phase))?;
         Some((segment.number, segment.base_offset))
     })?;
-    // Of a copy elsewhere everything is read.
-    let Some(segment) = topic.segment(number) else { return Some(base_offset) };
-    let first = exec::spawn_blocking(move || segment.first_recent(REPEATED_MS, RECENT_BYTES)).await;
+    // Without a local replica, replay the whole segment.
+    let Some(segment) = partition.segment(number) else { return Some(base_offset) };
+    let first = exec::spawn_blocking(move || segment.first_recent(RETRY_WINDOW_MS, RECENT_BYTES)).await;
     Some(base_offset + first.ok().and_then(Result::ok).unwrap_or_default())
 }
 

@@ -1,4 +1,4 @@
-//! Nodes that may lead next.
+//! Tests that producer state survives leader changes.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -15,10 +15,10 @@ use crate::node::test_nodes::{RECORDS, Running, eventually};
 #[expect(dead_code, reason = "other tests use the rest")]
 mod frames;
 
-/// Where the error code of one partition stands in a reply to `Produce`, if its topic has a name of one letter.
+/// Position of the error code in a `Produce` response for one partition of a topic with a one-letter name.
 const CODE_AT: usize = 19;
 
-/// Has a node take a record of producer 7. `None`: it does not lead.
+/// Sends a record of producer 7. Returns `None` if the node does not store it.
 fn produce(node: &Running, number: i32) -> Option<()> {
     (send(node, number).0 == 0).then_some(())
 }
@@ -26,7 +26,7 @@ fn produce(node: &Running, number: i32) -> Option<()> {
 /// Sends a record of producer 7. Returns the error code and the offset.
 fn send(node: &Running, number: i32) -> (i16, i64) {
     let mut stream = TcpStream::connect(node.node.client_address()).expect("connects");
-    let request = frames::produce_request("t", frames::numbered(&["x"], (7, 0, number)), -1);
+    let request = frames::produce_request("t", frames::idempotent_batch(&["x"], (7, 0, number)), -1);
     stream.write_all(&frames::frame(&request, 7, number)).expect("sent");
     let mut length = [0; 4];
     stream.read_exact(&mut length).expect("answered");
@@ -51,7 +51,8 @@ fn delete_records(nodes: &[Running], upto: u64) -> usize {
     let delete =
         |node: &Running| node.runtime.block_on(topics::delete_records(node.broker(), "t", Some(Offset(upto)))).is_ok();
     let leader = eventually("the leader deletes", || nodes.iter().position(delete));
-    let has_applied = |node: &Running| node.log().partitions.get("t").is_some_and(|topic| topic.bounds().0.0 >= upto);
+    let has_applied =
+        |node: &Running| node.log().partitions.get("t").is_some_and(|partition| partition.bounds().0.0 >= upto);
     eventually("all nodes have applied it", || nodes.iter().all(has_applied).then_some(()));
     leader
 }
@@ -66,10 +67,10 @@ fn a_producer_survives_deleted_records_and_a_failover() {
     (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
     for node in &nodes {
         eventually("it leads or has read ahead", || {
-            let topic = node.log().partitions.get("t")?;
-            node.runtime.block_on(read_ahead(node.log(), &topic)).ok()?;
-            let open = topic.chain().opened();
-            (open.number > 1 && (topic.is_led_here() || topic.producers().reaches(open))).then_some(())
+            let partition = node.log().partitions.get("t")?;
+            node.runtime.block_on(read_ahead(node.log(), &partition)).ok()?;
+            let open = partition.chain().opened();
+            (open.number > 1 && (partition.is_led_here() || partition.producers().reaches(open))).then_some(())
         });
     }
     nodes[0].client().put("t", b"keeps the second segment in the log").expect("stored");
@@ -92,40 +93,40 @@ fn a_producer_survives_deleted_records_and_the_return_of_an_earlier_leader() {
     assert_eq!(produce_to_leader(&nodes, next), 3 * RECORDS as i64);
 }
 
-/// A producer whose leader is lost does not wait until the next one has read a quarter of an hour of the log.
+/// After a failover, producers must not wait for the new leader to replay the whole retry window.
 #[test]
-fn whoever_may_lead_next_knows_already_who_has_written_what() {
+fn followers_preload_the_producer_state() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
     let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
     nodes[0].client().call_raw(b"REGISTER t rotate=balance").expect("registered");
     for number in 0..3 * RECORDS as i32 {
         eventually("a node leads", || nodes.iter().find_map(|node| produce(node, number)));
     }
-    let topic = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
-    let follows = |node: &&Running| matches!(topic(node).chain().route(), Route::Node(_));
-    eventually("two nodes follow, and know what was sealed", || {
+    let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
+    let follows = |node: &&Running| matches!(partition(node).chain().route(), Route::Node(_));
+    eventually("two followers have replayed the sealed segments", || {
         let knows = |node: &Running| {
-            let topic = topic(node);
-            node.runtime.block_on(read_ahead(node.log(), &topic)).expect("read");
-            let open = topic.chain().opened();
-            open.number > 2 && topic.producers().reaches(open)
+            let partition = partition(node);
+            node.runtime.block_on(read_ahead(node.log(), &partition)).expect("read");
+            let open = partition.chain().opened();
+            open.number > 2 && partition.producers().reaches(open)
         };
         (nodes.iter().filter(follows).filter(|node| knows(node)).count() == 2).then_some(())
     });
 }
 
-/// The first batch of a new producer was refused, and comes again: the second one is not to pass for the first.
+/// A new producer's first batch was rejected and will be retried. Its second batch must not be accepted as the first.
 #[test]
-fn no_producer_begins_with_a_batch_that_was_sent_behind_a_refused_one() {
+fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
     let dir = tempdir().expect("a directory");
     let node = Running::start(1, dir.path(), &[]);
     node.client().call_raw(b"REGISTER t").expect("registered");
-    let topic = node.log().partitions.get("t").expect("it is there");
-    node.runtime.block_on(learn(node.log(), &topic)).expect("read");
+    let partition = node.log().partitions.get("t").expect("it is there");
+    node.runtime.block_on(load(node.log(), &partition)).expect("read");
     let is_taken = |number, is_behind| {
-        let bytes = frames::numbered(&["x"], (7, 0, number));
-        let batch = kafka::RecordBatch::parse(&bytes).expect("it is sound");
-        try_append_batch(node.log(), &topic, batch, is_behind).is_ok()
+        let bytes = frames::idempotent_batch(&["x"], (7, 0, number));
+        let batch = kafka::RecordBatch::parse(&bytes).expect("a valid batch");
+        try_append_batch(node.log(), &partition, batch, is_behind).is_ok()
     };
     assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
 }

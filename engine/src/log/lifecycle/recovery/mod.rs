@@ -1,15 +1,16 @@
-//! Recovery of segments whose leader is lost: find out where they end, and close them there.
+//! Recovers segments whose leader has failed: determines where each one ends and seals it there.
 //!
 //! ```text
-//! fence every copy ─▶ enough are certain? ─▶ the longest is the end ─▶ copy it forward until a
-//!   (with this                 │ no: ask on                            write quorum holds it
-//!    epoch)                    ▼                                                  │
-//!          every disk has answered, or its node was given up:                    ▼
-//!          the longest that is left, and the loss is reported             SealAndOpen
+//! fence all replicas ─▶ enough are intact? ─▶ the longest defines the end ─▶ write back until a
+//!  (with the new epoch)        │ no: keep asking                             write quorum holds it
+//!                              ▼                                                   │
+//!          every replica has responded or been declared dead:                      ▼
+//!          use the longest one, and report a possible loss                    SealAndOpen
 //! ```
-//! All segments that are named for recovery together share their fences: one request a node, one flush there. The
-//! end is decided once an epoch; a recoverer that is unsure of it needs a new `BeginSeal`, and after a restart of this
-//! process gets one.
+//! Segments that are recovered together share one fence request and one fsync per node.
+//!
+//! The end is decided at most once per epoch. A recoverer that has lost its decision, for example in a restart, needs a
+//! new epoch from `BeginSeal`.
 
 mod write_back;
 
@@ -31,78 +32,77 @@ use walrus_store::SegmentSpec;
 use crate::log::Log;
 use crate::log::replication::local_replicas::LOST_AFTER;
 use crate::log::replication::messages::Spec;
-use crate::log::replication::quorum::{Answer, End, end};
-use crate::log::replication::recoveries::{Recoveries, UnderWay};
+use crate::log::replication::quorum::{End, FenceResult, end};
+use crate::log::replication::recoveries::{Recoveries, RecoveryGuard};
 use crate::log::rpc::messages::{NOT_OPEN_YET, ReplicaRequest, ReplicaResponse};
 use crate::log::rpc::{call, declared_dead};
 
-/// Pause before nodes that did not answer are asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// How long a segment that might be closed waits for copies that have not answered.
-const OTHERS_TIME: Duration = Duration::from_millis(100);
-/// Closings in one command: with seven copies each, a thousand are more than one may hold.
+/// Delay before a failed request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a segment that could be sealed waits for the remaining replicas to respond.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Maximum number of segments sealed per command. A thousand with seven replicas each would exceed the size limit.
 const CLOSINGS_MAX: usize = 250;
 
-/// A segment that this node is named to recover.
+/// A segment that this node has been assigned to recover.
 #[derive(Debug, Clone)]
 pub struct Recovery {
-    /// What the store needs to know; the epoch is the recovery's.
+    /// The segment, with the epoch of the recovery.
     pub spec: SegmentSpec,
-    /// Its set.
     pub replicas: Vec<Replica>,
-    /// Copies that hold every acknowledged record.
+    /// Number of replicas that hold each acknowledged record.
     pub write_quorum: usize,
 }
 
-/// What is known about one of them so far.
+/// The state of one segment's recovery. The vectors are indexed like `recovery.replicas`.
 struct State {
-    _under_way: UnderWay,
+    _guard: RecoveryGuard,
     recovery: Recovery,
-    /// The newest answer of each copy.
-    answers: Vec<Option<Answer>>,
-    /// Asked and not answered yet.
+    /// The latest fence response of each replica.
+    answers: Vec<Option<FenceResult>>,
+    /// Whether a request is in flight or waiting to be retried.
     asked: Vec<bool>,
-    /// Each has answered or failed to, since all were last asked anew.
+    /// Whether a request has completed, successfully or not, since the responses were last cleared.
     tried: Vec<bool>,
-    /// Where it ends, and since when it might be closed there.
+    /// The decided end, and the time since which the segment could be sealed there.
     closable: Option<(End, Instant)>,
-    /// Since when no attempt to copy has succeeded.
+    /// Time of the first failed write-back.
     failing_since: Option<Instant>,
     progress: Progress,
 }
 
 enum Progress {
-    /// Too few have answered.
-    Asking,
-    /// A write quorum is being made to hold everything.
-    Copying,
-    /// Ready to be closed.
+    /// Waiting for enough fence responses.
+    Fencing,
+    /// Writing records back until a write quorum holds them all.
+    WritingBack,
+    /// Ready to be sealed.
     Decided(Closing),
 }
 
-/// A segment to fence, and the disk that its set names.
-type Question = (Spec, String);
+/// A segment to fence, and the disk id that its replica set lists for the node.
+type FenceTarget = (Spec, String);
 
-/// What a task of the recovery found out.
-enum Found {
-    /// Answers of one node, by segment, or the epochs that it has promised; none if it could not be asked.
-    Answers { node_id: u64, segments: Vec<SegmentUid>, answers: Vec<Result<Answer, u64>> },
-    /// Time to ask a node again that had no answer.
+/// The result of one of the recovery's tasks.
+enum TaskResult {
+    /// A node's fence response for each segment, or its newer fence epoch. Empty if the request failed.
+    Answers { node_id: u64, segments: Vec<SegmentUid>, answers: Vec<Result<FenceResult, u64>> },
+    /// The retry delay for a node has elapsed.
     Retry { node_id: u64, segments: Vec<SegmentUid> },
-    /// A segment may be closed, or the copying failed and its sources are to be asked again.
-    Copied { uid: SegmentUid, closing: Option<Closing> },
-    /// Those who had not answered had the time for it.
+    /// A write-back has finished. `closing` is `None` if it failed.
+    WrittenBack { uid: SegmentUid, closing: Option<Closing> },
+    /// The wait for the remaining replicas has elapsed.
     Waited,
-    /// A command was applied, or has to be repeated.
+    /// A `SealAndOpen` proposal has completed or failed.
     Proposed,
 }
 
-/// Recovers the segments, but for those whose recovery has begun. Ends once the metadata show that none of them is this
-/// node's any more.
+/// Recovers the segments, skipping those whose recovery is already running. Returns once the metadata no longer lists
+/// this node as the recoverer of any of them.
 pub async fn run(log: Arc<Log>, recoveries: Vec<Recovery>) {
     let begin = |recovery| State::begin(&log.recoveries, recovery);
     let mut states: HashMap<SegmentUid, State> = recoveries.into_iter().filter_map(begin).collect();
-    let mut tasks: JoinSet<Found> = JoinSet::new();
+    let mut tasks: JoinSet<TaskResult> = JoinSet::new();
     let stopped = log.shutdown.stopped();
     tokio::pin!(stopped);
     let mut proposing = false;
@@ -112,25 +112,25 @@ pub async fn run(log: Arc<Log>, recoveries: Vec<Recovery>) {
             return;
         }
         ask(&log, &mut states, &mut tasks);
-        give_up(&mut states, &declared_dead(&log));
+        skip_dead_nodes(&mut states, &declared_dead(&log));
         decide(&log, &mut states, &mut tasks);
         if !proposing {
             proposing = propose(&log, &states, &mut tasks);
         }
         tokio::select! {
             Some(found) = tasks.join_next() => match found {
-                Ok(Found::Answers { node_id, segments, answers }) => {
-                    let unanswered = note(&mut states, node_id, &segments, answers);
+                Ok(TaskResult::Answers { node_id, segments, answers }) => {
+                    let unanswered = record_responses(&mut states, node_id, &segments, answers);
                     retry_later(node_id, unanswered, &mut tasks);
                 }
-                Ok(Found::Retry { node_id, segments }) => may_ask_again(&mut states, node_id, &segments),
-                Ok(Found::Copied { uid, closing }) => note_copied(&mut states, uid, closing),
-                Ok(Found::Waited) => {}
-                Ok(Found::Proposed) => proposing = false,
-                // A task that panicked has said so; what it was for is tried again.
+                Ok(TaskResult::Retry { node_id, segments }) => may_ask_again(&mut states, node_id, &segments),
+                Ok(TaskResult::WrittenBack { uid, closing }) => record_write_back(&mut states, uid, closing),
+                Ok(TaskResult::Waited) => {}
+                Ok(TaskResult::Proposed) => proposing = false,
+                // A task panicked, which has been logged. Retry its work.
                 Err(_) => states.values_mut().for_each(State::reset),
             },
-            () = tokio::time::sleep(ASK_AGAIN), if tasks.is_empty() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if tasks.is_empty() => {}
             () = &mut stopped => return,
         }
     }
@@ -139,11 +139,12 @@ pub async fn run(log: Arc<Log>, recoveries: Vec<Recovery>) {
 impl State {
     fn begin(recoveries: &Recoveries, recovery: Recovery) -> Option<(SegmentUid, Self)> {
         let SegmentSpec { uid, epoch, .. } = recovery.spec;
-        let under_way = recoveries.begin(SegmentAt { uid, epoch })?;
-        let copies = recovery.replicas.len();
-        let (answers, asked, tried) = (vec![None; copies], vec![false; copies], vec![false; copies]);
-        let (closable, failing_since, progress) = (None, None, Progress::Asking);
-        let state = State { _under_way: under_way, recovery, answers, asked, tried, closable, failing_since, progress };
+        let guard = recoveries.begin(SegmentAt { uid, epoch })?;
+        let replica_count = recovery.replicas.len();
+        let (answers, asked, tried) =
+            (vec![None; replica_count], vec![false; replica_count], vec![false; replica_count]);
+        let (closable, failing_since, progress) = (None, None, Progress::Fencing);
+        let state = State { _guard: guard, recovery, answers, asked, tried, closable, failing_since, progress };
         Some((uid, state))
     }
 
@@ -151,45 +152,48 @@ impl State {
         SegmentAt { uid: self.recovery.spec.uid, epoch: self.recovery.spec.epoch }
     }
 
-    /// Can it be told which copies lack records? One that has not answered yet may have everything, and copying to other
-    /// nodes instead would take long, or be impossible.
+    /// Returns true if enough replicas have responded to choose write-back targets. A replica that has not responded
+    /// yet may be complete, and writing to other nodes instead could be slow or impossible.
     fn has_heard_enough(&self) -> bool {
         let answered = self.answers.iter().flatten().count();
         let all_tried = self.tried.iter().all(|tried| *tried);
         let are_enough = answered >= self.recovery.write_quorum && !self.has_failed_for_long();
-        are_enough || all_tried || injected_bugs::is_on(Bug::CopiedUnheard)
+        are_enough || all_tried || injected_bugs::is_on(Bug::CopiedBeforeAllReplied)
     }
 
-    /// Whoever is not named loses its copy and fetches it again, so one that answers a moment later is waited for.
-    fn waits_for_others(&mut self, end: End, tasks: &mut JoinSet<Found>) -> bool {
+    /// Returns true while sealing should wait for the remaining replicas. A replica that is left out of the sealed
+    /// segment is deleted and fetched again, so a short wait is cheaper.
+    fn waits_for_others(&mut self, end: End, tasks: &mut JoinSet<TaskResult>) -> bool {
         if self.tried.iter().all(|tried| *tried) {
             return false;
         }
         let (_, since) = self.closable.get_or_insert_with(|| {
             tasks.spawn(async {
-                tokio::time::sleep(OTHERS_TIME).await;
-                Found::Waited
+                tokio::time::sleep(STRAGGLER_TIMEOUT).await;
+                TaskResult::Waited
             });
             (end, Instant::now())
         });
-        since.elapsed() < OTHERS_TIME
+        since.elapsed() < STRAGGLER_TIMEOUT
     }
 
-    /// (The simulation is to find whatever hangs.)
+    /// Returns true if write-back has been failing for [`LOST_AFTER`]. Always false in the simulation, so that this
+    /// fallback cannot hide a stuck recovery.
     fn has_failed_for_long(&self) -> bool {
         self.failing_since.is_some_and(|since| since.elapsed() >= LOST_AFTER) && !cfg!(feature = "sim")
     }
 
-    /// Has what there is not been copied for long, and is nobody left to wait for? It may be damaged where nobody else has it.
-    fn is_in_vain(&self) -> bool {
+    /// Returns true if write-back keeps failing although all replicas have responded, for example because the only
+    /// replica of some records is corrupt.
+    fn is_unrepairable(&self) -> bool {
         self.has_failed_for_long() && self.answers.iter().all(Option::is_some)
     }
 
-    /// Starts again, unless the end is decided.
+    /// Restarts the requests and any write-back, unless the segment is ready to be sealed.
     fn reset(&mut self) {
         self.asked.fill(false);
-        if matches!(self.progress, Progress::Copying) {
-            self.progress = Progress::Asking;
+        if matches!(self.progress, Progress::WritingBack) {
+            self.progress = Progress::Fencing;
         }
     }
 }
@@ -197,18 +201,18 @@ impl State {
 fn is_mine(log: &Log, at: SegmentAt) -> bool {
     let (node_id, incarnation_id) = (log.config.node_id, log.metadata.incarnation_id());
     log.metadata.view(|state| {
-        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, topic)| {
-            let last = topic.last();
+        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, partition)| {
+            let last = partition.last();
             let mine = last.phase == Phase::Sealing { recoverer: node_id, recoverer_incarnation: incarnation_id };
             mine && last.number == at.uid.number && last.epoch == at.epoch
         })
     })
 }
 
-/// Asks every copy that has not answered, with one request a node.
-fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<Found>) {
-    let mut by_node: HashMap<u64, Vec<(SegmentUid, Question)>> = HashMap::new();
-    for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Asking)) {
+/// Sends one fence request per node, for all replicas that have not responded.
+fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) {
+    let mut by_node: HashMap<u64, Vec<(SegmentUid, FenceTarget)>> = HashMap::new();
+    for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
         for (index, replica) in state.recovery.replicas.iter().enumerate() {
             if state.answers[index].is_none() && !std::mem::replace(&mut state.asked[index], true) {
                 let question = (state.recovery.spec.into(), replica.disk_id.clone());
@@ -222,52 +226,52 @@ fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut Join
             let (segments, questions) = questions.into_iter().unzip();
             let asked = call(&log, node_id, ReplicaRequest::Fence { segments: questions }, &Bytes::new()).await;
             let answers = match asked {
-                // A node that has promised more knows of a newer recovery; it says nothing to this one.
+                // An error means that the node gave no usable response, for example because of a newer fence epoch.
                 Ok((ReplicaResponse::Fenced(answers), _)) => {
-                    answers.into_iter().map(|answer| answer.map(Answer::from)).collect()
+                    answers.into_iter().map(|answer| answer.map(FenceResult::from)).collect()
                 }
                 Ok((ReplicaResponse::Failed { reason }, _)) => {
-                    tracing::warn!(node = node_id, reason, "a node could not fence its copies");
+                    tracing::warn!(node = node_id, reason, "a node failed to fence its replicas");
                     Vec::new()
                 }
                 _ => Vec::new(),
             };
-            Found::Answers { node_id, segments, answers }
+            TaskResult::Answers { node_id, segments, answers }
         });
     }
 }
 
-/// Waits no longer for disks that are lost.
-fn give_up(states: &mut HashMap<SegmentUid, State>, nodes: &[u64]) {
+/// Stops waiting for the replicas on `nodes`, which are declared dead.
+fn skip_dead_nodes(states: &mut HashMap<SegmentUid, State>, nodes: &[u64]) {
     if nodes.is_empty() {
         return;
     }
-    for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Asking)) {
+    for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
         for (index, replica) in state.recovery.replicas.iter().enumerate() {
-            // An older silence may be over: this recovery has not reached it either.
+            // The node may have come back, so require that this recovery has also failed to reach it.
             if state.tried[index] && state.answers[index].is_none() && nodes.contains(&replica.node_id) {
-                state.answers[index] = Some(Answer::Unknown);
+                state.answers[index] = Some(FenceResult::Unknown);
             }
         }
     }
 }
 
-/// Takes the answers of a node; returns the segments for which it had none.
-fn note(
+/// Records a node's fence responses. Returns the segments that need a retry.
+fn record_responses(
     states: &mut HashMap<SegmentUid, State>,
     node_id: u64,
     segments: &[SegmentUid],
-    answers: Vec<Result<Answer, u64>>,
+    answers: Vec<Result<FenceResult, u64>>,
 ) -> Vec<SegmentUid> {
     let mut answers = answers.into_iter();
     let mut unanswered = Vec::new();
     for uid in segments {
         let answer = answers.next();
         let Some((state, index)) = find(states, *uid, node_id) else { continue };
-        // A copy that is still being read may have everything.
+        // A replica that is still being opened may be complete, so it does not count as tried.
         state.tried[index] = answer != Some(Err(NOT_OPEN_YET));
         match answer {
-            // Replaced whole: an older answer of the same node counts for nothing any more.
+            // The latest response replaces any earlier one from this node.
             Some(Ok(answer)) => {
                 state.answers[index] = Some(answer);
                 state.asked[index] = false;
@@ -284,11 +288,11 @@ fn find(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, node_id: u64) 
     Some((state, index))
 }
 
-fn retry_later(node_id: u64, segments: Vec<SegmentUid>, tasks: &mut JoinSet<Found>) {
+fn retry_later(node_id: u64, segments: Vec<SegmentUid>, tasks: &mut JoinSet<TaskResult>) {
     if !segments.is_empty() {
         tasks.spawn(async move {
-            tokio::time::sleep(ASK_AGAIN).await;
-            Found::Retry { node_id, segments }
+            tokio::time::sleep(RETRY_DELAY).await;
+            TaskResult::Retry { node_id, segments }
         });
     }
 }
@@ -301,23 +305,23 @@ fn may_ask_again(states: &mut HashMap<SegmentUid, State>, node_id: u64, segments
     }
 }
 
-fn note_copied(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, closing: Option<Closing>) {
+fn record_write_back(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, closing: Option<Closing>) {
     let Some(state) = states.get_mut(&uid) else { return };
     if let Some(closing) = closing {
         state.progress = Progress::Decided(closing);
     } else {
         state.failing_since.get_or_insert_with(Instant::now);
-        // A source may have lost what it offered, so all nodes are asked again.
+        // A source may have lost records since it responded, so fence all replicas again.
         state.answers.fill(None);
         state.asked.fill(false);
         state.tried.fill(false);
-        state.progress = Progress::Asking;
+        state.progress = Progress::Fencing;
     }
 }
 
-/// Starts to copy where the end is known.
-fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<Found>) {
-    for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Asking)) {
+/// Advances each segment whose end is known: marks it ready to seal, or starts the write-back.
+fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) {
+    for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
         let Some(end) = end_of(log, state) else { continue };
         if let Some(closing) = close_at_once(state, end) {
             if end.count == 0 || !state.waits_for_others(end, tasks) {
@@ -328,42 +332,42 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
         if !state.has_heard_enough() {
             continue;
         }
-        if state.is_in_vain() {
-            tracing::error!(segment = %state.recovery.spec.uid, "too few nodes hold it; it is closed with what there is");
-            state.progress = Progress::Decided(close_in_vain(state, end));
+        if state.is_unrepairable() {
+            tracing::error!(segment = %state.recovery.spec.uid, "failed to restore a write quorum; sealing with the existing replicas");
+            state.progress = Progress::Decided(close_without_quorum(state, end));
             continue;
         }
-        state.progress = Progress::Copying;
+        state.progress = Progress::WritingBack;
         let (log, recovery, answers) = (Arc::clone(log), state.recovery.clone(), state.answers.clone());
         tasks.spawn(async move {
             let uid = recovery.spec.uid;
-            let closing = write_back::copy_forward(&log, &recovery, &answers, end).await;
+            let closing = write_back::restore_quorum(&log, &recovery, &answers, end).await;
             if closing.is_none() {
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            Found::Copied { uid, closing }
+            TaskResult::WrittenBack { uid, closing }
         });
     }
 }
 
-/// Where the segment ends, if that is known. Who answers later changes nothing.
+/// Returns the segment's end, if known. Once the segment could be sealed, later responses do not change it.
 fn end_of(log: &Log, state: &State) -> Option<End> {
     let known = state.closable.map(|(end, _)| end);
-    known.or_else(|| Some(bugged(log, state, end(&state.answers, state.recovery.write_quorum)?)))
+    known.or_else(|| Some(with_injected_bug(log, state, end(&state.answers, state.recovery.write_quorum)?)))
 }
 
-/// The end, unless that is the bug that is on.
-fn bugged(log: &Log, state: &State, end: End) -> End {
-    if !injected_bugs::is_on(Bug::SealAtOneCommittedTail) {
+/// Returns `end` unchanged, unless the simulation has injected a bug.
+fn with_injected_bug(log: &Log, state: &State, end: End) -> End {
+    if !injected_bugs::is_on(Bug::SealAtOneHighWatermark) {
         return end;
     }
-    let copy = log.copies.open_in_chain(state.recovery.spec);
-    End { count: copy.map_or(end.count, |copy| copy.segment.readable_end()).min(end.count), ..end }
+    let replica = log.replicas.open_in_chain(state.recovery.spec);
+    End { count: replica.map_or(end.count, |replica| replica.segment.readable_end()).min(end.count), ..end }
 }
 
-/// For the specification: this is how the segment is to be closed.
+/// Reports the sealing decision to the simulation's trace checker.
 #[cfg(feature = "sim")]
-fn told(log: &Log, closing: &Closing) {
+fn trace_decision(log: &Log, closing: &Closing) {
     use walrus_common::sim::steps::{Step, segment};
     let holders = closing.holders.iter().flatten().map(|replica| replica.node_id).collect();
     let (SegmentAt { uid, epoch }, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
@@ -371,8 +375,8 @@ fn told(log: &Log, closing: &Closing) {
     walrus_common::sim::fence_check::decided(uid, epoch, count);
 }
 
-/// Nothing to copy: enough hold everything already, or there is nothing to hold. (An empty segment
-/// leaves the chain, so it needs no copies; waiting for more of its set would only delay it.)
+/// Returns the seal if no write-back is needed, because a write quorum holds all records or the segment is empty. An
+/// empty segment leaves the chain, so it needs no replicas.
 fn close_at_once(state: &State, end: End) -> Option<Closing> {
     let holders = holders(&state.recovery, &state.answers, end);
     let bytes = bytes_of(&state.answers, end);
@@ -380,32 +384,33 @@ fn close_at_once(state: &State, end: End) -> Option<Closing> {
         .then(|| closing(&state.recovery, end, bytes, holders))
 }
 
-/// Names whoever has any of its records. A copy that is not named is thrown away, while repairs complete a short one as soon
-/// as its disk has space again.
-fn close_in_vain(state: &State, end: End) -> Closing {
-    let has_some = |answer: &Option<Answer>| matches!(answer, Some(Answer::Holds(standing)) if standing.length > 0);
+/// Builds a seal without a write quorum. It lists every replica that has records, because an unlisted replica is
+/// deleted, whereas repair can complete a listed one later.
+fn close_without_quorum(state: &State, end: End) -> Closing {
+    let has_some =
+        |answer: &Option<FenceResult>| matches!(answer, Some(FenceResult::Holds(fenced)) if fenced.length > 0);
     let pairs = state.recovery.replicas.iter().zip(&state.answers);
     let some: Vec<Replica> = pairs.filter(|(_, answer)| has_some(answer)).map(|(replica, _)| replica.clone()).collect();
-    let whole = holders(&state.recovery, &state.answers, end);
-    let short = some.iter().filter(|replica| !whole.contains(replica)).map(|replica| replica.node_id).collect();
-    Closing { short, ..closing(&state.recovery, end, bytes_of(&state.answers, end), some) }
+    let complete = holders(&state.recovery, &state.answers, end);
+    let incomplete = some.iter().filter(|replica| !complete.contains(replica)).map(|replica| replica.node_id).collect();
+    Closing { incomplete, ..closing(&state.recovery, end, bytes_of(&state.answers, end), some) }
 }
 
-/// Copies that are known to hold everything below the end. If there is nothing to hold, every node that answered will
-/// do.
-fn holders(recovery: &Recovery, answers: &[Option<Answer>], end: End) -> Vec<Replica> {
-    let holds = |answer: &Option<Answer>| match answer {
-        Some(Answer::Holds(standing)) => standing.length >= end.count,
-        Some(Answer::Unknown) => end.count == 0,
+/// Returns the replicas known to hold all records before `end`. For an empty segment, that is every replica that
+/// responded.
+fn holders(recovery: &Recovery, answers: &[Option<FenceResult>], end: End) -> Vec<Replica> {
+    let holds = |answer: &Option<FenceResult>| match answer {
+        Some(FenceResult::Holds(fenced)) => fenced.length >= end.count,
+        Some(FenceResult::Unknown) => end.count == 0,
         None => false,
     };
     let pairs = recovery.replicas.iter().zip(answers);
     pairs.filter(|(_, answer)| holds(answer)).map(|(replica, _)| replica.clone()).collect()
 }
 
-fn bytes_of(answers: &[Option<Answer>], end: End) -> u64 {
+fn bytes_of(answers: &[Option<FenceResult>], end: End) -> u64 {
     let longest = answers.iter().flatten().filter_map(|answer| match answer {
-        Answer::Holds(standing) if standing.length == end.count => Some(standing.bytes),
+        FenceResult::Holds(fenced) if fenced.length == end.count => Some(fenced.bytes),
         _ => None,
     });
     longest.max().unwrap_or(0)
@@ -425,13 +430,13 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
         cursors: Vec::new(),
         hands_over: false,
         ahead_ms: None,
-        short: Vec::new(),
+        incomplete: Vec::new(),
     }
 }
 
-/// Proposes to close whatever is decided. The closings of an epoch never change, so they may be
-/// proposed as often as it takes.
-fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut JoinSet<Found>) -> bool {
+/// Proposes to seal the segments that are ready, and returns true if there were any. A decision never changes within an
+/// epoch, so the proposal is safe to repeat.
+fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) -> bool {
     let decided = states.values().filter_map(|state| match &state.progress {
         Progress::Decided(closing) => Some(closing.clone()),
         _ => None,
@@ -441,19 +446,19 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
         return false;
     }
     #[cfg(feature = "sim")]
-    closings.iter().for_each(|closing| told(log, closing));
+    closings.iter().for_each(|closing| trace_decision(log, closing));
     let log = Arc::clone(log);
     tasks.spawn(async move {
         match log.metadata.propose(Command::SealAndOpen { closings, at_ms: now_ms() }).await {
             Ok(_) => {}
             Err(error) => {
                 if !matches!(error, MetadataError::Unknown | MetadataError::NoLeader) {
-                    tracing::warn!(%error, "recovered segments cannot be closed yet");
+                    tracing::warn!(%error, "failed to seal recovered segments; will retry");
                 }
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        Found::Proposed
+        TaskResult::Proposed
     });
     true
 }

@@ -1,11 +1,11 @@
-//! What a recovery does with the answers that it has.
+//! Tests of the decisions that recovery makes from fence responses.
 
 use walrus_common::types::Durability;
 use walrus_store::{Certainty, FencedReplica};
 
 use super::*;
 
-/// A set of two, both of which must hold every record; only the first has answered.
+/// Returns a recovery with two replicas and a write quorum of two. Only the first replica has responded.
 fn one_of_two(length: u64) -> State {
     let replica = |node_id: u64| Replica { node_id, disk_id: format!("disk {node_id}") };
     let spec = SegmentSpec {
@@ -18,8 +18,8 @@ fn one_of_two(length: u64) -> State {
     let recovery = Recovery { spec, replicas: vec![replica(1), replica(3)], write_quorum: 2 };
     let recoveries = Recoveries::default();
     let (_, mut state) = State::begin(&recoveries, recovery.clone()).unwrap();
-    assert!(State::begin(&recoveries, recovery).is_none(), "one decides on an end");
-    state.answers[0] = Some(Answer::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }));
+    assert!(State::begin(&recoveries, recovery).is_none(), "only one recovery runs per epoch");
+    state.answers[0] = Some(FenceResult::Holds(FencedReplica { length, bytes: 0, certainty: Certainty::Exact }));
     state
 }
 
@@ -27,7 +27,7 @@ fn one_of_two(length: u64) -> State {
 fn an_empty_segment_is_closed_as_soon_as_its_end_is_known() {
     let state = one_of_two(0);
     let end = end(&state.answers, 2).expect("one of two is enough to know the end");
-    let closing = close_at_once(&state, end).expect("nothing is to be copied");
+    let closing = close_at_once(&state, end).expect("no write-back is needed");
     assert_eq!((closing.count, closing.possible_loss), (0, false));
 }
 
@@ -37,69 +37,69 @@ fn a_segment_with_records_waits_until_a_write_quorum_holds_them() {
     let end = end(&state.answers, 2).expect("one of two is enough to know the end");
     assert!(close_at_once(&state, end).is_none());
     state.tried[0] = true;
-    assert!(!state.has_heard_enough(), "the other one may have them, too");
+    assert!(!state.has_heard_enough(), "the other replica may be complete");
     state.tried[1] = true;
-    assert!(state.has_heard_enough(), "it does not answer");
+    assert!(state.has_heard_enough(), "the other replica is unreachable");
 }
 
 #[tokio::test]
-async fn a_copy_that_answers_a_moment_later_is_waited_for_but_not_for_long() {
+async fn recovery_waits_briefly_for_a_slow_replica() {
     let (mut state, mut tasks) = (one_of_two(5), JoinSet::new());
     state.tried[0] = true;
     let end = End { count: 5, possible_loss: false };
     assert!(state.waits_for_others(end, &mut tasks));
-    assert!(matches!(tasks.join_next().await, Some(Ok(Found::Waited))));
+    assert!(matches!(tasks.join_next().await, Some(Ok(TaskResult::Waited))));
     assert!(!state.waits_for_others(end, &mut tasks));
     let mut state = one_of_two(5);
     state.tried.fill(true);
-    assert!(!state.waits_for_others(end, &mut tasks), "nobody is left");
+    assert!(!state.waits_for_others(end, &mut tasks), "all replicas have been tried");
 }
 
-/// All machines lost their power, and one of them for ever.
+/// All nodes lost power, and one never returns.
 #[test]
-fn a_node_that_will_not_come_back_is_not_waited_for() {
+fn recovery_does_not_wait_for_a_node_declared_dead() {
     let mut state = one_of_two(5);
     let uid = state.recovery.spec.uid;
-    state.answers[0] = Some(Answer::Holds(FencedReplica { length: 5, bytes: 0, certainty: Certainty::AtLeast }));
+    state.answers[0] = Some(FenceResult::Holds(FencedReplica { length: 5, bytes: 0, certainty: Certainty::AtLeast }));
     assert_eq!(end(&state.answers, 2), None, "the other one may have more");
     let mut states = HashMap::from([(uid, state)]);
-    give_up(&mut states, &[3]);
+    skip_dead_nodes(&mut states, &[3]);
     assert_eq!(end(&states[&uid].answers, 2), None, "it has not been asked yet");
     states.get_mut(&uid).expect("is there").tried.fill(true);
-    give_up(&mut states, &[2]);
-    assert_eq!(end(&states[&uid].answers, 2), None, "it is not meant");
-    give_up(&mut states, &[3]);
+    skip_dead_nodes(&mut states, &[2]);
+    assert_eq!(end(&states[&uid].answers, 2), None, "a different node was declared dead");
+    skip_dead_nodes(&mut states, &[3]);
     assert_eq!(end(&states[&uid].answers, 2), Some(End { count: 5, possible_loss: true }));
 }
 
-/// The only copy that is left may be damaged, and the other disk was replaced.
+/// The only remaining replica is corrupt, and the other disk was replaced.
 #[cfg(not(feature = "sim"))]
 #[test]
-fn what_cannot_be_copied_does_not_keep_new_records_waiting_for_ever() {
+fn a_failing_write_back_does_not_block_the_partition_forever() {
     let mut state = one_of_two(5);
     state.tried.fill(true);
     state.failing_since = Some(Instant::now());
-    assert!(state.has_heard_enough() && !state.is_in_vain(), "it is tried again");
+    assert!(state.has_heard_enough() && !state.is_unrepairable(), "the write-back is retried");
     state.failing_since = Instant::now().checked_sub(LOST_AFTER);
-    assert!(!state.is_in_vain(), "the other one may still come back");
-    state.answers[1] = Some(Answer::Unknown);
-    assert!(state.is_in_vain());
+    assert!(!state.is_unrepairable(), "the other one may still come back");
+    state.answers[1] = Some(FenceResult::Unknown);
+    assert!(state.is_unrepairable());
 }
 
-/// Its disk is full, and has records that may soon be nowhere else.
+/// The replica's disk is full, but it may soon hold the only surviving records.
 #[test]
-fn a_copy_that_cannot_be_completed_is_kept() {
+fn a_replica_that_cannot_be_completed_is_kept() {
     let mut state = one_of_two(5);
-    state.answers[1] = Some(Answer::Holds(FencedReplica { length: 3, bytes: 0, certainty: Certainty::Exact }));
+    state.answers[1] = Some(FenceResult::Holds(FencedReplica { length: 3, bytes: 0, certainty: Certainty::Exact }));
     let end = end(&state.answers, 2).expect("both have answered");
-    let closing = close_in_vain(&state, end);
+    let closing = close_without_quorum(&state, end);
     assert_eq!((closing.count, closing.holders), (5, Some(state.recovery.replicas)));
 }
 
-/// Three of five records arrived before the recoverer was started anew.
+/// Three of five records were written back before the recoverer restarted.
 #[cfg(not(feature = "sim"))]
 #[test]
-fn a_copy_that_was_broken_off_is_gone_on_with() {
+fn an_interrupted_write_back_is_resumed() {
     use walrus_common::types::TopicSettings;
 
     use crate::node::test_nodes::{Running, eventually};
@@ -108,18 +108,18 @@ fn a_copy_that_was_broken_off_is_gone_on_with() {
     let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
     let mut client = nodes[0].client();
     client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
-    // Too large to be sent together.
+    // Large records force several requests.
     (0..5).for_each(|_| client.put("t", &vec![b'x'; 700 << 10]).expect("is stored"));
-    let topic = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
-    let leader = eventually("a node leads", || nodes.iter().position(|node| topic(node).is_led_here()));
-    let segment = topic(&nodes[leader]).chain().last().segment.clone().expect("is led here");
+    let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
+    let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
+    let segment = partition(&nodes[leader]).chain().last().segment.clone().expect("is led here");
     let spec = SegmentSpec { epoch: segment.spec().epoch + 1, ..*segment.spec() };
     let recovery = Recovery { spec, replicas: Vec::new(), write_quorum: 1 };
     let (source, target) = (leader as u64 + 1, 2 - leader as u64);
-    let copy = |count| {
-        let copied = write_back::copy_to(nodes[leader].log(), &recovery, source, target, 0, count);
+    let write_up_to = |count| {
+        let copied = write_back::transfer(nodes[leader].log(), &recovery, source, target, 0, count);
         nodes[leader].runtime.block_on(copied).expect("is copied")
     };
-    copy(3);
-    assert_eq!(copy(5).node_id, target);
+    write_up_to(3);
+    assert_eq!(write_up_to(5).node_id, target);
 }

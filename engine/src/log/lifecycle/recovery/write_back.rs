@@ -1,4 +1,4 @@
-//! Copying forward: a segment is closed only once a write quorum holds all of it.
+//! The write-back phase of recovery: transfers records until a write quorum holds the whole segment.
 
 use std::sync::Arc;
 
@@ -7,19 +7,19 @@ use walrus_metadata::state::{Closing, Replica};
 
 use super::{Recovery, bytes_of, closing, holders};
 use crate::log::Log;
-use crate::log::replication::quorum::{Answer, End};
+use crate::log::replication::quorum::{End, FenceResult};
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-/// Bytes copied at once.
-const COPY_BYTES: usize = 1 << 20;
+/// Number of bytes per request.
+const TRANSFER_BYTES: usize = 1 << 20;
 
-/// Makes a write quorum hold everything below the end: copies of the set first, then nodes that
-/// stand in for those that are lost. `None`: a source or too many targets failed.
-pub(super) async fn copy_forward(
+/// Brings a write quorum up to `end` and returns the seal. Prefers the segment's own replicas and falls back to other
+/// nodes. Returns `None` if too many transfers failed.
+pub(super) async fn restore_quorum(
     log: &Arc<Log>,
     recovery: &Recovery,
-    answers: &[Option<Answer>],
+    answers: &[Option<FenceResult>],
     end: End,
 ) -> Option<Closing> {
     let mut holders = holders(recovery, answers, end);
@@ -27,14 +27,16 @@ pub(super) async fn copy_forward(
         if holders.len() >= recovery.write_quorum {
             break;
         }
-        // One source may be damaged where another is sound.
+        // Try each source, because one may be corrupt.
         for source in holders.clone() {
-            match copy_to(log, recovery, source.node_id, target, from, end.count).await {
+            match transfer(log, recovery, source.node_id, target, from, end.count).await {
                 Ok(replica) => {
                     holders.push(replica);
                     break;
                 }
-                Err(error) => tracing::warn!(segment = %recovery.spec.uid, node = target, %error, "a copy failed"),
+                Err(error) => {
+                    tracing::warn!(segment = %recovery.spec.uid, node = target, %error, "failed to write records back")
+                }
             }
         }
     }
@@ -42,24 +44,24 @@ pub(super) async fn copy_forward(
     enough.then(|| closing(recovery, end, bytes_of(answers, end), holders))
 }
 
-/// Nodes to copy to, with the index from which on they lack records.
-fn targets(log: &Log, recovery: &Recovery, answers: &[Option<Answer>], end: End) -> Vec<(u64, u64)> {
+/// Returns the candidate targets in order of preference, each with the first index that it lacks.
+fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end: End) -> Vec<(u64, u64)> {
     let of_set = recovery.replicas.iter().zip(answers).filter_map(|(replica, answer)| match answer {
-        Some(Answer::Holds(standing)) if standing.length < end.count => Some((replica.node_id, standing.length)),
-        Some(Answer::Unknown) => Some((replica.node_id, 0)),
+        Some(FenceResult::Holds(fenced)) if fenced.length < end.count => Some((replica.node_id, fenced.length)),
+        Some(FenceResult::Unknown) => Some((replica.node_id, 0)),
         _ => None,
     });
     let in_set = |node_id: &u64| recovery.replicas.iter().any(|replica| replica.node_id == *node_id);
     let others = log.metadata.view(|state| {
         let mut others: Vec<u64> = state.nodes.keys().copied().filter(|node_id| !in_set(node_id)).collect();
-        // One that is to leave may be gone, as far as its operator knows, before the metadata name its copy.
+        // Departing nodes come last: an operator may shut one down before the metadata lists its new replica.
         others.sort_by_key(|node_id| state.leaving.contains(node_id));
         others
     });
     of_set.chain(others.into_iter().map(|node_id| (node_id, 0))).collect()
 }
 
-pub(super) async fn copy_to(
+pub(super) async fn transfer(
     log: &Arc<Log>,
     recovery: &Recovery,
     source: u64,
@@ -70,23 +72,23 @@ pub(super) async fn copy_to(
     let spec = recovery.spec.into();
     let failed = |what: &str| std::io::Error::other(what.to_owned());
     loop {
-        let read = ReplicaRequest::Read { spec, from, max_bytes: COPY_BYTES };
+        let read = ReplicaRequest::Read { spec, from, max_bytes: TRANSFER_BYTES };
         let (ReplicaResponse::Batches { end_index, .. }, batches) = call(log, source, read, &Bytes::new()).await?
         else {
-            return Err(failed("the source could not be read"));
+            return Err(failed("failed to read from the source replica"));
         };
         if end_index <= from {
-            return Err(failed("the source has lost what it offered"));
+            return Err(failed("the source replica has lost records since it was fenced"));
         }
         let (reply, _) = call(log, target, ReplicaRequest::WriteBatches { spec }, &batches).await?;
         match reply {
             ReplicaResponse::Stored { stored, disk_id, .. } if stored >= count => {
                 return Ok(Replica { node_id: target, disk_id });
             }
-            // It may have more already, of an attempt before this one, or less.
+            // Continue from the target's position, which an earlier attempt may have changed.
             ReplicaResponse::Stored { stored, .. } if stored != from => from = stored,
             ReplicaResponse::Failed { reason } => return Err(failed(&reason)),
-            _ => return Err(failed("the target did not store what it was sent")),
+            _ => return Err(failed("the target replica did not store the records")),
         }
     }
 }

@@ -8,12 +8,12 @@ use walrus_metadata::state::{Command, Outcome, Phase, Replica, SegmentInfo};
 use crate::log::Log;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
-/// The first segment of the one topic, once it is sealed.
+/// Returns the first segment of the only partition, once it is sealed.
 fn first_sealed(log: &Log) -> Option<(SegmentUid, SegmentInfo)> {
     log.metadata.view(|state| {
-        let topic = state.topics.values().next()?;
-        let segment = topic.segments.first().filter(|segment| matches!(segment.phase, Phase::Sealed { .. }))?;
-        Some((SegmentUid { partition_id: topic.id, number: segment.number }, segment.clone()))
+        let partition = state.partitions.values().next()?;
+        let segment = partition.segments.first().filter(|segment| matches!(segment.phase, Phase::Sealed { .. }))?;
+        Some((SegmentUid { partition_id: partition.id, number: segment.number }, segment.clone()))
     })
 }
 
@@ -21,8 +21,8 @@ fn path(dir: &TempDir, uid: SegmentUid) -> PathBuf {
     dir.path().join("segments").join(format!("{:016x}-{:010}.seg", uid.partition_id, uid.number))
 }
 
-/// Has the metadata name other copies, and returns once that is followed here.
-fn name_copies(at: &Running, uid: SegmentUid, from: &[Replica], to: &[Replica]) {
+/// Changes a segment's replica set, and waits until the node has applied the change.
+fn set_replicas(at: &Running, uid: SegmentUid, from: &[Replica], to: &[Replica]) {
     at.runtime.block_on(async {
         let command = Command::SetReplicas {
             incarnation_id: at.log().metadata.incarnation_id(),
@@ -32,14 +32,14 @@ fn name_copies(at: &Running, uid: SegmentUid, from: &[Replica], to: &[Replica]) 
         };
         let outcome = at.log().metadata.propose(command).await.expect("is applied");
         assert_eq!(outcome, Outcome::Applied(vec![true]));
-        at.log().in_step().await;
+        at.log().wait_reconciled().await;
     });
 }
 
-/// The last entry before a stop names this node's copy, and the next run begins without that entry: the
-/// copy stays until a quorum has said what came last.
+/// The last Raft entry before a restart adds this node's replica, and the node restarts without having applied it. The
+/// replica must survive until the node has caught up with a quorum.
 #[test]
-fn a_copy_that_only_the_last_entry_names_outlives_a_restart() {
+fn a_replica_listed_only_by_the_last_raft_entry_survives_a_restart() {
     let dirs = [tempfile::tempdir().expect("temp dir"), tempfile::tempdir().expect("temp dir")];
     let mut nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
     let mut client = nodes[0].client();
@@ -53,20 +53,20 @@ fn a_copy_that_only_the_last_entry_names_outlives_a_restart() {
     let dir = &dirs[holder_id as usize - 1];
     let holder = nodes.remove(holder_id as usize - 1);
 
-    // As if it had been elsewhere until this node adopted it.
+    // Pretend that the replica was on another node until this node adopted it.
     let (file, aside) = (path(dir, uid), dir.path().join("aside"));
     std::fs::copy(&file, &aside).expect("is copied");
     let elsewhere = [Replica { node_id: 3, disk_id: "another".into() }];
-    name_copies(&holder, uid, &segment.replicas, &elsewhere);
-    assert!(!file.exists(), "what is not wanted here any more is removed");
+    set_replicas(&holder, uid, &segment.replicas, &elsewhere);
+    assert!(!file.exists(), "an unlisted replica is removed");
     std::fs::rename(&aside, &file).expect("is there again");
-    name_copies(&holder, uid, &elsewhere, &segment.replicas);
+    set_replicas(&holder, uid, &elsewhere, &segment.replicas);
     drop((holder, nodes));
 
     let holder = Running::start(holder_id, dir.path(), &[]);
     let names_it = |log: &Log| first_sealed(log).is_some_and(|(_, info)| info.replicas == segment.replicas);
-    assert!(!names_it(holder.log()), "the run begins with an older picture, or this test shows nothing");
-    assert!(file.exists(), "the copy was removed");
+    assert!(!names_it(holder.log()), "the test requires a restart with stale metadata");
+    assert!(file.exists(), "the replica was removed");
     let other_id = 3 - holder_id;
     let _other = Running::start(other_id, dirs[other_id as usize - 1].path(), &[&holder]);
     eventually("the last entry is known", || names_it(holder.log()).then_some(()));

@@ -1,4 +1,4 @@
-//! What repairs remember, and in which order they come.
+//! Tests of repair's bookkeeping and job order.
 
 use walrus_common::types::{AckPolicy, Durability, Rotation, TopicSettings};
 use walrus_metadata::state::{Placement, TopicConfig};
@@ -9,7 +9,7 @@ use super::*;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 #[test]
-fn what_is_gone_is_forgotten() {
+fn deleted_partitions_are_pruned_from_the_repair_state() {
     let config = TopicConfig {
         partitions: 1,
         rotation: Rotation::Always,
@@ -22,7 +22,7 @@ fn what_is_gone_is_forgotten() {
         retention_bytes: None,
         retention_ms: None,
     };
-    let (mut state, mut memory) = (State::default(), Memory::default());
+    let (mut state, mut memory) = (State::default(), RepairState::default());
     for number in 0..10_000 {
         let name = format!("t{number}");
         let placement = Placement::default();
@@ -33,21 +33,24 @@ fn what_is_gone_is_forgotten() {
             others: Vec::new(),
             at_ms: 1,
         });
-        let id = state.topics[&name].id;
-        memory.whole.insert(SegmentUid { partition_id: id, number: 1 });
-        memory.settled.insert(id, id);
+        let id = state.partitions[&name].id;
+        memory.verified.insert(SegmentUid { partition_id: id, number: 1 });
+        memory.healthy.insert(id, id);
         memory.forget_gone(&state);
         if number % 100 != 0 {
             state.apply(&Command::DeleteTopic { name, id });
         }
     }
-    assert!(memory.settled.len() + memory.whole.len() <= 2 * FORGET_AT_MIN);
-    assert!(state.topics.values().all(|topic| memory.settled.contains_key(&topic.id)), "what is there stays");
+    assert!(memory.healthy.len() + memory.verified.len() <= 2 * FORGET_AT_MIN);
+    assert!(
+        state.partitions.values().all(|partition| memory.healthy.contains_key(&partition.id)),
+        "existing partitions are kept"
+    );
 }
 
-/// Hundreds may fail for as long as a node is off.
+/// Hundreds of repairs can keep failing while a node is down.
 #[test]
-fn what_has_failed_comes_after_everything_else() {
+fn failed_repairs_are_retried_last() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Running::start(1, dir.path(), &[]);
     let mut client = node.client();
@@ -57,28 +60,28 @@ fn what_has_failed_comes_after_everything_else() {
     }
     let is_sealed = |segment: &&SegmentInfo| matches!(segment.phase, Phase::Sealed { .. });
     let sealed = |state: &State| {
-        let topic = &state.topics["t"];
-        let uid = |segment: &SegmentInfo| SegmentUid { partition_id: topic.id, number: segment.number };
-        topic.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
+        let partition = &state.partitions["t"];
+        let uid = |segment: &SegmentInfo| SegmentUid { partition_id: partition.id, number: segment.number };
+        partition.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
     };
     let sealed = eventually("more are sealed than a round takes", || {
         Some(node.log().metadata.view(sealed)).filter(|sealed| sealed.len() > JOBS_MAX)
     });
     let (last, failed) = sealed.split_last().expect("there are many");
     let long_ago = Instant::now().checked_sub(GRACE).expect("the machine has run for longer");
-    let mut memory = Memory::default();
+    let mut memory = RepairState::default();
     memory.failed_at.extend(failed.iter().map(|uid| (*uid, long_ago)));
     let jobs = node.log().metadata.view(|state| plan(node.log(), state, &mut memory));
     assert_eq!((jobs[0].info.number, jobs.len()), (last.number, JOBS_MAX));
 }
 
-/// Its operator looks at that before the next disk is taken away.
+/// Operators rely on this before they replace the next disk.
 #[test]
-fn a_copy_that_was_left_behind_counts_once_it_is_whole() {
+fn an_incomplete_replica_counts_again_once_it_is_repaired() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     let mut client = nodes[0].client();
-    let leader = |name: &str| nodes[0].log().metadata.view(|state| state.topics[name].last().leader);
+    let leader = |name: &str| nodes[0].log().metadata.view(|state| state.partitions[name].last().leader);
     let name = ["a", "b", "c"].into_iter().find(|name| {
         client.register(name, TopicSettings::default()).expect("is registered");
         leader(name) != 3
@@ -87,16 +90,16 @@ fn a_copy_that_was_left_behind_counts_once_it_is_whole() {
     client.put(name, b"a record").expect("is stored");
     drop(nodes.pop());
     // Otherwise the leader expects node 3 to catch up, and only a second rollover within its lease would mark it.
-    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.refused(3));
+    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.pause_follower(3));
     let lacks = |node: &Running| {
-        node.log().metadata.view(|state| state.topics[name].segments.iter().any(|info| info.short == [3]))
+        node.log().metadata.view(|state| state.partitions[name].segments.iter().any(|info| info.incomplete == [3]))
     };
-    eventually("a segment is closed without it", || {
+    eventually("a segment is sealed without node 3", || {
         (0..RECORDS).for_each(|_| client.put(name, b"a record").expect("two nodes are enough"));
         lacks(&nodes[0]).then_some(())
     });
     let _back = Running::start(3, dirs[2].path(), &[&nodes[0]]);
-    eventually("it has the rest", || (!lacks(&nodes[0])).then_some(()));
+    eventually("node 3 has completed its replica", || (!lacks(&nodes[0])).then_some(()));
 }
 
 #[test]
@@ -105,17 +108,17 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let node = Running::start(1, dirs[0].path(), &[]);
     node.client().register("t", TopicSettings::default()).expect("is registered");
     let log = node.log();
-    let topic = eventually("the topic is open", || log.partitions.get("t"));
-    // The metadata do not list this segment, so the node's own repair task ignores it.
-    let uid = SegmentUid { partition_id: topic.id, number: 99 };
+    let partition = eventually("the topic is open", || log.partitions.get("t"));
+    // The metadata does not list this segment, so the node's own repair task ignores it.
+    let uid = SegmentUid { partition_id: partition.id, number: 99 };
     eventually("the backlog is initialized", || {
         log.backlog.insert(uid);
         log.backlog.contains(uid).then(|| log.backlog.remove(uid))
     });
-    let open = log.metadata.view(|state| state.topics["t"].last().clone());
+    let open = log.metadata.view(|state| state.partitions["t"].last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
-    let sound = vec![Replica { node_id: 2, disk_id: "other".into() }];
-    let job = Job { partition_id: topic.id, info, sound, kind: Kind::Check };
+    let surviving = vec![Replica { node_id: 2, disk_id: "other".into() }];
+    let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check };
 
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");
@@ -132,7 +135,7 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(async {
         let limits = Limits::new(1);
-        let mut checked = std::pin::pin!(check(log, &limits, &topic, segment.clone(), &job));
+        let mut checked = std::pin::pin!(check(log, &limits, &partition, segment.clone(), &job));
         let early = tokio::time::timeout(TRAILING_TIMEOUT / 2, &mut checked).await;
         drop(hanging);
         assert!(!log.backlog.contains(uid), "the node became unready");

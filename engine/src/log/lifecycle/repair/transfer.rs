@@ -20,39 +20,39 @@ use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 /// Pause before an append is retried while the write buffers are full.
 const POOL_RETRY: Duration = Duration::from_millis(20);
 
-/// What is here of a copy, ready to take the rest.
-pub(super) async fn open(log: &Arc<Log>, topic: &Arc<Partition>, info: &SegmentInfo) -> io::Result<Segment> {
-    let mut spec = segment_spec(topic.id, &topic.config(), info);
+/// Opens the local replica, which may be partial or missing, so that the remaining batches can be appended.
+pub(super) async fn open(log: &Arc<Log>, partition: &Arc<Partition>, info: &SegmentInfo) -> io::Result<Segment> {
+    let mut spec = segment_spec(partition.id, &partition.config(), info);
     if let Phase::Sealed { bytes, .. } = info.phase {
         // Preallocate only the final size: many small segments may wait for their fsync at the same time.
         spec.segment_bytes = spec.segment_bytes.min(bytes);
     }
     let opener = Arc::clone(log);
-    let copy = blocking(move || opener.copies.open(spec)).await?;
-    if let Some(failure) = copy.segment.failure() {
+    let replica = blocking(move || opener.replicas.open(spec)).await?;
+    if let Some(failure) = replica.segment.failure() {
         // This handle accepts no more writes; the next round reopens the file.
-        log.copies.remove(spec.uid);
+        log.replicas.remove(spec.uid);
         return Err(io::Error::other(failure));
     }
     if let Phase::Sealed { count, .. } = info.phase {
-        copy.segment.end_at(count);
+        replica.segment.end_at(count);
     }
-    Ok(copy.segment)
+    Ok(replica.segment)
 }
 
-/// Fetches everything that the copy lacks.
+/// Fetches and stores all batches that the local replica lacks.
 pub(super) async fn pull(
     log: &Arc<Log>,
     limits: &Limits,
-    topic: &Partition,
+    partition: &Partition,
     segment: &Segment,
     job: &Job,
 ) -> io::Result<()> {
     let count = segment.sealed_count().unwrap_or(0);
     while segment.local_end() < count {
         let from = segment.local_end();
-        let (bytes, _) = fetch(log, limits, topic, &job.info, from).await?;
-        let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.promised()));
+        let (bytes, _) = fetch(log, limits, partition, &job.info, from).await?;
+        let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.fence_epoch()));
         blocking(move || store(&segment, epoch, &bytes)).await?;
     }
     Ok(())
@@ -69,18 +69,19 @@ fn store(segment: &Segment, epoch: u64, bytes: &Bytes) -> Result<(), BatchError>
     Ok(segment.wait_local_end_blocking(segment.next_index())?)
 }
 
-/// Whole batches from `from` on, of whichever other copy has them, and the index after their last record.
+/// Fetches whole batches from index `from` on, from any other replica. Returns them with the index after their last
+/// record.
 async fn fetch(
     log: &Arc<Log>,
     limits: &Limits,
-    topic: &Partition,
+    partition: &Partition,
     info: &SegmentInfo,
     from: u64,
 ) -> io::Result<(Bytes, u64)> {
-    let spec = segment_spec(topic.id, &topic.config(), info).into();
+    let spec = segment_spec(partition.id, &partition.config(), info).into();
     let mut sources: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != log.config.node_id).collect();
     // Otherwise every fetch would wait for the timeout of an unreachable node.
-    sources.sort_by_cached_key(|replica| log.silence.is_recent(replica.node_id));
+    sources.sort_by_cached_key(|replica| log.liveness.failed_recently(replica.node_id));
     for replica in sources {
         let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
         if let Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) =
@@ -91,42 +92,42 @@ async fn fetch(
             return Ok((bytes, end_index));
         }
     }
-    Err(io::Error::new(io::ErrorKind::NotFound, "no other copy can be read"))
+    Err(io::Error::new(io::ErrorKind::NotFound, "failed to read from any other replica"))
 }
 
 /// Repairs the corrupt records that readers have found.
-pub(super) async fn mend_damage(log: &Arc<Log>, limits: &Limits) {
-    let found = log.copies.take_damage();
+pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) {
+    let found = log.replicas.take_corruption();
     for (uid, index) in found {
-        let Some(topic) = log.partitions.by_id(uid.partition_id) else { continue };
+        let Some(partition) = log.partitions.by_id(uid.partition_id) else { continue };
         let info = log.metadata.view(|state| {
             let (_, info) = state.partition_by_id(uid.partition_id)?;
             info.segments.iter().find(|segment| segment.number == uid.number).cloned()
         });
-        let (Some(segment), Some(info)) = (topic.segment(uid.number), info) else { continue };
-        // How far it reaches, the next readers will find out.
+        let (Some(segment), Some(info)) = (partition.segment(uid.number), info) else { continue };
+        // If the corruption extends further, later reads will report it.
         let range = index..index + 1;
-        if let Err(error) = mend(log, limits, &topic, &segment, &info, vec![range]).await {
+        if let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, vec![range]).await {
             tracing::warn!(segment = %uid, index, %error, "failed to repair corrupt records");
         }
     }
 }
 
-/// Puts another node's bytes in the place of damaged records: all of them, however many.
-pub(super) async fn mend(
+/// Overwrites the corrupt ranges with batches from another replica.
+pub(super) async fn repair_ranges(
     log: &Arc<Log>,
     limits: &Limits,
-    topic: &Partition,
+    partition: &Partition,
     segment: &Segment,
     info: &SegmentInfo,
-    damaged: Vec<std::ops::Range<u64>>,
+    corrupt: Vec<std::ops::Range<u64>>,
 ) -> io::Result<()> {
-    for range in damaged {
+    for range in corrupt {
         let mut next = range.start;
         while next < range.end {
-            let (bytes, end_index) = fetch(log, limits, topic, info, next).await?;
-            let mended = segment.clone();
-            blocking(move || mended.mend(&bytes)).await?;
+            let (bytes, end_index) = fetch(log, limits, partition, info, next).await?;
+            let handle = segment.clone();
+            blocking(move || handle.repair(&bytes)).await?;
             next = end_index;
         }
         tracing::warn!(segment = %segment.spec().uid, ?range, "repaired corrupt records from another replica");
@@ -134,7 +135,7 @@ pub(super) async fn mend(
     Ok(())
 }
 
-/// Runs what blocks, on a thread that may.
+/// Runs `work` on the blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static, E: std::error::Error + Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> io::Result<T> {

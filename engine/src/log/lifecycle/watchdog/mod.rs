@@ -1,5 +1,4 @@
-//! Looks after the segments that this node leads: records that are not committed, and sets that
-//! lack a node.
+//! Monitors the segments that this node leads, and rolls over those that are stalled or under-replicated.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,27 +14,29 @@ use crate::log::partition::{AppendState, Partition};
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-/// How often it looks at records that wait.
+/// Interval between checks for stalled commits.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Records that wait this long to be committed, while the lease runs, have the segment recovered.
+/// A segment is rolled over if its records wait this long for a commit while the lease is valid.
 pub(super) const STUCK_AFTER: Duration = Duration::from_millis(1000);
 // Otherwise a rollover that is merely draining would be taken for a stuck segment.
 const _: () = assert!(rollover::DRAIN_TIMEOUT.as_millis() < STUCK_AFTER.as_millis());
-/// How often it looks at the sets.
-const STRENGTH_INTERVAL: Duration = Duration::from_secs(1);
-/// For so long a set must lack a node, and a spare one be there, before the segment is closed.
-const WEAK_AFTER: Duration = Duration::from_secs(5);
-/// The same for a set with too few replicas. It only gives the Raft leader time to learn that the spare node is usable.
+/// Interval between checks of the replica sets.
+const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a replica must be unreachable, and a spare node available, before the segment is rolled over.
+const REPLACE_AFTER: Duration = Duration::from_secs(5);
+/// How long a spare node must be available if the replica set is too small. This only gives the Raft leader time to
+/// learn that the node is usable.
 const SPARE_AFTER: Duration = Duration::from_millis(500);
-/// A topic is not rolled over for this again before so long: the choice is the Raft leader's.
-const WEAK_PAUSE: Duration = Duration::from_secs(30);
-/// The same where a node of the set takes no more records of a segment: its disk may never do so again.
+/// Minimum interval between such rollovers of one partition, because the Raft leader may choose the same replicas
+/// again.
+const REPLACE_PAUSE: Duration = Duration::from_secs(30);
+/// Minimum interval between rollovers caused by a failed replica, whose disk may never recover.
 const FAILED_PAUSE: Duration = Duration::from_mins(10);
 
-/// Runs until the broker stops.
+/// Runs both checks until the broker stops.
 pub async fn run(log: Arc<Log>) {
-    // Side by side: to look at the sets takes as long as the nodes that are asked.
-    tokio::join!(watch_commits(&log), watch_strength(&log));
+    // Run them concurrently, because the replica check waits for other nodes.
+    tokio::join!(watch_commits(&log), watch_replica_sets(&log));
 }
 
 async fn watch_commits(log: &Arc<Log>) {
@@ -46,135 +47,141 @@ async fn watch_commits(log: &Arc<Log>) {
             () = tokio::time::sleep(INTERVAL) => {}
             () = &mut stopping => return,
         }
-        look_at_commits(log);
+        check_commits(log);
     }
 }
 
-async fn watch_strength(log: &Arc<Log>) {
+async fn watch_replica_sets(log: &Arc<Log>) {
     let stopping = log.shutdown.stopping();
     tokio::pin!(stopping);
-    let mut strength = Strength::default();
+    let mut monitor = ReplicaSetMonitor::default();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(STRENGTH_INTERVAL) => {}
+            () = tokio::time::sleep(REPLICA_CHECK_INTERVAL) => {}
             () = &mut stopping => return,
         }
-        strength.look(log).await;
+        monitor.check(log).await;
     }
 }
 
-fn look_at_commits(log: &Arc<Log>) {
-    let give_up_after = Duration::from_millis(log.config.write_wait_ms);
+fn check_commits(log: &Arc<Log>) {
+    let timeout = Duration::from_millis(log.config.request_timeout_ms);
     let lease = log.lease.is_valid();
     for (segment, leading) in log.led.all() {
         if lease {
             leading.lease_renewed(&segment);
         }
-        // It has taken back the indices of what it could not write, so that nothing seems to wait. Whoever does is answered
-        // once it is sealed.
+        // A failed segment takes back the indices of unwritten records, so it does not look stalled. Its waiting
+        // producers get their responses once it is sealed.
         if let Some(error) = segment.failure()
-            && let Some(topic) = log.partitions.by_id(leading.at.uid.partition_id)
+            && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
-            let is_open = matches!(topic.chain().writing, AppendState::Open);
+            let is_open = matches!(partition.chain().writing, AppendState::Open);
             if is_open {
-                rollover::start(log, &topic, &segment, Some(&error));
+                rollover::start(log, &partition, &segment, Some(&error));
             }
         }
         let Some(waiting) = leading.waiting(&segment) else { continue };
-        // The connection that was to write it may be gone.
+        // The connection that should have started the write may have closed.
         segment.write_pending();
-        if waiting >= give_up_after {
+        if waiting >= timeout {
             segment.fail_waiters();
         }
         if lease
             && waiting >= STUCK_AFTER
-            && let Some(topic) = log.partitions.by_id(leading.at.uid.partition_id)
+            && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
-            rollover::start(log, &topic, &segment, None);
+            rollover::start(log, &partition, &segment, None);
         }
     }
 }
 
-/// Sets that lack a node, and nodes that could stand in.
+/// Tracks under-replicated open segments by partition id, and spare nodes by node id.
 #[derive(Default)]
-struct Strength {
-    weak_since: HashMap<u64, Instant>,
+struct ReplicaSetMonitor {
+    under_replicated_since: HashMap<u64, Instant>,
     rolled_at: HashMap<u64, Instant>,
-    /// Likewise, because a copy had failed.
+    /// When each partition was last rolled over because a replica had failed.
     renewed_at: HashMap<u64, Instant>,
     spare_since: HashMap<u64, Instant>,
-    /// The nodes' processes at the last check.
-    run_ids: Vec<u64>,
+    /// The nodes' incarnation ids at the last check.
+    incarnation_ids: Vec<u64>,
 }
 
-impl Strength {
-    /// Rolls over what has been weak for long enough, with one command for all.
-    async fn look(&mut self, log: &Arc<Log>) {
+impl ReplicaSetMonitor {
+    /// Rolls over, in one batch, the segments that have been under-replicated for long enough.
+    async fn check(&mut self, log: &Arc<Log>) {
         let mut due = self.failed(log);
-        due.extend(self.weak(log).await);
-        due.sort_by_key(|topic| topic.id);
-        due.dedup_by_key(|topic| topic.id);
+        due.extend(self.under_replicated(log).await);
+        due.sort_by_key(|partition| partition.id);
+        due.dedup_by_key(|partition| partition.id);
         if !due.is_empty() {
-            tracing::info!(topics = due.len(), "segments that lack copies are closed; the next ones may have them");
+            tracing::info!(partitions = due.len(), "rolling over under-replicated segments");
             rollover::hand_over(log, due).await;
         }
     }
 
-    /// Topics of whose open segment a node takes nothing more, since something has failed there. It may take the next one.
+    /// Returns the partitions whose open segment has a failed replica. That node may be able to store the next segment.
     fn failed(&mut self, log: &Log) -> Vec<Arc<Partition>> {
         self.renewed_at.retain(|_, at| at.elapsed() < FAILED_PAUSE);
         let mut due = Vec::new();
-        for (_, leading) in log.led.all().into_iter().filter(|(_, leading)| over(leading.failed_for(), WEAK_AFTER)) {
+        for (_, leading) in log.led.all().into_iter().filter(|(_, leading)| over(leading.failed_for(), REPLACE_AFTER)) {
             let uid = leading.at.uid;
-            let topic = log
+            let partition = log
                 .partitions
                 .by_id(uid.partition_id)
-                .filter(|topic| topic.is_led_here() && topic.segment_uid() == uid);
-            if let Some(topic) = topic
-                && !self.renewed_at.contains_key(&topic.id)
+                .filter(|partition| partition.is_led_here() && partition.segment_uid() == uid);
+            if let Some(partition) = partition
+                && !self.renewed_at.contains_key(&partition.id)
             {
-                self.renewed_at.insert(topic.id, Instant::now());
-                due.push(topic);
+                self.renewed_at.insert(partition.id, Instant::now());
+                due.push(partition);
             }
         }
         due
     }
 
-    /// Topics whose open segment lacks a node for which another one can stand in, or has one that is to leave.
-    async fn weak(&mut self, log: &Arc<Log>) -> Vec<Arc<Partition>> {
-        let weak: Vec<Weak> = may_be_weak(log).into_iter().filter_map(|topic| weakness(log, topic)).collect();
-        self.weak_since.retain(|id, _| weak.iter().any(|weak| weak.topic.id == *id));
-        self.rolled_at.retain(|_, at| at.elapsed() < WEAK_PAUSE);
-        let run_ids: Vec<u64> =
+    /// Returns the partitions that are due for a rollover to replace a missing or departing replica.
+    async fn under_replicated(&mut self, log: &Arc<Log>) -> Vec<Arc<Partition>> {
+        let under_replicated: Vec<UnderReplicated> =
+            candidates(log).into_iter().filter_map(|partition| assess(log, partition)).collect();
+        self.under_replicated_since
+            .retain(|id, _| under_replicated.iter().any(|under_replicated| under_replicated.partition.id == *id));
+        self.rolled_at.retain(|_, at| at.elapsed() < REPLACE_PAUSE);
+        let incarnation_ids: Vec<u64> =
             log.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
-        if run_ids != self.run_ids {
+        if incarnation_ids != self.incarnation_ids {
             // A node has started, and its readiness may wait for a rollover.
             self.rolled_at.clear();
-            self.run_ids = run_ids;
+            self.incarnation_ids = incarnation_ids;
         }
-        if weak.is_empty() {
+        if under_replicated.is_empty() {
             self.spare_since.clear();
             return Vec::new();
         }
-        self.probe(log, weak.iter().flat_map(|weak| weak.spares.iter().copied()).collect()).await;
+        self.probe(
+            log,
+            under_replicated.iter().flat_map(|under_replicated| under_replicated.spares.iter().copied()).collect(),
+        )
+        .await;
         let mut due = Vec::new();
-        for Weak { topic, spares, leaving, too_few } in weak {
-            let since = *self.weak_since.entry(topic.id).or_insert_with(Instant::now);
+        for UnderReplicated { partition, spares, leaving, too_few } in under_replicated {
+            let since = *self.under_replicated_since.entry(partition.id).or_insert_with(Instant::now);
             let spare_for =
                 spares.iter().filter_map(|node_id| self.spare_since.get(node_id)).map(Instant::elapsed).max();
-            let paused = self.rolled_at.contains_key(&topic.id);
-            // A node that is to leave is kept while nobody can take its place.
+            let paused = self.rolled_at.contains_key(&partition.id);
+            // Keep a departing node while none of the spare nodes is reachable.
             let may_go = leaving && (spares.is_empty() || spare_for.is_some());
             let may_grow = too_few && over(spare_for, SPARE_AFTER);
-            if (may_go || may_grow || (since.elapsed() >= WEAK_AFTER && over(spare_for, WEAK_AFTER))) && !paused {
-                self.rolled_at.insert(topic.id, Instant::now());
-                due.push(topic);
+            if (may_go || may_grow || (since.elapsed() >= REPLACE_AFTER && over(spare_for, REPLACE_AFTER))) && !paused {
+                self.rolled_at.insert(partition.id, Instant::now());
+                due.push(partition);
             }
         }
         due
     }
 
-    /// Finds out which nodes can be reached, and since when.
+    /// Pings the spare nodes, and tracks since when each has been available.
     async fn probe(&mut self, log: &Arc<Log>, nodes: HashSet<u64>) {
         self.spare_since.retain(|node_id, _| nodes.contains(node_id));
         for node_id in nodes {
@@ -194,20 +201,20 @@ fn over(time: Option<Duration>, limit: Duration) -> bool {
     time.is_some_and(|time| time >= limit)
 }
 
-/// A topic whose open segment is better closed.
-struct Weak {
-    topic: Arc<Partition>,
-    /// Nodes that could stand in.
+/// A partition whose open segment should get a new replica set.
+struct UnderReplicated {
+    partition: Arc<Partition>,
+    /// Nodes that could provide a replica.
     spares: HashSet<u64>,
-    /// A node of the set is to leave.
+    /// One of the replicas is on a departing node.
     leaving: bool,
     /// The set has fewer replicas on existing disks than the topic requires.
     too_few: bool,
 }
 
-/// Topics led here for whose open segment there is another node, or which has one that is to leave. One pass over the
-/// metadata, so that thousands of partitions cost next to nothing.
-fn may_be_weak(log: &Log) -> Vec<Arc<Partition>> {
+/// Returns the partitions led here whose open segment has a spare node, or a departing or lost replica. This prefilter
+/// takes one pass over the metadata, so it stays cheap with thousands of partitions.
+fn candidates(log: &Log) -> Vec<Arc<Partition>> {
     let me = log.config.node_id;
     let found: Vec<u64> = log.metadata.view(|state| {
         if state.nodes.len() <= 1 {
@@ -221,32 +228,36 @@ fn may_be_weak(log: &Log) -> Vec<Arc<Partition>> {
                 && (last.replicas.iter().any(|replica| leaves(&replica.node_id) || !state.exists(replica))
                     || state.nodes.keys().any(|node_id| !has(node_id) && !leaves(node_id)))
         };
-        state.topics.values().filter(may_be).map(|info| info.id).collect()
+        state.partitions.values().filter(may_be).map(|info| info.id).collect()
     });
     found.into_iter().filter_map(|id| log.partitions.by_id(id)).collect()
 }
 
-/// If the topic's open segment lacks a node, or has one that is to leave.
-fn weakness(log: &Log, topic: Arc<Partition>) -> Option<Weak> {
-    if !topic.is_led_here() {
+/// Returns the details if the open segment has a departing replica, or lacks one that a spare node could provide.
+fn assess(log: &Log, partition: Arc<Partition>) -> Option<UnderReplicated> {
+    if !partition.is_led_here() {
         return None;
     }
     let (set, nodes, full, leaving) = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(topic.id)?;
-        // A node that has lost its disk no longer counts, and can stand in for itself.
-        let copies = info.last().replicas.iter().filter(|replica| state.exists(replica));
-        let set: HashSet<u64> = copies.map(|replica| replica.node_id).collect();
+        let (_, info) = state.partition_by_id(partition.id)?;
+        // A replica on a replaced disk does not count, and its node becomes a spare.
+        let replicas = info.last().replicas.iter().filter(|replica| state.exists(replica));
+        let set: HashSet<u64> = replicas.map(|replica| replica.node_id).collect();
         let nodes: HashSet<u64> = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied().collect();
         let leaving = set.iter().any(|node_id| state.leaving.contains(node_id));
-        Some((set, nodes, state.wanted_copies(&topic.config()), leaving))
+        Some((set, nodes, state.target_replicas(&partition.config()), leaving))
     })?;
-    let away = || log.led.get(topic.segment_uid()).is_some_and(|(_, leading)| leading.away_for() >= Some(WEAK_AFTER));
+    let away = || {
+        log.led
+            .get(partition.segment_uid())
+            .is_some_and(|(_, leading)| leading.disconnected_for() >= Some(REPLACE_AFTER))
+    };
     let spares: HashSet<u64> = nodes.difference(&set).copied().collect();
-    // Nobody else could recover the only copy, so its leader gives it away.
-    let is_stranded = set.len() == 1 && log.store.health().refusal().is_some();
+    // No other node can recover a single replica, so a leader with a blocked disk must hand it over itself.
+    let is_stranded = set.len() == 1 && log.store.health().write_error().is_some();
     let too_few = set.len() < full;
     let lacks = !spares.is_empty() && (too_few || is_stranded || away());
-    (leaving || lacks).then_some(Weak { topic, spares, leaving, too_few })
+    (leaving || lacks).then_some(UnderReplicated { partition, spares, leaving, too_few })
 }
 
 #[cfg(all(test, not(feature = "sim")))]

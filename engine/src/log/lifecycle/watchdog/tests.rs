@@ -1,4 +1,4 @@
-//! Copies that fail while their segment is open.
+//! Tests of replicas that fail while their segment is open.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,21 +11,21 @@ use walrus_store::disk::faulty::{Fault, FaultDisk};
 use crate::log::replication::local_replicas::LOST_AFTER;
 use crate::node::test_nodes::{Running, eventually};
 
-/// The two others go on without it, and would need it if one of them were lost.
+/// The other two replicas continue, but would need the third if one of them failed.
 #[test]
-fn a_copy_that_has_failed_is_there_again_with_the_next_segment() {
+fn a_failed_replica_is_restored_by_a_rollover() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
     let disk = Arc::new(FaultDisk::default());
     let failing = Platform { disk: Arc::clone(&disk) as _, ..Platform::default() };
-    let machines = [Platform::default(), Platform::default(), failing];
-    let nodes = Running::start_cluster_on(&machines, &[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
+    let platforms = [Platform::default(), Platform::default(), failing];
+    let nodes = Running::start_cluster_on(&platforms, &[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
     let mut client = nodes[0].client();
     let settings = || TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
     let last = |name: &str| {
-        let of_topic = |info: &walrus_metadata::state::PartitionInfo| {
+        let of_partition = |info: &walrus_metadata::state::PartitionInfo| {
             (SegmentUid { partition_id: info.id, number: info.last().number }, info.last().leader)
         };
-        nodes[0].log().metadata.view(|state| of_topic(&state.topics[name]))
+        nodes[0].log().metadata.view(|state| of_partition(&state.partitions[name]))
     };
     let name = ["a", "b", "c"].into_iter().find(|name| {
         client.register(name, settings()).expect("is registered");
@@ -34,25 +34,24 @@ fn a_copy_that_has_failed_is_there_again_with_the_next_segment() {
     let name = name.expect("leaders take turns");
     let mut stored_there = |uid: SegmentUid| {
         client.put(name, b"a record").expect("two nodes are enough");
-        nodes[2].log().copies.get(uid).is_some_and(|copy| copy.segment.local_end() > 0).then_some(())
+        nodes[2].log().replicas.get(uid).is_some_and(|replica| replica.segment.local_end() > 0).then_some(())
     };
     let (uid, leader) = last(name);
-    eventually("the third node has a copy", || stored_there(uid));
+    eventually("the third node has a replica", || stored_there(uid));
     disk.set(Fault::Write { errno: libc::EIO, after_bytes: 0 });
-    eventually("that copy fails", || {
+    eventually("that replica fails", || {
         let _ = stored_there(uid);
         let (_, leading) = nodes[leader as usize - 1].log().led.get(uid)?;
         leading.failed_for()
     });
     disk.set(Fault::None);
-    let next =
-        eventually("the segment is closed for it", || Some(last(name).0).filter(|next| next.number > uid.number));
-    eventually("the third node has a copy of the next one", || stored_there(next));
+    let next = eventually("the segment is rolled over", || Some(last(name).0).filter(|next| next.number > uid.number));
+    eventually("the third node has a replica of the next one", || stored_there(next));
 }
 
-/// Both must hold every record, so the segment can only be closed once the copy that has failed takes records again.
+/// Both replicas must hold every record, so the segment cannot be sealed until the failed one accepts writes again.
 #[test]
-fn a_set_of_two_goes_on_soon_after_a_flush_has_failed() {
+fn two_replicas_resume_soon_after_a_failed_fsync() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory")];
     let disk = Arc::new(FaultDisk::default());
     let failing = Platform { disk: Arc::clone(&disk) as _, ..Platform::default() };

@@ -1,14 +1,14 @@
-//! The leader's side of one replicated segment: who has stored how much, and what is committed.
+//! The leader's side of a replicated segment: tracks each follower's progress and advances the high watermark.
 //!
 //! ```text
-//!              submitted                      progressed / stored
-//! store ──(a batch, before its write)──▶ Leading ◀──(acknowledgements of each copy)── streams
-//!                                          │ committed_tail(needed), while the lease runs
+//!              submitted                         progressed / stored
+//! store ──(a batch, before its write)──▶ LedSegment ◀──(follower acknowledgements)── senders
+//!                                          │ committed_tail(needed), while the lease is valid
 //!                                          ▼
-//!                                   Segment::commit ──▶ acks, readers
+//!                                   Segment::commit ──▶ producer acknowledgements, consumers
 //! ```
-//! A copy is fed *live* (each batch as it is submitted) while it keeps up; if it falls behind its
-//! stream's window, or was away, it is fed from the file until it has caught up.
+//! A *live* follower gets each batch as it is submitted. A follower that overflows its queue or reconnects catches up
+//! from the segment file, and then becomes live again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -27,153 +27,152 @@ use super::messages::{Message, Open};
 use super::queue::ReplicaQueue;
 use super::quorum::committed_tail;
 
-/// A copy that lacks no more than this has it a moment later: its leader goes on feeding it.
+/// A follower that is at most this many bytes behind is expected to catch up shortly, and is not reported as lagging.
 const SOON_BYTES: u64 = 32 << 20;
 
-/// One segment that this node writes and others keep copies of.
+/// The replication state of a segment that this node leads.
 pub struct LedSegment {
     /// The segment and the epoch in which this node leads it.
     pub at: SegmentAt,
-    /// Its set.
+    /// The replica set, including this node.
     pub replicas: Vec<Replica>,
-    /// Copies that must have a record before it is committed.
+    /// Number of replicas that must store a record before it is committed.
     needed: usize,
     lease: Lease,
-    /// The streams to the other nodes of the set, in the order of `Progress::copies`.
-    streams: Vec<Arc<ReplicaQueue>>,
+    /// The followers' queues, in the order of `Progress::followers`.
+    queues: Vec<Arc<ReplicaQueue>>,
     progress: Mutex<Progress>,
 }
 
-/// The segments that this node leads and others keep copies of.
+/// The replicated segments that this node leads.
 #[derive(Default)]
 pub struct LedSegments {
     by_uid: Mutex<HashMap<SegmentUid, (Segment, Arc<LedSegment>)>>,
 }
 
 impl LedSegments {
-    /// Adds one that was just opened.
+    /// Adds a newly opened segment.
     pub fn insert(&self, segment: &Segment, leading: &Arc<LedSegment>) {
         lock(&self.by_uid).insert(leading.at.uid, (segment.clone(), Arc::clone(leading)));
     }
 
-    /// One of them.
     pub fn get(&self, uid: SegmentUid) -> Option<(Segment, Arc<LedSegment>)> {
         lock(&self.by_uid).get(&uid).cloned()
     }
 
-    /// The segment is closed, and no copy needs more of it.
+    /// Stops replicating a segment.
     pub fn remove(&self, uid: SegmentUid) {
         lock(&self.by_uid).remove(&uid);
     }
 
-    /// All of them.
     pub fn all(&self) -> Vec<(Segment, Arc<LedSegment>)> {
         lock(&self.by_uid).values().cloned().collect()
     }
 }
 
-/// How a copy gets its batches.
+/// Determines how a follower receives batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FollowerState {
-    /// It has not said where it is (yet).
-    Away,
-    /// From the file, until it has caught up.
-    Behind,
-    /// Each batch as it is submitted.
+    /// Its position is unknown, or it rejects batches. Nothing is sent.
+    Unavailable,
+    /// It is catching up from the segment file.
+    CatchingUp,
+    /// It receives each batch as it is submitted.
     Live,
 }
 
 #[derive(Debug)]
 struct Progress {
-    /// First index that is not stored here.
+    /// The leader's local end.
     stored_here: u64,
     /// Index after the last batch that was submitted.
     submitted: u64,
-    copies: Vec<ReplicaProgress>,
-    /// The lease did not run when enough copies had more than is committed.
+    followers: Vec<ReplicaProgress>,
+    /// A commit is being held back because the lease had expired.
     held: bool,
-    /// The commit at which records were found waiting, and since when it has been the newest.
+    /// The committed count at which waiting records were first seen, and the time of that check.
     stuck: Option<(u64, Instant)>,
 }
 
 #[derive(Debug)]
 struct ReplicaProgress {
-    /// First index that it has not stored.
+    /// The follower's acknowledged local end.
     stored: u64,
     /// Index to send next.
     next: u64,
-    feed: FollowerState,
-    /// It has not been told of the newest commit.
+    state: FollowerState,
+    /// The follower has not been sent the latest high watermark.
     commit_due: bool,
-    /// Not 0: it is in doubt, and wants to hear this when it holds everything that it can ever have acknowledged.
-    doubt: u64,
-    /// That ends before this index: what was submitted when it said so.
-    whole_at: u64,
-    /// Since when it takes nothing of this segment, for a fault of its own.
+    /// The token of a suspect follower, or 0. It is echoed once the follower holds every record that it could have
+    /// acknowledged before.
+    suspect_token: u64,
+    /// The value of `submitted` when the follower reported its position. It cannot have acknowledged more before that.
+    complete_at: u64,
+    /// When the follower reported that its replica has failed.
     failed_since: Option<Instant>,
 }
 
-/// What a copy that is behind gets next.
+/// What to send next to a follower that is catching up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// Batches from this index on, out of the file.
+    /// Batches from the segment file, starting at this index.
     From(u64),
-    /// Nothing: it is fed live, or away.
+    /// Nothing, because the follower is live or unavailable.
     Nothing,
 }
 
 impl std::fmt::Debug for LedSegment {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Leading").field("at", &self.at).field("progress", &self.progress).finish_non_exhaustive()
+        f.debug_struct("LedSegment").field("at", &self.at).field("progress", &self.progress).finish_non_exhaustive()
     }
 }
 
 impl LedSegment {
-    /// A segment that is about to be opened. Its records are committed once `needed` copies have
-    /// them, the leader's included; `streams` lead to the other nodes of the set.
+    /// Creates the state for a segment that is about to be opened. A record commits once `needed` replicas, counting
+    /// the leader's, have stored it. `queues` holds one queue per follower.
     pub fn new(
         at: SegmentAt,
         replicas: Vec<Replica>,
         needed: usize,
-        streams: Vec<Arc<ReplicaQueue>>,
+        queues: Vec<Arc<ReplicaQueue>>,
         lease: Lease,
     ) -> Self {
         let fresh = |_: &_| ReplicaProgress {
             stored: 0,
             next: 0,
-            feed: FollowerState::Away,
+            state: FollowerState::Unavailable,
             commit_due: false,
-            doubt: 0,
-            whole_at: 0,
+            suspect_token: 0,
+            complete_at: 0,
             failed_since: None,
         };
         let progress = Progress {
             stored_here: 0,
             submitted: 0,
-            copies: streams.iter().map(fresh).collect(),
+            followers: queues.iter().map(fresh).collect(),
             held: false,
             stuck: None,
         };
-        LedSegment { at, replicas, needed, lease, streams, progress: Mutex::new(progress) }
+        LedSegment { at, replicas, needed, lease, queues, progress: Mutex::new(progress) }
     }
 
-    /// Tells the other nodes of the segment, before its first batch.
+    /// Announces the segment to its followers. Must precede the first batch.
     pub fn announce(&self, segment: &Segment) {
         let mut progress = lock(&self.progress);
-        for (copy, stream) in progress.copies.iter_mut().zip(&self.streams) {
-            // A new segment is empty everywhere.
-            if stream.push_message(&self.open_message(segment, Some(0))) {
-                copy.feed = FollowerState::Live;
+        for (follower, queue) in progress.followers.iter_mut().zip(&self.queues) {
+            // A new segment is empty on every node, so there is no need to ask for positions.
+            if queue.push_message(&self.open_message(segment, Some(0))) {
+                follower.state = FollowerState::Live;
             }
         }
     }
 
-    /// Asks a node where its copy is: the stream to it was made anew, or the copy could not go on.
+    /// Asks a follower for its position, after a reconnect or a transient failure.
     pub fn reconnected(&self, segment: &Segment, node_id: u64) {
         let mut progress = lock(&self.progress);
         if let Some(index) = self.index_of(node_id) {
-            progress.copies[index].feed = FollowerState::Away;
-            self.streams[index].push_message(&self.open_message(segment, None));
+            progress.followers[index].state = FollowerState::Unavailable;
+            self.queues[index].push_message(&self.open_message(segment, None));
         }
     }
 
@@ -181,101 +180,104 @@ impl LedSegment {
         Message::Open(Open { spec: (*segment.spec()).into(), replicas: self.replicas.clone(), from })
     }
 
-    /// A copy says from where on it wants batches.
-    pub fn position(&self, node_id: u64, next: u64, doubt: u64) {
+    /// Handles a follower's `Position`: resumes sending at `next`. `suspect_token` is nonzero if its replica is
+    /// suspect.
+    pub fn position(&self, node_id: u64, next: u64, suspect_token: u64) {
         let Some(index) = self.index_of(node_id) else { return };
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
-        let copy = &mut progress.copies[index];
-        (copy.next, copy.doubt, copy.whole_at, copy.failed_since) = (next, doubt, submitted, None);
-        // What it says counts, also if it has lost what it once said that it had stored.
-        copy.stored = copy.stored.min(next);
-        copy.feed = if next == submitted { FollowerState::Live } else { FollowerState::Behind };
-        if copy.feed == FollowerState::Behind {
-            self.streams[index].push_laggard(self.at.uid);
+        let follower = &mut progress.followers[index];
+        (follower.next, follower.suspect_token, follower.complete_at, follower.failed_since) =
+            (next, suspect_token, submitted, None);
+        // The follower may have lost records that it acknowledged earlier.
+        follower.stored = follower.stored.min(next);
+        follower.state = if next == submitted { FollowerState::Live } else { FollowerState::CatchingUp };
+        if follower.state == FollowerState::CatchingUp {
+            self.queues[index].push_lagging(self.at.uid);
         }
         // A restarted follower does not know the high watermark, and an idle partition sends no batch to carry it.
-        copy.commit_due = true;
-        self.streams[index].push_commit(self.at);
+        follower.commit_due = true;
+        self.queues[index].push_commit(self.at);
     }
 
-    /// A copy accepts no batches of this segment, at least for now.
-    pub fn refused(&self, node_id: u64) {
+    /// Stops sending to a follower until it reports a position again.
+    pub fn pause_follower(&self, node_id: u64) {
         if let Some(index) = self.index_of(node_id) {
-            lock(&self.progress).copies[index].feed = FollowerState::Away;
+            lock(&self.progress).followers[index].state = FollowerState::Unavailable;
         }
     }
 
-    /// The same for good, since something has failed there: a write or a flush.
+    /// Stops sending to a follower whose replica has failed, for example in a write or fsync.
     pub fn failed(&self, node_id: u64) {
         if let Some(index) = self.index_of(node_id) {
-            let copy = &mut lock(&self.progress).copies[index];
-            copy.feed = FollowerState::Away;
-            copy.failed_since.get_or_insert_with(Instant::now);
+            let follower = &mut lock(&self.progress).followers[index];
+            follower.state = FollowerState::Unavailable;
+            follower.failed_since.get_or_insert_with(Instant::now);
         }
     }
 
-    /// For how long a copy has taken nothing, since something has failed there.
+    /// Returns the longest time for which any follower's replica has been failed.
     pub fn failed_for(&self) -> Option<Duration> {
         let progress = lock(&self.progress);
-        progress.copies.iter().filter_map(|copy| copy.failed_since).map(|since| since.elapsed()).max()
+        progress.followers.iter().filter_map(|follower| follower.failed_since).map(|since| since.elapsed()).max()
     }
 
-    /// What a copy that is behind gets next.
+    /// Returns what to send next to a lagging follower, and makes it live if it has caught up.
     pub fn next_for(&self, node_id: u64) -> Next {
         let Some(index) = self.index_of(node_id) else { return Next::Nothing };
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
-        let copy = &mut progress.copies[index];
-        if copy.feed != FollowerState::Behind {
+        let follower = &mut progress.followers[index];
+        if follower.state != FollowerState::CatchingUp {
             return Next::Nothing;
         }
-        if copy.next == submitted {
-            copy.feed = FollowerState::Live;
+        if follower.next == submitted {
+            follower.state = FollowerState::Live;
             return Next::Nothing;
         }
-        Next::From(copy.next)
+        Next::From(follower.next)
     }
 
-    /// Batches `from..to` were sent out of the file. False: the copy needs no more of them.
-    pub fn fed(&self, node_id: u64, from: u64, to: u64) -> bool {
+    /// Records that the records `from..to` were sent from the file. Returns true if the follower is still behind.
+    pub fn record_catch_up(&self, node_id: u64, from: u64, to: u64) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
-        let copy = &mut progress.copies[index];
-        if copy.feed != FollowerState::Behind || copy.next != from {
-            return copy.feed == FollowerState::Behind;
+        let follower = &mut progress.followers[index];
+        if follower.state != FollowerState::CatchingUp || follower.next != from {
+            return follower.state == FollowerState::CatchingUp;
         }
-        copy.next = to;
-        if copy.next == submitted {
-            copy.feed = FollowerState::Live;
+        follower.next = to;
+        if follower.next == submitted {
+            follower.state = FollowerState::Live;
         }
-        copy.feed == FollowerState::Behind
+        follower.state == FollowerState::CatchingUp
     }
 
-    /// A copy has stored everything below `stored`. Returns what to tell it if that ends its doubt.
+    /// Handles a follower's acknowledgement of all records below `stored`. If that clears its suspect state, returns
+    /// the length and token to send back.
     pub fn stored(&self, segment: &Segment, node_id: u64, stored: u64) -> Option<(u64, u64)> {
         let index = self.index_of(node_id)?;
         let mut progress = lock(&self.progress);
-        let copy = &mut progress.copies[index];
-        copy.stored = copy.stored.max(stored);
-        let whole = copy.doubt != 0 && copy.stored >= copy.whole_at;
-        let clears = whole.then(|| (copy.stored, std::mem::take(&mut copy.doubt)));
+        let follower = &mut progress.followers[index];
+        follower.stored = follower.stored.max(stored);
+        let complete = follower.suspect_token != 0 && follower.stored >= follower.complete_at;
+        let clears = complete.then(|| (follower.stored, std::mem::take(&mut follower.suspect_token)));
         #[cfg(feature = "sim")]
-        if whole {
-            segment.took(Step::Whole { copy: node_id });
+        if complete {
+            segment.trace_step(Step::Whole { copy: node_id });
         }
         self.count(&mut progress, segment);
         clears
     }
 
-    /// Is a commit to be told to this node? Once it is, it is taken as told.
+    /// Returns true if the follower must be sent the high watermark, and clears that flag.
     pub fn take_commit_due(&self, node_id: u64) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
-        std::mem::take(&mut lock(&self.progress).copies[index].commit_due)
+        std::mem::take(&mut lock(&self.progress).followers[index].commit_due)
     }
 
-    /// Looks again at a commit that the lease held up.
+    /// Retries a commit that an expired lease held back.
     pub fn lease_renewed(&self, segment: &Segment) {
         let mut progress = lock(&self.progress);
         if progress.held {
@@ -283,8 +285,8 @@ impl LedSegment {
         }
     }
 
-    /// For how long records have been waiting without a commit, as far as the caller's looks can tell. It
-    /// counts all that have their indices: behind a write that hangs nothing more is submitted.
+    /// Returns how long records have waited without commit progress, measured between calls to this method. Records
+    /// that are appended but not submitted count too, because a stalled write blocks further submissions.
     pub fn waiting(&self, segment: &Segment) -> Option<Duration> {
         let assigned = segment.next_index();
         let committed = segment.committed();
@@ -299,27 +301,27 @@ impl LedSegment {
         Some(now - since)
     }
 
-    /// The longest time that a node of the set could not be reached by now.
-    pub fn away_for(&self) -> Option<Duration> {
-        self.streams.iter().filter_map(|stream| stream.away_for()).max()
+    /// Returns the longest time for which any follower has been disconnected.
+    pub fn disconnected_for(&self) -> Option<Duration> {
+        self.queues.iter().filter_map(|queue| queue.disconnected_for()).max()
     }
 
-    /// The segment takes no more records, so that nothing is to be gathered for its copies.
+    /// Sends all queued batches without the batching delay, because the segment is closing.
     pub fn hurry(&self) {
-        self.streams.iter().for_each(|stream| stream.hurry());
+        self.queues.iter().for_each(|queue| queue.hurry());
     }
 
-    /// The copies whose acknowledgements commit the next batch, if all is well: as many as are needed, and those that lag
-    /// behind the least. A bit for each; the others get it a little later.
+    /// Returns a bit mask of the followers that should get the next batch at once: the least lagging ones that complete
+    /// a quorum. The others get it after a short batching delay.
     fn awaited(&self, progress: &Progress) -> u64 {
-        let count = progress.copies.len();
-        // Those that are equal take turns, by topic.
+        let count = progress.followers.len();
+        // Break ties by partition id to spread the load.
         let first = self.at.uid.partition_id as usize % count.max(1);
         let rank = |index: usize| {
-            let copy = &progress.copies[index];
+            let follower = &progress.followers[index];
             (
-                copy.feed != FollowerState::Live,
-                progress.submitted.saturating_sub(copy.stored),
+                follower.state != FollowerState::Live,
+                progress.submitted.saturating_sub(follower.stored),
                 (index + count - first) % count,
             )
         };
@@ -330,17 +332,17 @@ impl LedSegment {
         (0..count).filter(|index| is_awaited(*index)).fold(0, |awaited, index| awaited | 1 << index)
     }
 
-    /// Nodes that have not stored everything below `count`, and are not about to.
+    /// Returns the followers that lack records below `count` and are not about to catch up.
     pub fn short_of(&self, segment: &Segment, count: u64) -> Vec<u64> {
         let record_bytes = (segment.size_bytes() / count.max(1)).max(1);
-        let is_short = |copy: &ReplicaProgress| match copy.feed {
+        let is_short = |follower: &ReplicaProgress| match follower.state {
             FollowerState::Live => false,
-            FollowerState::Behind => copy.stored + SOON_BYTES / record_bytes < count,
-            FollowerState::Away => copy.stored < count,
+            FollowerState::CatchingUp => follower.stored + SOON_BYTES / record_bytes < count,
+            FollowerState::Unavailable => follower.stored < count,
         };
         let progress = lock(&self.progress);
-        let copies = progress.copies.iter().zip(&self.streams);
-        copies.filter(|(copy, _)| is_short(copy)).map(|(_, stream)| stream.node_id()).collect()
+        let followers = progress.followers.iter().zip(&self.queues);
+        followers.filter(|(follower, _)| is_short(follower)).map(|(_, queue)| queue.node_id()).collect()
     }
 
     /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
@@ -348,28 +350,28 @@ impl LedSegment {
         let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
         let progress = lock(&self.progress);
         let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
-        let lags = |(follower, stream): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
-            follower.feed == FollowerState::Away
-                || stream.away_for().is_some()
-                || follower.stored < required.max(follower.whole_at)
+        let lags = |(follower, queue): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
+            follower.state == FollowerState::Unavailable
+                || queue.disconnected_for().is_some()
+                || follower.stored < required.max(follower.complete_at)
         };
-        progress.copies.iter().zip(&self.streams).filter(lags).map(|(_, stream)| stream.node_id()).collect()
+        progress.followers.iter().zip(&self.queues).filter(lags).map(|(_, queue)| queue.node_id()).collect()
     }
 
-    /// Is there a node of the set that has not stored everything below `count`?
+    /// Returns true if any follower lacks records below `count`.
     pub fn lacking(&self, count: u64) -> bool {
-        lock(&self.progress).copies.iter().any(|copy| copy.stored < count)
+        lock(&self.progress).followers.iter().any(|follower| follower.stored < count)
     }
 
     fn index_of(&self, node_id: u64) -> Option<usize> {
-        self.streams.iter().position(|stream| stream.node_id() == node_id)
+        self.queues.iter().position(|queue| queue.node_id() == node_id)
     }
 
-    /// Commits what enough copies have, if the lease runs: the check after the write, before the
-    /// acknowledgement.
+    /// Advances the high watermark to what a quorum has stored. The lease is checked here, after the write and before
+    /// the acknowledgement.
     fn count(&self, progress: &mut Progress, segment: &Segment) {
-        let copies = progress.copies.iter().map(|copy| copy.stored);
-        let tail = committed_tail(copies.chain([progress.stored_here]), self.needed);
+        let followers = progress.followers.iter().map(|follower| follower.stored);
+        let tail = committed_tail(followers.chain([progress.stored_here]), self.needed);
         if tail > segment.committed() {
             progress.held = !self.lease.is_valid();
             if progress.held {
@@ -377,11 +379,11 @@ impl LedSegment {
             }
             segment.commit(tail);
             #[cfg(feature = "sim")]
-            segment.took(Step::Ack { to: tail });
-            for (index, stream) in self.streams.iter().enumerate() {
-                let copy = &mut progress.copies[index];
-                if copy.feed != FollowerState::Away && !std::mem::replace(&mut copy.commit_due, true) {
-                    stream.push_commit(self.at);
+            segment.trace_step(Step::Ack { to: tail });
+            for (index, queue) in self.queues.iter().enumerate() {
+                let follower = &mut progress.followers[index];
+                if follower.state != FollowerState::Unavailable && !std::mem::replace(&mut follower.commit_due, true) {
+                    queue.push_commit(self.at);
                 }
             }
         }
@@ -393,37 +395,38 @@ impl Observer for LedSegment {
         let mut progress = lock(&self.progress);
         progress.submitted = batch.end_index();
         #[cfg(feature = "sim")]
-        segment.took(Step::Send { from: batch.base_index, to: batch.end_index() });
+        segment.trace_step(Step::Send { from: batch.base_index, to: batch.end_index() });
         let awaited = self.awaited(&progress);
-        for (index, (copy, stream)) in progress.copies.iter_mut().zip(&self.streams).enumerate() {
-            if copy.feed != FollowerState::Live {
+        for (index, (follower, queue)) in progress.followers.iter_mut().zip(&self.queues).enumerate() {
+            if follower.state != FollowerState::Live {
                 continue;
             }
-            if copy.next == batch.base_index && stream.push_batch(segment, self.at, batch, awaited & 1 << index != 0) {
-                copy.next = batch.end_index();
-                copy.commit_due = false;
+            if follower.next == batch.base_index && queue.push_batch(segment, self.at, batch, awaited & 1 << index != 0)
+            {
+                follower.next = batch.end_index();
+                follower.commit_due = false;
             } else {
-                copy.feed = FollowerState::Behind;
-                stream.push_laggard(self.at.uid);
+                follower.state = FollowerState::CatchingUp;
+                queue.push_lagging(self.at.uid);
             }
         }
         drop(progress);
-        self.streams.iter().for_each(|stream| stream.send_due());
+        self.queues.iter().for_each(|queue| queue.send_due());
     }
 
     fn progressed(&self, segment: &Segment) {
-        // Read in this order for the same reason as the progress of a copy: see `Reports`.
-        let (stored, promised) = (segment.local_end(), segment.promised());
+        // Read the local end before the fence epoch. `Reports::progressed` explains why.
+        let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
         let mut progress = lock(&self.progress);
-        if promised <= self.at.epoch {
-            // Another thread may have told of more meanwhile.
+        if fence_epoch <= self.at.epoch {
+            // Another thread may already have reported a later end.
             progress.stored_here = progress.stored_here.max(stored);
             self.count(&mut progress, segment);
         }
-        for (copy, stream) in progress.copies.iter().zip(&self.streams) {
-            if copy.feed == FollowerState::Behind {
-                // The file has more now.
-                stream.wake();
+        for (follower, queue) in progress.followers.iter().zip(&self.queues) {
+            if follower.state == FollowerState::CatchingUp {
+                // The file has grown, so catch-up can continue.
+                queue.wake();
             }
         }
     }

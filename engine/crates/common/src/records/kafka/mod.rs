@@ -6,10 +6,9 @@
 //! 43            51               53              57      61
 //! │ producer id │ producer epoch │ base sequence │ count │ records, perhaps compressed
 //! ```
-//! Integers are big-endian. `length` counts what follows it. The checksum, a CRC32C, covers what follows it: so the
-//! log sets the first three fields of a batch and keeps the rest byte for byte. Offsets and times of the records are
-//! deltas to those of the batch, in variable length.
-//! (Format: <https://kafka.apache.org/documentation/#recordbatch>.)
+//! Integers are big-endian. `length` counts the bytes after it, and the CRC32C covers the bytes after it. The broker
+//! can therefore set the first three fields and store the rest verbatim. Each record's offset and timestamp are varint
+//! deltas from those of the batch. See <https://kafka.apache.org/documentation/#recordbatch>.
 
 mod compression;
 mod read;
@@ -20,24 +19,24 @@ pub use self::read::{PayloadError, PayloadLimits, Payloads, Record, RecordReader
 pub use self::write::from_payloads;
 use crate::types::Offset;
 
-/// Bytes before the records.
-pub const HEAD_BYTES: usize = 61;
-/// Bytes at the front that the log sets.
+/// Size of the batch header.
+pub const HEADER_BYTES: usize = 61;
+/// Size of the leading fields that the broker sets: base offset, length and leader epoch.
 pub const PLACE_BYTES: usize = 16;
-/// `length` counts from here on.
+/// End of the `length` field, from which the length is counted.
 const LENGTH_END: usize = 12;
-/// The checksum covers everything from here on.
+/// End of the checksum field, from which the checksum is computed.
 const CRC_END: usize = 21;
 /// The leader epoch of a batch that has none.
 const NO_EPOCH: i32 = -1;
 /// Maximum number of records in one batch.
 const COUNT_MAX: i32 = 1 << 24;
 
-/// Most that a record's time may be ahead of the broker's clock. So what was stored long before a time need not be
-/// searched for it. (Kafka's default is the same.)
+/// Maximum time by which a record's timestamp may be ahead of the broker's clock, as in Kafka by default. This bound
+/// lets a search by timestamp skip batches that were written much earlier.
 pub const TIME_AHEAD_MS_MAX: i64 = 3_600_000;
 
-/// After the number before this one, a producer begins again at 0.
+/// Sequence numbers wrap to 0 at this value.
 const SEQUENCE_END: i64 = 1 << 31;
 
 const CODEC_MASK: i16 = 0b111;
@@ -45,181 +44,174 @@ const APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
 
-/// What stands before the records of a batch.
+/// The header of a record batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct Header {
     /// Offset of the first record.
     pub base_offset: i64,
-    /// Bytes of the whole batch.
+    /// Size of the entire batch, in bytes.
     pub total_bytes: usize,
-    /// When its records happened.
     pub times: Times,
-    /// The numbers that its producer gave it, if it numbers its batches.
+    /// Present if the batch comes from an idempotent producer.
     pub stamp: Option<ProducerSequence>,
     attributes: i16,
     last_delta: i32,
     count: i32,
 }
 
-/// What a producer says of the times of a batch's records, in milliseconds since 1970.
+/// The timestamps in a batch header, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
-    /// That of the first one.
+    /// Timestamp of the first record.
     base_ms: i64,
     max_ms: i64,
 }
 
 impl Times {
-    fn read(head: &[u8; HEAD_BYTES]) -> Self {
-        Times { base_ms: i64_at(head, 27), max_ms: i64_at(head, 35) }
+    fn read(header: &[u8; HEADER_BYTES]) -> Self {
+        Times { base_ms: i64_at(header, 27), max_ms: i64_at(header, 35) }
     }
 
-    /// The latest. `None`: the producer does not say it; Sarama did not before 1.45.1.
+    /// Returns the maximum timestamp, or `None` if the producer did not set it, as in Sarama before 1.45.1.
     pub fn latest_ms(&self) -> Option<i64> {
         (self.max_ms >= self.base_ms).then_some(self.max_ms)
     }
 
-    /// The latest that is known.
+    /// Returns the maximum timestamp, or the first record's if the maximum is not set.
     pub fn about_ms(&self) -> i64 {
         self.max_ms.max(self.base_ms)
     }
 }
 
-/// By which a producer's batch is known if it comes again.
+/// Identifies a batch of an idempotent producer, so that a retry can be recognized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerSequence {
-    /// Who has sent it.
     pub producer_id: i64,
-    /// Which instance of that producer; the newest counts.
+    /// The producer epoch. A higher one fences earlier instances of the producer.
     pub epoch: i16,
-    /// Number of its first record.
+    /// Sequence number of the first record.
     pub first: i32,
-    /// Number of its last record.
+    /// Sequence number of the last record.
     pub last: i32,
 }
 
 impl ProducerSequence {
-    fn read(head: &[u8; HEAD_BYTES]) -> Option<Self> {
-        let (producer_id, epoch, first) = (i64_at(head, 43), i16_at(head, 51), i32_at(head, 53));
-        let last = (i64::from(first) + i64::from(i32_at(head, 23).max(0))) % SEQUENCE_END;
+    fn read(header: &[u8; HEADER_BYTES]) -> Option<Self> {
+        let (producer_id, epoch, first) = (i64_at(header, 43), i16_at(header, 51), i32_at(header, 53));
+        let last = (i64::from(first) + i64::from(i32_at(header, 23).max(0))) % SEQUENCE_END;
         (producer_id >= 0 && first >= 0).then_some(ProducerSequence { producer_id, epoch, first, last: last as i32 })
     }
 
-    /// Number of the record that follows.
+    /// Returns the sequence number that the producer's next batch must start with.
     pub fn next(&self) -> i32 {
         self.last.checked_add(1).unwrap_or(0)
     }
 }
 
-impl Head {
-    /// Reads it from the front of a batch. `None`: the batch is cut short.
+impl Header {
+    /// Parses the header at the start of `bytes`. Returns `None` if the batch is truncated.
     pub fn read(bytes: &[u8]) -> Option<Self> {
-        let head = bytes.first_chunk::<HEAD_BYTES>()?;
-        let total_bytes = LENGTH_END + usize::try_from(i32_at(head, 8)).ok()?;
-        (HEAD_BYTES..=bytes.len()).contains(&total_bytes).then(|| Head {
-            base_offset: i64_at(head, 0),
+        let header = bytes.first_chunk::<HEADER_BYTES>()?;
+        let total_bytes = LENGTH_END + usize::try_from(i32_at(header, 8)).ok()?;
+        (HEADER_BYTES..=bytes.len()).contains(&total_bytes).then(|| Header {
+            base_offset: i64_at(header, 0),
             total_bytes,
-            times: Times::read(head),
-            stamp: ProducerSequence::read(head),
-            attributes: i16_at(head, 21),
-            last_delta: i32_at(head, 23),
-            count: i32_at(head, 57),
+            times: Times::read(header),
+            stamp: ProducerSequence::read(header),
+            attributes: i16_at(header, 21),
+            last_delta: i32_at(header, 23),
+            count: i32_at(header, 57),
         })
     }
 
-    /// Offsets that the batch takes. It may hold fewer records.
+    /// Returns the number of offsets that the batch spans. It may hold fewer records.
     pub fn span(&self) -> u64 {
         u64::try_from(self.last_delta).map_or(0, |delta| delta + 1)
     }
 }
 
-/// The batches that lie in `bytes`, each with its head. Ends where one is cut short.
-pub fn batches(bytes: &[u8]) -> impl Iterator<Item = (Head, &[u8])> {
+/// Iterates over the batches in `bytes` and their headers. Stops at a truncated batch.
+pub fn batches(bytes: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
-        let head = Head::read(rest)?;
-        let (batch, after) = rest.split_at(head.total_bytes);
+        let header = Header::read(rest)?;
+        let (batch, after) = rest.split_at(header.total_bytes);
         rest = after;
-        Some((head, batch))
+        Some((header, batch))
     })
 }
 
-/// Why a producer's batch is refused.
+/// The reason that a producer's batch is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadBatch {
-    /// Bytes were lost or changed on the way.
-    #[error("the record batch is cut short, or its checksum does not match")]
+    #[error("the record batch is truncated or has a checksum mismatch")]
     Corrupt,
-    /// A message set of before Kafka 0.11.
-    #[error("only record batches of format 2 are taken; use a client of Kafka 0.11 or newer")]
+    /// A message set from before Kafka 0.11.
+    #[error("only record batch format 2 is supported; use a client for Kafka 0.11 or newer")]
     OldFormat,
-    /// There must be exactly one.
-    #[error("a request holds one record batch for each partition")]
+    #[error("a request must hold exactly one record batch per partition")]
     NotOne,
-    /// What its head says of its records is not so, or cannot be.
-    #[error("the record batch does not hold the records that its head announces")]
+    /// The records are malformed, or their count or offsets contradict the header.
+    #[error("the records in the batch do not match its header")]
     WrongRecords,
-    /// It names its producer.
-    #[error("the record batch has a producer id and no number")]
-    NotNumbered,
-    /// Markers of transactions are the broker's.
-    #[error("clients write no control batches")]
+    #[error("the record batch has a producer id but no sequence number")]
+    MissingSequence,
+    /// Only a broker may write transaction markers.
+    #[error("clients may not write control batches")]
     Control,
-    /// Transactions are not supported.
     #[error("transactions are not supported")]
     Transactional,
-    /// Not one of gzip, snappy, lz4 and zstd.
-    #[error("the record batch is compressed in an unknown way")]
+    /// The codec is not gzip, snappy, lz4 or zstd.
+    #[error("the record batch uses an unknown compression codec")]
     UnknownCodec,
     /// It needs more memory or work than the decoder allows.
     #[error("the record batch is too large when decompressed; send smaller batches")]
     TooLarge,
 }
 
-/// One batch of a producer, checked.
+/// A validated batch from a producer.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordBatch<'a> {
-    /// The numbers that its producer gave it, if it numbers its batches.
+    /// Present if the batch comes from an idempotent producer.
     pub stamp: Option<ProducerSequence>,
-    /// When its records happened.
     pub times: Times,
     bytes: &'a [u8],
     count: u64,
 }
 
 impl<'a> RecordBatch<'a> {
-    /// Checks what a producer has sent for one partition. A compressed batch also needs
+    /// Validates the data that a producer sent for one partition. A compressed batch also needs
     /// [`RecordBatch::validate_records`].
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BadBatch> {
-        // The magic of older formats stands at the same place.
+        // Older formats have their magic byte at the same position.
         if bytes.get(16).is_some_and(|magic| *magic != 2) {
             return Err(BadBatch::OldFormat);
         }
-        let head = Head::read(bytes).ok_or(BadBatch::Corrupt)?;
-        if head.total_bytes != bytes.len() {
+        let header = Header::read(bytes).ok_or(BadBatch::Corrupt)?;
+        if header.total_bytes != bytes.len() {
             return Err(BadBatch::NotOne);
         }
         if crc_fast::crc32_iscsi(&bytes[CRC_END..]) != i32_at(bytes, 17) as u32 {
             return Err(BadBatch::Corrupt);
         }
-        if head.attributes & CONTROL != 0 {
+        if header.attributes & CONTROL != 0 {
             return Err(BadBatch::Control);
         }
-        if head.attributes & TRANSACTIONAL != 0 {
+        if header.attributes & TRANSACTIONAL != 0 {
             return Err(BadBatch::Transactional);
         }
-        if !compression::is_known(head.attributes & CODEC_MASK) {
+        if !compression::is_known(header.attributes & CODEC_MASK) {
             return Err(BadBatch::UnknownCodec);
         }
-        if i64_at(bytes, 43) >= 0 && head.stamp.is_none() {
-            return Err(BadBatch::NotNumbered);
+        if i64_at(bytes, 43) >= 0 && header.stamp.is_none() {
+            return Err(BadBatch::MissingSequence);
         }
-        let is_dense = (1..=COUNT_MAX).contains(&head.count) && head.last_delta == head.count - 1;
-        let is_compressed = head.attributes & CODEC_MASK != 0;
-        if !is_dense || !(is_compressed || read::validate(&bytes[HEAD_BYTES..], head.count).is_ok()) {
+        let is_dense = (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1;
+        let is_compressed = header.attributes & CODEC_MASK != 0;
+        if !is_dense || !(is_compressed || read::validate(&bytes[HEADER_BYTES..], header.count).is_ok()) {
             return Err(BadBatch::WrongRecords);
         }
-        Ok(RecordBatch { stamp: head.stamp, times: head.times, bytes, count: head.count as u64 })
+        Ok(RecordBatch { stamp: header.stamp, times: header.times, bytes, count: header.count as u64 })
     }
 
     /// Returns true if its records are compressed.
@@ -230,34 +222,34 @@ impl<'a> RecordBatch<'a> {
     /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with
     /// consecutive offsets. Returns their decompressed size.
     pub fn validate_records(&self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
-        let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEAD_BYTES..], output_bytes);
+        let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEADER_BYTES..], output_bytes);
         read::validate(records, self.count as i32).map_err(|error| match error.kind() {
             std::io::ErrorKind::OutOfMemory => BadBatch::TooLarge,
             _ => BadBatch::WrongRecords,
         })
     }
 
-    /// Is it compressed with zstd? Older clients cannot read that.
+    /// Returns true if the batch is compressed with zstd, which older clients cannot read.
     pub fn is_zstd(&self) -> bool {
         i16_at(self.bytes, 21) & CODEC_MASK == compression::ZSTD
     }
 
-    /// How many records.
+    /// Returns the number of records.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Its first bytes, as they are stored if its first record gets `offset`.
+    /// Returns the leading fields as they are stored when the batch is assigned the base offset `offset`.
     pub fn place(&self, offset: Offset) -> [u8; PLACE_BYTES] {
         place(offset, self.bytes.len())
     }
 
-    /// What is stored behind [`RecordBatch::place`], as it came.
+    /// Returns the bytes after the leading fields, which are stored verbatim.
     pub fn rest(&self) -> &'a [u8] {
         &self.bytes[PLACE_BYTES..]
     }
 
-    /// Bytes of the whole batch.
+    /// Returns the size of the entire batch, in bytes.
     pub fn total_bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -297,7 +289,7 @@ mod tests {
         from_payloads(&list, records.len() as u64, Offset(0), 7)
     }
 
-    /// The same with other bytes, and a checksum that matches them.
+    /// Returns a modified batch with a recomputed checksum.
     fn changed(batch: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
         let mut batch = batch.to_vec();
         change(&mut batch);
@@ -307,33 +299,33 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_keeps_its_bytes_but_for_its_place() {
+    fn a_stored_batch_differs_only_in_its_first_three_fields() {
         let sent = batch(&[b"a", b"bc"]);
         let checked = RecordBatch::parse(&sent).unwrap();
         assert_eq!((checked.count(), checked.total_bytes()), (2, sent.len()));
         let stored = [&checked.place(Offset(40)), checked.rest()].concat();
         assert_eq!(stored[PLACE_BYTES..], sent[PLACE_BYTES..]);
-        let head = Head::read(&stored).unwrap();
-        assert_eq!((head.base_offset, head.span(), head.total_bytes), (40, 2, sent.len()));
-        assert!(RecordBatch::parse(&stored).is_ok(), "its checksum holds wherever it lies");
+        let header = Header::read(&stored).unwrap();
+        assert_eq!((header.base_offset, header.span(), header.total_bytes), (40, 2, sent.len()));
+        assert!(RecordBatch::parse(&stored).is_ok(), "the checksum does not depend on the offset");
     }
 
     #[test]
-    fn what_no_producer_may_send_is_refused() {
+    fn invalid_producer_batches_are_rejected() {
         let good = batch(&[b"one", b"two"]);
-        let refused = |bytes: &[u8]| RecordBatch::parse(bytes).expect_err("it is bad");
+        let rejected = |bytes: &[u8]| RecordBatch::parse(bytes).expect_err("the batch is invalid");
         let mut flipped = good.clone();
         *flipped.last_mut().unwrap() ^= 1;
-        assert_eq!(refused(&flipped), BadBatch::Corrupt);
-        assert_eq!(refused(&good[..good.len() - 1]), BadBatch::Corrupt);
-        assert_eq!(refused(&[]), BadBatch::Corrupt);
-        assert_eq!(refused(&[good.clone(), good.clone()].concat()), BadBatch::NotOne);
-        assert_eq!(refused(&changed(&good, |batch| batch[16] = 1)), BadBatch::OldFormat);
-        assert_eq!(refused(&changed(&good, |batch| batch[22] |= CONTROL as u8)), BadBatch::Control);
-        assert_eq!(refused(&changed(&good, |batch| batch[22] |= TRANSACTIONAL as u8)), BadBatch::Transactional);
-        assert_eq!(refused(&changed(&good, |batch| batch[22] |= 5)), BadBatch::UnknownCodec);
-        assert_eq!(refused(&changed(&good, |batch| batch[60] = 3)), BadBatch::WrongRecords, "it holds two");
+        assert_eq!(rejected(&flipped), BadBatch::Corrupt);
+        assert_eq!(rejected(&good[..good.len() - 1]), BadBatch::Corrupt);
+        assert_eq!(rejected(&[]), BadBatch::Corrupt);
+        assert_eq!(rejected(&[good.clone(), good.clone()].concat()), BadBatch::NotOne);
+        assert_eq!(rejected(&changed(&good, |batch| batch[16] = 1)), BadBatch::OldFormat);
+        assert_eq!(rejected(&changed(&good, |batch| batch[22] |= CONTROL as u8)), BadBatch::Control);
+        assert_eq!(rejected(&changed(&good, |batch| batch[22] |= TRANSACTIONAL as u8)), BadBatch::Transactional);
+        assert_eq!(rejected(&changed(&good, |batch| batch[22] |= 5)), BadBatch::UnknownCodec);
+        assert_eq!(rejected(&changed(&good, |batch| batch[60] = 3)), BadBatch::WrongRecords, "it holds two");
         let three = changed(&good, |batch| (batch[26], batch[60]) = (2, 3));
-        assert_eq!(refused(&three), BadBatch::WrongRecords, "it holds two");
+        assert_eq!(rejected(&three), BadBatch::WrongRecords, "it holds two");
     }
 }

@@ -1,18 +1,19 @@
-//! Record batches for payloads that came through another protocol.
+//! Converts plain records into Kafka record batches.
 
 use bytes::BufMut;
 
-use super::{APPEND_TIME, CRC_END, HEAD_BYTES, place};
+use super::{APPEND_TIME, CRC_END, HEADER_BYTES, place};
 use crate::records::{PREFIX_BYTES, RecordIter};
 use crate::types::Offset;
 
-/// Bytes of a record beside its payload: lengths, deltas, attributes.
+/// Maximum overhead of a record in bytes: lengths, deltas and attributes.
 const RECORD_BYTES_MAX: usize = 16;
 const NO_PRODUCER: [u8; 14] = [0xff; 14];
 
-/// Writes a list of payloads ([`crate::records::Records`]) as one batch: uncompressed, without keys, all stored at `time_ms`.
+/// Encodes a list of payloads ([`crate::records::Records`]) as one uncompressed batch. The records have no keys and
+/// have `time_ms` as their log append time.
 pub fn from_payloads(list: &[u8], count: u64, offset: Offset, time_ms: u64) -> Vec<u8> {
-    let mut batch = Vec::with_capacity(HEAD_BYTES + list.len() + count as usize * (RECORD_BYTES_MAX - PREFIX_BYTES));
+    let mut batch = Vec::with_capacity(HEADER_BYTES + list.len() + count as usize * (RECORD_BYTES_MAX - PREFIX_BYTES));
     batch.resize(CRC_END, 0);
     batch.put_i16(APPEND_TIME);
     batch.put_i32(count as i32 - 1);
@@ -31,7 +32,7 @@ pub fn from_payloads(list: &[u8], count: u64, offset: Offset, time_ms: u64) -> V
     batch
 }
 
-/// A record without key and headers: see [`crate::records::kafka::read`].
+/// Appends a record without a key or headers. See [`crate::records::kafka::read`] for the layout.
 fn put_record(out: &mut Vec<u8>, delta: i64, payload: &[u8]) {
     let value_bytes = payload.len() as i64;
     // Attributes, time delta, length of the key, number of headers.
@@ -46,7 +47,7 @@ fn put_record(out: &mut Vec<u8>, delta: i64, payload: &[u8]) {
     out.put_u8(0);
 }
 
-/// Small numbers of either sign become small ones without a sign.
+/// Maps a signed number to an unsigned one so that small magnitudes stay small.
 fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)) as u64
 }

@@ -1,4 +1,4 @@
-//! The requests by which a node keeps its lease.
+//! Schedules the requests that renew a node's lease.
 //!
 //! ```text
 //!   t_send 1     2     3                     a request every [`RENEWAL`], whether or not the last one
@@ -6,9 +6,9 @@
 //!     └───────────▶ grant 1                  counts from t_send 1, however late it comes
 //!            └───────────▶ grant 2
 //! ```
-//! A request that takes long goes on beside the newer ones, because its grant is still worth what is
-//! left of it: where grants take longer than the pause between two requests, a node that forgot the
-//! one before would never get its lease. No grant ever shortens the lease.
+//! A slow request is not cancelled when the next one is sent, because its grant is still good for the remainder of its
+//! lease. Otherwise a node whose grants take longer than the renewal interval would never get a lease. No grant ever
+//! shortens the lease.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -24,57 +24,57 @@ use walrus_common::platform::clock::Clock;
 
 use super::{Lease, RENEWAL};
 use crate::lease;
-use crate::rpc::Refused;
+use crate::rpc::Rejection;
 
-/// From a request that was refused to the next one.
+/// Delay before retrying a rejected request.
 const RETRY: Duration = Duration::from_millis(20);
-/// Requests on the way at a time. One a [`RENEWAL`] makes four within the lease's length; a change of
-/// the Raft leader adds one. Beyond that the oldest is given up.
-const ON_THE_WAY_MAX: usize = 8;
+/// Maximum number of requests in flight; beyond it the oldest is cancelled. Normally there are at most four per lease
+/// length, plus one for each change of Raft leader.
+const IN_FLIGHT_MAX: usize = 8;
 
-/// What comes next.
+/// The result of [`Renewal::next`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     /// A request is due.
     Due,
-    /// A grant came, and the lease was extended if it ran out earlier.
+    /// A grant arrived, and the lease was extended unless it already ended later.
     Granted,
-    /// The newest request was refused, or never answered.
-    Refused,
+    /// The newest request was rejected or timed out.
+    Rejected,
 }
 
-/// The requests of one node that are on the way.
+/// A node's lease requests in flight.
 pub(crate) struct Renewal {
     clock: Arc<dyn Clock>,
     lease: Lease,
-    requests: JoinSet<Answer>,
-    /// The same requests, the oldest first.
+    requests: JoinSet<RenewalResult>,
+    /// Handles of `requests`, oldest first.
     handles: VecDeque<AbortHandle>,
     /// Number of the newest request, and when it was sent.
     newest: u64,
     asked: Instant,
-    /// When the next one is due.
+    /// When the next request is due.
     due: Instant,
 }
 
-struct Answer {
+struct RenewalResult {
     number: u64,
-    /// Read before the request left.
+    /// Clock reading taken before the request was sent.
     sent: clock::Instant,
     granted: bool,
 }
 
 impl Renewal {
-    /// Nothing is on the way, and a request is due.
+    /// Creates a schedule whose first request is due immediately.
     pub(crate) fn new(clock: Arc<dyn Clock>, lease: Lease) -> Self {
         let now = Instant::now();
         Renewal { clock, lease, requests: JoinSet::new(), handles: VecDeque::new(), newest: 0, asked: now, due: now }
     }
 
-    /// Sends a request. `ask` sends nothing before it is polled, and ends once the grant counts here.
-    pub(crate) fn send(&mut self, ask: impl Future<Output = Result<(), Refused>> + Send + 'static) {
+    /// Sends a request. `ask` must send nothing until it is polled, and complete only when the grant may take effect.
+    pub(crate) fn send(&mut self, ask: impl Future<Output = Result<(), Rejection>> + Send + 'static) {
         self.handles.retain(|request| !request.is_finished());
-        if self.handles.len() >= ON_THE_WAY_MAX
+        if self.handles.len() >= IN_FLIGHT_MAX
             && let Some(oldest) = self.handles.pop_front()
         {
             oldest.abort();
@@ -82,33 +82,33 @@ impl Renewal {
         self.newest += 1;
         let (number, sent) = (self.newest, self.clock.now());
         self.handles.push_back(self.requests.spawn(async move {
-            // What comes later than the lease's end is worth nothing.
+            // A grant that arrives after its lease would have ended is useless.
             let granted = matches!(timeout(lease::LENGTH, ask).await, Ok(Ok(())));
-            Answer { number, sent, granted }
+            RenewalResult { number, sent, granted }
         }));
         self.asked = Instant::now();
         self.due = self.asked + RENEWAL;
     }
 
-    /// Nothing is to be asked now.
-    pub(crate) fn put_off(&mut self) {
+    /// Postpones the next request briefly.
+    pub(crate) fn postpone(&mut self) {
         self.due = Instant::now() + RETRY;
     }
 
-    /// The next request is due now.
+    /// Makes the next request due immediately.
     pub(crate) fn hurry(&mut self) {
         self.due = Instant::now();
     }
 
-    /// Waits for what comes next. May be dropped and called again.
+    /// Waits for the next event. Cancel safe.
     pub(crate) async fn next(&mut self) -> Event {
         loop {
-            let answer = tokio::select! {
+            let result = tokio::select! {
                 () = sleep_until(self.due) => return Event::Due,
-                Some(answer) = self.requests.join_next() => answer,
+                Some(result) = self.requests.join_next() => result,
             };
-            // The others were given up.
-            let Ok(Answer { number, sent, granted }) = answer else { continue };
+            // An error means that the request was cancelled.
+            let Ok(RenewalResult { number, sent, granted }) = result else { continue };
             if granted {
                 let sent = if injected_bugs::is_on(Bug::LeaseFromReply) { self.clock.now() } else { sent };
                 self.lease.extend(lease::valid_until(sent));
@@ -116,7 +116,7 @@ impl Renewal {
             }
             if number == self.newest {
                 self.due = self.due.min(self.asked + RETRY);
-                return Event::Refused;
+                return Event::Rejected;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Slow grants, late grants, and none at all. Time is tokio's, and does not pass by itself.
+//! Lease renewal with slow, late and missing grants. The tests run on tokio's paused clock.
 
 use std::sync::Mutex;
 
@@ -21,12 +21,12 @@ fn start() -> (Renewal, Lease) {
     (Renewal::new(clock, lease.clone()), lease)
 }
 
-async fn granted_after(delay: Duration) -> Result<(), Refused> {
+async fn granted_after(delay: Duration) -> Result<(), Rejection> {
     sleep(delay).await;
     Ok(())
 }
 
-/// Keeps a lease for a while, with requests that take `delay(number)`.
+/// Renews a lease indefinitely, with requests that take `delay(number)`.
 async fn keep(mut renewal: Renewal, delay: impl Fn(u32) -> Duration) {
     for number in 0.. {
         while renewal.next().await != Event::Due {}
@@ -34,17 +34,17 @@ async fn keep(mut renewal: Renewal, delay: impl Fn(u32) -> Duration) {
     }
 }
 
-const LOOK: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 #[tokio::test(start_paused = true)]
-async fn a_node_keeps_its_lease_however_long_grants_take_up_to_its_length() {
+async fn a_node_keeps_its_lease_when_grants_are_slow() {
     for delay_ms in [0, 100, 260, 310, 500, 730] {
         let (renewal, lease) = start();
         let keeper = tokio::spawn(keep(renewal, move |_| Duration::from_millis(delay_ms)));
-        sleep(Duration::from_millis(delay_ms) + LOOK).await;
+        sleep(Duration::from_millis(delay_ms) + CHECK_INTERVAL).await;
         for _ in 0..1000 {
             assert!(lease.is_valid(), "a grant took {delay_ms} ms");
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
         keeper.abort();
     }
@@ -62,7 +62,7 @@ async fn a_late_grant_counts_from_its_own_request_and_shortens_nothing() {
     assert_eq!(renewal.next().await, Event::Due);
     renewal.send(granted_after(Duration::from_secs(10)));
     assert_eq!(renewal.next().await, Event::Granted);
-    // The first one, of 0 ms, came at 600 ms: the lease still ends with the second one's.
+    // The grant requested at 0 ms arrives at 600 ms and does not change the end of the lease.
     assert_eq!(lease.remaining_ms(), 250 + 990 - 600);
     let (mut renewal, lease) = start();
     renewal.send(granted_after(Duration::from_millis(200)));
@@ -71,27 +71,27 @@ async fn a_late_grant_counts_from_its_own_request_and_shortens_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_takes_longer_than_the_lease_is_worth_nothing() {
+async fn a_grant_that_takes_longer_than_the_lease_is_ignored() {
     let (renewal, lease) = start();
     let keeper = tokio::spawn(keep(renewal, |_| Duration::from_millis(1001)));
     for _ in 0..1000 {
         assert!(!lease.is_valid());
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
     }
     keeper.abort();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_request_is_soon_made_again_unless_a_newer_one_is_on_the_way() {
+async fn a_rejected_request_is_retried_unless_a_newer_one_is_in_flight() {
     let (mut renewal, _) = start();
     let began = Instant::now();
-    renewal.send(async { Err(Refused::NotLeader) });
-    assert_eq!(renewal.next().await, Event::Refused);
+    renewal.send(async { Err(Rejection::NotLeader) });
+    assert_eq!(renewal.next().await, Event::Rejected);
     assert_eq!(renewal.next().await, Event::Due);
     assert_eq!(began.elapsed().as_millis(), RETRY.as_millis());
     renewal.send(async {
-        sleep(RENEWAL + LOOK).await;
-        Err(Refused::NotLeader)
+        sleep(RENEWAL + CHECK_INTERVAL).await;
+        Err(Rejection::NotLeader)
     });
     assert_eq!(renewal.next().await, Event::Due);
     renewal.send(granted_after(Duration::from_millis(100)));
@@ -99,21 +99,21 @@ async fn a_refused_request_is_soon_made_again_unless_a_newer_one_is_on_the_way()
 }
 
 #[tokio::test(start_paused = true)]
-async fn few_requests_are_on_the_way_at_a_time() {
+async fn requests_in_flight_are_limited() {
     let (mut renewal, _) = start();
-    let on_the_way = Arc::new(Mutex::new(()));
+    let in_flight = Arc::new(Mutex::new(()));
     let mut most = 0;
     for _ in 0..100 {
         renewal.hurry();
         assert_eq!(renewal.next().await, Event::Due);
-        let held = Arc::clone(&on_the_way);
+        let held = Arc::clone(&in_flight);
         renewal.send(async move {
             std::future::pending::<()>().await;
             drop(held);
             Ok(())
         });
         advance(Duration::from_millis(1)).await;
-        most = most.max(Arc::strong_count(&on_the_way) - 1);
+        most = most.max(Arc::strong_count(&in_flight) - 1);
     }
-    assert_eq!(most, ON_THE_WAY_MAX);
+    assert_eq!(most, IN_FLIGHT_MAX);
 }

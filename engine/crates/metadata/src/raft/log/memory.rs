@@ -1,4 +1,4 @@
-//! The log as it is in memory: what openraft reads, and what waits to be written.
+//! The in-memory Raft log: the entries that openraft reads and the operations waiting to be written.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,14 +9,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::file::{Kind, Operations, operation_bytes};
-use super::writer::Flushed;
+use super::writer::Waiter;
 use crate::raft::compression::{pack, unpack, unpacked_bytes};
 use crate::raft::types::{Entry, EntryPayload, NodeId};
 
-/// A message to a follower takes no more entries once they have this many bytes.
+/// A message to a follower accepts no further entries once it has reached this size.
 const MESSAGE_BYTES: usize = 256 << 10;
 
-/// An entry and its bytes, which a checkpoint needs again.
+/// An entry with its encoding, which is kept for checkpoints.
 struct Stored {
     entry: Entry,
     encoded: Box<[u8]>,
@@ -28,22 +28,22 @@ pub(super) struct Log {
     pub(super) vote: Option<Vote<NodeId>>,
     pub(super) committed: Option<LogId<NodeId>>,
     pub(super) purged: Option<LogId<NodeId>>,
-    /// Consecutive, the oldest first.
+    /// Consecutive entries, oldest first.
     entries: VecDeque<Stored>,
-    /// What `entries` take in a checkpoint.
+    /// Size of `entries` in a checkpoint.
     bytes: usize,
     pub(super) queue: Operations,
-    pub(super) waiting: Vec<Flushed>,
+    pub(super) waiting: Vec<Waiter>,
     pub(super) stopping: bool,
     pub(super) failed: bool,
-    pub(super) roomy_bytes: usize,
+    pub(super) capacity_bytes: usize,
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     serde_json::to_vec(value).map_err(io::Error::other)
 }
 
-/// An entry as it is kept.
+/// Encodes an entry for the log file.
 pub(super) fn encode_entry(entry: &Entry) -> io::Result<Vec<u8>> {
     encode(entry).map(pack)
 }
@@ -59,36 +59,37 @@ impl Log {
     }
 
     pub(super) fn wants_snapshot(&self) -> bool {
-        self.bytes > self.roomy_bytes / 4
+        self.bytes > self.capacity_bytes / 4
     }
 
-    /// Nothing more fits until a snapshot has let the log be purged.
+    /// Returns true if new commands must be rejected until the log is purged.
     pub(super) fn is_full(&self) -> bool {
-        self.bytes > self.roomy_bytes * 3 / 4
+        self.bytes > self.capacity_bytes * 3 / 4
     }
 
-    /// How many of these entries, the first ones, a follower takes now: those that the log holds
-    /// already, and new ones while there is room. The room ends a little above where the leader
-    /// refuses commands, so that the entry with which a new leader begins always has some.
-    pub(super) fn room_for(&self, entries: &[Entry]) -> usize {
+    /// Returns how many leading `entries` a follower can accept: those already in the log, plus new ones while there is
+    /// space. The limit is slightly above the one at which a leader rejects commands.
+    pub(super) fn count_that_fit(&self, entries: &[Entry]) -> usize {
         let held = self.last_id().map(|last| last.index);
-        let limit = self.roomy_bytes * 7 / 8;
+        let limit = self.capacity_bytes * 7 / 8;
         let mut bytes = self.bytes;
         let fits = |entry: &&Entry| {
-            // What a leader writes itself lets a log that is full of what is not committed go on.
+            // Always accept blank and membership entries. Without a new leader's blank entry, a log full of uncommitted
+            // entries could never commit.
             if Some(entry.log_id.index) <= held || !matches!(entry.payload, EntryPayload::Normal(_)) {
                 return true;
             }
-            let room = bytes < limit;
+            let has_space = bytes < limit;
             bytes += encode_entry(entry).map_or(0, |encoded| operation_bytes(encoded.len()));
-            room
+            has_space
         };
         entries.iter().take_while(fits).count()
     }
 
-    /// Up to where to purge, so that nodes that lag a little still find what they need.
+    /// Returns the index to purge up to, at most `snapshot`. A tail is kept, so that slightly lagging followers need no
+    /// snapshot.
     pub(super) fn purge_upto(&self, snapshot: u64) -> Option<u64> {
-        let keep_bytes = self.roomy_bytes / 16;
+        let keep_bytes = self.capacity_bytes / 16;
         let mut excess = self.bytes.saturating_sub(keep_bytes);
         let mut upto = None;
         for stored in &self.entries {
@@ -140,14 +141,14 @@ impl Log {
                 self.push(entry, body.to_vec());
             }
             Kind::Truncate => {
-                let index = body.try_into().map_err(|_| "a truncation is cut")?;
+                let index = body.try_into().map_err(|_| "a truncate operation has the wrong length")?;
                 self.truncate(u64::from_le_bytes(index));
             }
         }
         Ok(())
     }
 
-    /// Everything, as a checkpoint holds it.
+    /// Encodes the entire log for a checkpoint.
     pub(super) fn whole(&self) -> io::Result<Operations> {
         let mut all = Operations::default();
         if let Some(vote) = &self.vote {
@@ -163,14 +164,14 @@ impl Log {
         Ok(all)
     }
 
-    /// The index behind the last entry that goes into a message which begins with `start`.
+    /// Returns the exclusive end index of a message to a follower that begins at `start`.
     pub(super) fn end_of_message(&self, start: u64) -> u64 {
         let skipped = self.first_index().map_or(0, |first| start.saturating_sub(first)) as usize;
         let mut bytes = 0;
         let fits = |stored: &&Stored| {
-            let room = bytes < MESSAGE_BYTES;
+            let has_space = bytes < MESSAGE_BYTES;
             bytes += unpacked_bytes(&stored.encoded);
-            room
+            has_space
         };
         start + self.entries.iter().skip(skipped).take_while(fits).count() as u64
     }

@@ -1,12 +1,12 @@
-//! The Raft log and vote: in memory for reading, in [`LogFile`] for keeping.
+//! Storage for the Raft log and vote. Reads are served from memory, and [`LogFile`] makes changes durable.
 //!
 //! ```text
 //! openraft ──append, vote, truncate, purge──▶ memory + queue ──▶ writer thread ──▶ file
 //!    ▲                                                              │
-//!    └────────────── flushed: all of the queue at once ◀────────────┘
+//!    └────────────── durable: all of the queue at once ◀────────────┘
 //! ```
-//! The writer takes whatever has queued up and makes it durable with one write: group commit. When a
-//! half of the file is full it writes the whole log anew, with all that is queued in it.
+//! The writer makes all queued operations durable with one write (group commit). When the current half of the file is
+//! full, it writes a checkpoint of the entire log, including the queued operations, to the other half.
 
 pub(crate) mod file;
 mod memory;
@@ -29,12 +29,12 @@ use walrus_store::StallDetector;
 
 use self::file::{Kind, LogFile};
 use self::memory::{Log, encode, encode_entry};
-use self::writer::{Flushed, Writer};
-use super::election_timeout::Elections;
+use self::writer::{Waiter, Writer};
+use super::election_timeout::ElectionTimer;
 use super::types::{Entry, EntryPayload, NodeId, TypeConfig};
 use crate::MetadataError;
 
-/// The log of one node; clones share it.
+/// A handle to this node's Raft log. Clones share the log.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     shared: Arc<Shared>,
@@ -42,25 +42,25 @@ pub(crate) struct RaftLog {
 
 struct Shared {
     log: Mutex<Log>,
-    /// Something was queued.
+    /// Wakes the writer.
     queued: Condvar,
     #[cfg(feature = "sim")]
     queued_in_sim: Notify,
     /// Highest [`crate::raft::types::Batch::number`] that was appended here.
     appended_batch: AtomicU64,
-    /// The log wants to be purged.
+    /// Wakes the compaction task.
     grown: Notify,
-    /// Last index that a durable snapshot holds.
+    /// Last index covered by a durable snapshot.
     snapshots: OnceLock<watch::Receiver<u64>>,
-    /// Hears of each vote.
-    elections: Arc<Elections>,
-    /// Writes to the file.
+    /// Times each vote write.
+    election_timer: Arc<ElectionTimer>,
+    /// Detects stalled writes to the file.
     writes: Arc<StallDetector>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Shared {
-    /// Is everything that was purged in a durable snapshot?
+    /// Returns true if a durable snapshot covers all purged entries.
     fn is_covered(&self, log: &Log) -> bool {
         let held = self.snapshots.get().map_or(u64::MAX, |snapshots| *snapshots.borrow());
         log.purged.is_none_or(|purged| purged.index <= held)
@@ -78,7 +78,7 @@ impl RaftLog {
     pub(crate) fn open(path: &Path) -> Result<Self, MetadataError> {
         let mut log = Log::default();
         let file = LogFile::open(path, |kind, body| log.replay(kind, body))?;
-        log.roomy_bytes = file.roomy_bytes() as usize;
+        log.capacity_bytes = file.capacity_bytes() as usize;
         let shared = Arc::new(Shared {
             log: Mutex::new(log),
             queued: Condvar::new(),
@@ -87,7 +87,7 @@ impl RaftLog {
             appended_batch: AtomicU64::new(0),
             grown: Notify::new(),
             snapshots: OnceLock::new(),
-            elections: Arc::default(),
+            election_timer: Arc::default(),
             writes: Arc::default(),
             writer: Mutex::new(None),
         });
@@ -97,80 +97,83 @@ impl RaftLog {
         Ok(RaftLog { shared })
     }
 
-    /// Nothing was ever written: no vote and no entry.
+    /// Returns true if no vote and no entry was ever written.
     pub(crate) fn is_pristine(&self) -> bool {
         let log = self.log();
         log.vote.is_none() && log.last_id().is_none()
     }
 
-    /// Tells which snapshots are durable, for a check: nothing may be written behind a purge before its snapshot is.
-    pub(crate) fn purge_behind(&self, snapshots: watch::Receiver<u64>) {
-        // There is one state machine a node.
+    /// Registers the index of the durable snapshot. Nothing may be written after a purge until a durable snapshot
+    /// covers it.
+    pub(crate) fn track_snapshots(&self, snapshots: watch::Receiver<u64>) {
+        // Only the first call takes effect; a node has one state machine.
         let _ = self.shared.snapshots.set(snapshots);
     }
 
-    /// When this node may stand for election.
-    pub(crate) fn elections(&self) -> &Arc<Elections> {
-        &self.shared.elections
+    /// Returns the controller of this node's election timer.
+    pub(crate) fn election_timer(&self) -> &Arc<ElectionTimer> {
+        &self.shared.election_timer
     }
 
-    /// Index of the last entry that only a snapshot holds; 0 for none.
+    /// Returns the index of the last purged entry, or 0.
     pub(crate) fn purged_index(&self) -> u64 {
         self.log().purged.map_or(0, |id| id.index)
     }
 
-    /// Was the batch with this number appended to this log since the process started?
+    /// Returns true if the batch with this number has been appended since the process started.
     pub(crate) fn has_appended(&self, batch: u64) -> bool {
         self.shared.appended_batch.load(Ordering::Acquire) >= batch
     }
 
-    /// Has no write ended for a second, though one was under way? To be asked several times a second.
-    pub(crate) fn hangs(&self, now: Instant) -> bool {
-        self.shared.writes.hangs(now)
+    /// Returns true if a write has been in progress for a second with none completing. Must be polled several times per
+    /// second.
+    pub(crate) fn is_stalled(&self, now: Instant) -> bool {
+        self.shared.writes.is_stalled(now)
     }
 
-    /// Index of the last entry; 0 for none.
+    /// Returns the index of the last entry, or 0.
     pub(crate) fn last_index(&self) -> u64 {
         self.log().last_id().map_or(0, |id| id.index)
     }
 
-    /// The log is so large that a snapshot should let it be purged.
+    /// Returns true if the log is large enough to be worth a snapshot and a purge.
     pub(crate) fn wants_snapshot(&self) -> bool {
         self.log().wants_snapshot()
     }
 
-    /// Returns once an append has left the log so large, or [`RaftLog::look_again`] was called.
+    /// Waits until an append leaves the log in need of a snapshot, or [`RaftLog::wake_compaction`] is called.
     pub(crate) async fn grown(&self) {
         self.shared.grown.notified().await;
     }
 
-    /// Has whoever waits for [`RaftLog::grown`] look again.
-    pub(crate) fn look_again(&self) {
+    /// Wakes the task that waits in [`RaftLog::grown`].
+    pub(crate) fn wake_compaction(&self) {
         self.shared.grown.notify_one();
     }
 
-    /// Nothing more fits until a snapshot has let the log be purged.
+    /// Returns true if new commands must be rejected until the log is purged.
     pub(crate) fn is_full(&self) -> bool {
         self.log().is_full()
     }
 
-    /// How many of these entries, the first ones, a follower takes now: see [`Log::room_for`].
-    pub(crate) fn room_for(&self, entries: &[Entry]) -> usize {
-        self.log().room_for(entries)
+    /// Returns how many leading `entries` a follower can accept. See [`Log::count_that_fit`].
+    pub(crate) fn count_that_fit(&self, entries: &[Entry]) -> usize {
+        self.log().count_that_fit(entries)
     }
 
-    /// Up to where to purge once there is a snapshot up to this index: see [`Log::purge_upto`].
+    /// Returns the index to purge up to, given a snapshot at index `snapshot`. See [`Log::purge_upto`].
     pub(crate) fn purge_upto(&self, snapshot: u64) -> Option<u64> {
         self.log().purge_upto(snapshot)
     }
 
-    /// Writes what somebody waits for, and ends the writer.
+    /// Completes the writes that have waiters, then stops the writer.
+    #[cfg_attr(feature = "sim", allow(dead_code, reason = "simulated nodes have no Raft thread to stop"))]
     pub(crate) fn shutdown(&self) {
         self.log().stopping = true;
         self.shared.wake_writer();
         let thread = lock(&self.shared.writer).take();
         if let Some(thread) = thread {
-            // A panic there was already printed.
+            // A panic on that thread has already been printed.
             let _ = thread.join();
         }
     }
@@ -190,11 +193,11 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         Ok(self.log().read(&range))
     }
 
-    /// Not more than what goes into one message.
+    /// Returns at most the entries that fit in one message.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> StorageResult<Vec<Entry>> {
         let log = self.log();
-        // openraft purges entries and may still ask for them, for a node that was out of reach. A message that began
-        // behind them would leave a gap in that node's log. After an empty one it sends the snapshot.
+        // openraft may request purged entries for a follower that was unreachable. Returning later entries would leave
+        // a gap in that follower's log. An empty result makes openraft send the snapshot.
         if log.purged.is_some_and(|purged| start <= purged.index) {
             return Ok(Vec::new());
         }
@@ -217,16 +220,16 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
         let body = encode(vote).map_err(|error| StorageIOError::write_vote(&error))?;
-        let (sender, flushed) = oneshot::channel();
+        let (sender, durable) = oneshot::channel();
         {
             let mut log = self.log();
-            debug_assert!(self.shared.is_covered(&log), "a vote behind a purge whose snapshot is not durable");
+            debug_assert!(self.shared.is_covered(&log), "vote written after a purge whose snapshot is not durable");
             log.vote = Some(*vote);
             log.queue.push(Kind::Vote, &body);
-            log.waiting.push(Flushed::Vote(sender));
+            log.waiting.push(Waiter::Vote(sender));
         }
         self.shared.wake_writer();
-        let result = self.shared.elections.vote(vote.committed, flushed).await;
+        let result = self.shared.election_timer.vote(vote.committed, durable).await;
         let result = result.unwrap_or_else(|_| Err(io::Error::other("the metadata log was closed")));
         Ok(result.map_err(|error| StorageIOError::write_vote(&error))?)
     }
@@ -235,7 +238,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(self.log().vote)
     }
 
-    /// Goes to the file with the next write: only the view after a restart depends on it.
+    /// Queues the commit index for the next write. Losing it only makes the state after a restart temporarily older.
     async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> StorageResult<()> {
         let body = encode(&committed).map_err(|error| StorageIOError::write(&error))?;
         let mut log = self.log();
@@ -260,11 +263,11 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         }
         {
             let mut log = self.log();
-            debug_assert!(self.shared.is_covered(&log), "entries behind a purge whose snapshot is not durable");
+            debug_assert!(self.shared.is_covered(&log), "append after a purge whose snapshot is not durable");
             if let (Some(last), Some((first, _))) = (log.last_id(), encoded.first())
                 && first.log_id.index > last.index + 1
             {
-                let gap = AnyError::error("the entries before it are missing");
+                let gap = AnyError::error("the preceding entries are missing");
                 return Err(StorageIOError::write_log_entry(first.log_id, gap).into());
             }
             for (entry, body) in encoded {
@@ -274,7 +277,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 log.queue.push(Kind::Entry, &body);
                 log.push(entry, body);
             }
-            log.waiting.push(Flushed::Append(callback));
+            log.waiting.push(Waiter::Append(callback));
             if log.wants_snapshot() {
                 self.shared.grown.notify_one();
             }
@@ -292,8 +295,9 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn purge(&mut self, log_id: LogId<NodeId>) -> StorageResult<()> {
         let body = encode(&log_id).map_err(|error| StorageIOError::write_logs(&error))?;
-        // openraft purges while a snapshot that came from the leader is still being written, be it for hours on a full disk.
-        // It appends and votes only after that, and the purge goes to the file no sooner than what it writes next.
+        // openraft purges while a snapshot from the leader is still being written, which can take hours on a full disk.
+        // This is safe: the purge reaches the file only with the next append or vote, and openraft issues those only
+        // after the snapshot is durable.
         let is_covered = {
             let mut log = self.log();
             log.purge(log_id);
@@ -302,7 +306,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         };
         if let Some(mut snapshots) = self.shared.snapshots.get().filter(|_| !is_covered).cloned() {
             let durable = async move { snapshots.wait_for(|held| *held >= log_id.index).await.is_ok() };
-            self.shared.elections.await_snapshot(durable);
+            self.shared.election_timer.await_snapshot(durable);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The thread that writes the log to its file, a group at a time.
+//! The thread that writes the Raft log to its file, using group commit.
 
 use std::io;
 use std::sync::{Arc, PoisonError};
@@ -12,23 +12,23 @@ use super::Shared;
 use crate::raft::log::file::{LogFile, Operations};
 use crate::raft::types::TypeConfig;
 
-/// Who waits for a write.
-pub(super) enum Flushed {
+/// A waiter to notify when a write is durable.
+pub(super) enum Waiter {
     Append(LogFlushed<TypeConfig>),
     Vote(oneshot::Sender<io::Result<()>>),
 }
 
-impl Flushed {
-    fn tell(self, result: io::Result<()>) {
+impl Waiter {
+    fn notify(self, result: io::Result<()>) {
         match self {
-            Flushed::Append(callback) => callback.log_io_completed(result),
-            // Nobody waits any more: the process is stopping.
-            Flushed::Vote(sender) => drop(sender.send(result)),
+            Waiter::Append(callback) => callback.log_io_completed(result),
+            // The receiver is gone only if the process is stopping.
+            Waiter::Vote(sender) => drop(sender.send(result)),
         }
     }
 }
 
-/// The thread that writes.
+/// The state of the writer thread.
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) file: LogFile,
@@ -40,16 +40,16 @@ impl Writer {
         std::thread::Builder::new().name("raft-log".into()).spawn(move || while self.write_next() {}).map(Some)
     }
 
-    /// In the simulation it is a task, which writes after the time that a disk takes.
+    /// Runs the writer as a task with simulated disk latency.
     #[cfg(feature = "sim")]
     #[expect(clippy::unnecessary_wraps, reason = "a thread may fail to start")]
     pub(super) fn start(mut self) -> io::Result<Option<JoinHandle<()>>> {
         tokio::spawn(async move {
             loop {
                 self.shared.queued_in_sim.notified().await;
-                let beat = self.shared.writes.begin();
+                let guard = self.shared.writes.begin();
                 walrus_common::sim::disk_latency::write(3000).await;
-                drop(beat);
+                drop(guard);
                 while !lock(&self.shared.log).waiting.is_empty() {
                     self.write_next();
                 }
@@ -58,19 +58,19 @@ impl Writer {
         Ok(None)
     }
 
-    /// Waits for a group and writes it. False: the log was stopped, and nobody waits for it any more.
+    /// Waits for the next group of operations and writes it. Returns false once the log is stopped and has no waiters.
     fn write_next(&mut self) -> bool {
         let Some((operations, waiting)) = self.next_group() else { return false };
-        let beat = self.shared.writes.begin();
+        let guard = self.shared.writes.begin();
         let (result, more) = self.write(&operations);
-        drop(beat);
+        drop(guard);
         let failed = result.as_ref().err().map(|error| (error.kind(), error.to_string()));
         if let Some((_, error)) = &failed {
-            tracing::error!(%error, "the metadata log cannot be written any more; restart the broker");
+            tracing::error!(%error, "failed to write the metadata log; restart the broker");
             lock(&self.shared.log).failed = true;
         }
-        for flushed in waiting.into_iter().chain(more) {
-            flushed.tell(match &failed {
+        for waiter in waiting.into_iter().chain(more) {
+            waiter.notify(match &failed {
                 None => Ok(()),
                 Some((kind, error)) => Err(io::Error::new(*kind, error.clone())),
             });
@@ -78,11 +78,11 @@ impl Writer {
         true
     }
 
-    /// Everything that has queued up; waits for the first. `None`: stop.
-    fn next_group(&self) -> Option<(Operations, Vec<Flushed>)> {
+    /// Blocks until there is a waiter, then takes all queued operations. Returns `None` on shutdown.
+    fn next_group(&self) -> Option<(Operations, Vec<Waiter>)> {
         let mut log = lock(&self.shared.log);
-        // What nobody waits for goes with the next write. It is not written at the stop: a purge whose
-        // snapshot could not be written would be the end of this node.
+        // Operations without a waiter go out with the next write. They are not written at shutdown: persisting a purge
+        // whose snapshot is not durable would prevent the node from starting again.
         while log.waiting.is_empty() {
             if log.stopping {
                 return None;
@@ -92,8 +92,9 @@ impl Writer {
         Some((std::mem::take(&mut log.queue), std::mem::take(&mut log.waiting)))
     }
 
-    /// Writes a group. A checkpoint takes along what was queued meanwhile.
-    fn write(&mut self, operations: &Operations) -> (io::Result<()>, Vec<Flushed>) {
+    /// Writes a group. If that needs a checkpoint, also returns the waiters that queued meanwhile, because the
+    /// checkpoint covers them.
+    fn write(&mut self, operations: &Operations) -> (io::Result<()>, Vec<Waiter>) {
         if lock(&self.shared.log).failed {
             let error = io::Error::other("the metadata log failed earlier; restart the broker");
             return (Err(error), Vec::new());
@@ -105,12 +106,12 @@ impl Writer {
         }
         let (whole, waiting) = {
             let mut log = lock(&self.shared.log);
-            // The memory already holds what is queued.
+            // The in-memory log already reflects the queued operations.
             log.queue = Operations::default();
             (log.whole(), std::mem::take(&mut log.waiting))
         };
         let result = whole.and_then(|whole| self.file.checkpoint(&whole));
-        lock(&self.shared.log).roomy_bytes = self.file.roomy_bytes() as usize;
+        lock(&self.shared.log).capacity_bytes = self.file.capacity_bytes() as usize;
         (result, waiting)
     }
 }

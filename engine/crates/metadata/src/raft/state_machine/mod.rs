@@ -1,4 +1,4 @@
-//! The state machine as Raft drives it: applies entries, builds and installs snapshots.
+//! openraft's state machine: applies entries to [`State`], and builds and installs snapshots.
 //!
 //! ```text
 //! metadata/snapshot   ┌──────────┬─────────┬───────┬────────┬───────────────────────────────┐
@@ -6,9 +6,12 @@
 //!                     │          │ u32     │ u32   │ u64    │ `length` bytes                │
 //!                     └──────────┴─────────┴───────┴────────┴───────────────────────────────┘
 //! ```
-//! Little-endian; the CRC covers everything after it, up to the end of the JSON. What may lie behind that is
-//! of an older snapshot ([`walrus_common::platform::atomic_file`]). A snapshot travels to other nodes as the same packed JSON
-//! ([`crate::raft::compression`]).
+//! Integers are little-endian. The CRC covers the length and the JSON. Any bytes after that are left over from an older
+//! snapshot (see [`walrus_common::platform::atomic_file`]). Snapshots are sent to other nodes as the same packed JSON
+//! (see [`crate::raft::compression`]).
+
+#[cfg(test)]
+mod golden;
 
 use std::cell::Cell;
 use std::fs;
@@ -36,22 +39,22 @@ use crate::state::{Outcome, State};
 
 const MAGIC: &[u8; 8] = b"WALRSNAP";
 const HEADER_BYTES: usize = 24;
-/// Space that is taken for the next snapshot, at least: on a full disk the log could not be purged without.
-const ROOM_BYTES_MIN: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 1 << 20 };
+/// Minimum space preallocated for the next snapshot, so that the log can still be purged when the disk is full.
+const RESERVED_BYTES_MIN: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 1 << 20 };
 
-/// The body of a file that only takes space.
-const NONE_YET: &[u8] = b"";
-/// Between two tries to store a snapshot for which there is no space.
+/// The body of a placeholder file that only reserves space.
+const PLACEHOLDER: &[u8] = b"";
+/// Delay before retrying a snapshot write that failed for lack of space.
 const SPACE_RETRY: Duration = Duration::from_millis(500);
 
 type Meta = SnapshotMeta<NodeId, openraft::BasicNode>;
 
 thread_local! {
-    /// Whether this thread is within [`View::read`]. Only looked at in debug builds.
+    /// True while this thread is inside [`View::read`]. Checked only in debug builds.
     static IS_READING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What has been applied.
+/// The result of all applied entries.
 #[derive(Default)]
 struct Applied {
     state: State,
@@ -59,23 +62,22 @@ struct Applied {
     membership: StoredMembership<NodeId, openraft::BasicNode>,
 }
 
-/// The state as everyone on the node reads it.
+/// The applied state, shared with all readers on this node.
 pub(crate) struct View {
     applied: RwLock<Applied>,
     /// Index of the last entry applied.
     index: watch::Sender<u64>,
-    /// Last index that a durable snapshot holds.
+    /// Last index covered by a durable snapshot.
     snapshot_index: watch::Sender<u64>,
     /// The last attempt to write a snapshot failed.
     snapshot_failed: AtomicBool,
 }
 
 impl View {
-    /// Reads the state. The closure must not call this again: its second lock would wait for a writer that waits for the
-    /// first one.
+    /// Reads the state. Calls must not nest: the inner lock would wait for a writer that waits for the outer lock.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         if cfg!(debug_assertions) {
-            assert!(!IS_READING.replace(true), "a closure that reads the state reads it again");
+            assert!(!IS_READING.replace(true), "nested `View::read` can deadlock");
         }
         let result = read(&lock::read(&self.applied).state);
         if cfg!(debug_assertions) {
@@ -84,17 +86,17 @@ impl View {
         result
     }
 
-    /// Moves after each apply.
+    /// Subscribes to the index of the last applied entry.
     pub(crate) fn index(&self) -> watch::Receiver<u64> {
         self.index.subscribe()
     }
 
-    /// Last index that a durable snapshot holds; the log may be purged up to it.
+    /// Returns the last index covered by a durable snapshot. The log may be purged up to it.
     pub(crate) fn snapshot_index(&self) -> u64 {
         *self.snapshot_index.borrow()
     }
 
-    /// The same, to wait for.
+    /// Subscribes to [`View::snapshot_index`].
     pub(crate) fn snapshots(&self) -> watch::Receiver<u64> {
         self.snapshot_index.subscribe()
     }
@@ -104,35 +106,35 @@ impl View {
         self.snapshot_failed.load(Ordering::Acquire)
     }
 
-    /// Returns once a durable snapshot holds more than `index`.
+    /// Waits until a durable snapshot covers more than `index`.
     pub(crate) async fn wait_snapshot(&self, index: u64) {
-        // An error means that the state machine is gone, and with it everyone who asks.
+        // An error means that the state machine is gone, and the callers with it.
         let _ = self.snapshots().wait_for(|held| *held > index).await;
     }
 
     fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
         let mut applied = lock::write(&self.applied);
         let result = change(&mut applied);
-        // Within the lock, so that nobody sees the index of a state that is not there yet.
+        // Publish under the lock, so that the index never runs ahead of the readable state.
         self.index.send_replace(applied.last.map_or(0, |id| id.index));
         result
     }
 }
 
-/// A snapshot's meta, and its body.
-type Kept = (Meta, Vec<u8>);
+/// A snapshot's metadata and encoded body.
+type StoredSnapshot = (Meta, Vec<u8>);
 
-/// The body of a snapshot, as it is kept and sent.
+/// The body of a snapshot, as stored and sent.
 #[derive(Serialize, Deserialize)]
 struct Content {
     meta: Meta,
-    /// Whose state it is, 32 hex digits.
+    /// 32 hex digits.
     #[serde(default)]
     cluster_id: Option<String>,
     state: State,
 }
 
-/// The part of a body that is needed before the state is read.
+/// The fields of [`Content`] that are needed before the state is decoded.
 #[derive(Deserialize)]
 struct OnlyMeta {
     meta: Meta,
@@ -140,24 +142,24 @@ struct OnlyMeta {
     cluster_id: Option<String>,
 }
 
-/// Drives a [`View`]; also the builder of its snapshots.
+/// Applies entries to a [`View`] and builds its snapshots.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     path: PathBuf,
-    /// Whose state it is, once that is known.
+    /// The cluster that the state belongs to, once known.
     cluster_id: Arc<OnceLock<String>>,
     view: Arc<View>,
-    current: Arc<Mutex<Option<Kept>>>,
-    /// Held while a snapshot is written: one that is built here may be overtaken by one that the leader sends.
-    keeping: Arc<Mutex<()>>,
+    current: Arc<Mutex<Option<StoredSnapshot>>>,
+    /// Serializes snapshot writes, because a locally built snapshot can race with one from the leader.
+    write_lock: Arc<Mutex<()>>,
 }
 
 impl StateMachine {
-    /// Starts with the snapshot at `path`, or empty.
+    /// Loads the snapshot at `path`, or starts empty if there is none.
     pub(crate) fn open(path: &Path) -> Result<Self, MetadataError> {
         let (current, cluster_id) = read_snapshot(path)?;
-        if let Err(error) = take_room(path) {
-            tracing::warn!(%error, "there is no space for a snapshot of the metadata");
+        if let Err(error) = reserve_space(path) {
+            tracing::warn!(%error, "failed to reserve space for metadata snapshots");
         }
         let mut applied = Applied::default();
         if let Some((meta, body)) = &current {
@@ -177,23 +179,22 @@ impl StateMachine {
             cluster_id: Arc::new(cluster_id.map_or_else(OnceLock::new, OnceLock::from)),
             view: Arc::new(view),
             current: Arc::new(Mutex::new(current)),
-            keeping: Arc::default(),
+            write_lock: Arc::default(),
         })
     }
 
-    /// Is it the state of this cluster, or of none yet?
+    /// Returns true if the state belongs to this cluster. A state that has no cluster yet adopts this one.
     pub(crate) fn belongs_to(&self, cluster_id: &str) -> bool {
         self.cluster_id.get_or_init(|| cluster_id.to_owned()) == cluster_id
     }
 
-    /// The state.
     pub(crate) fn view(&self) -> Arc<View> {
         Arc::clone(&self.view)
     }
 
-    /// Makes a snapshot the one that counts, unless there is a newer one already.
-    fn keep(&self, meta: &Meta, body: &[u8]) -> io::Result<()> {
-        let _keeping = lock(&self.keeping);
+    /// Makes a snapshot current and writes it to disk, unless a newer one exists.
+    fn persist(&self, meta: &Meta, body: &[u8]) -> io::Result<()> {
+        let _guard = lock(&self.write_lock);
         {
             let mut current = lock(&self.current);
             if current.as_ref().is_some_and(|(kept, _)| kept.last_log_id > meta.last_log_id) {
@@ -210,15 +211,15 @@ impl StateMachine {
 }
 
 impl StateMachine {
-    /// As [`StateMachine::keep`], but waits for space if there is none: any error would be the end of this
-    /// node. Its lease runs out meanwhile.
-    async fn keep_patiently(&self, meta: &Meta, body: Vec<u8>) -> io::Result<()> {
+    /// Like [`StateMachine::persist`], but retries while the disk is full, because any error would stop Raft on this node.
+    /// The node's lease expires meanwhile.
+    async fn persist_with_retry(&self, meta: &Meta, body: Vec<u8>) -> io::Result<()> {
         let kept = Arc::new((meta.clone(), body));
         loop {
             let (this, kept) = (self.clone(), Arc::clone(&kept));
-            match blocking(move || this.keep(&kept.0, &kept.1)).await {
+            match blocking(move || this.persist(&kept.0, &kept.1)).await {
                 Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-                    tracing::warn!(%error, "a snapshot of the metadata waits for space");
+                    tracing::warn!(%error, "failed to write a metadata snapshot; waiting for disk space");
                     tokio::time::sleep(SPACE_RETRY).await;
                 }
                 done => return done,
@@ -243,9 +244,9 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         let built = blocking(move || {
             let content = Content { meta: meta.clone(), cluster_id: this.cluster_id.get().cloned(), state };
             let body = pack(serde_json::to_vec(&content)?);
-            if let Err(error) = this.keep(&meta, &body) {
-                // A full disk is no harm yet: the log is purged only up to what is durable.
-                tracing::warn!(%error, "a snapshot of the metadata could not be written");
+            if let Err(error) = this.persist(&meta, &body) {
+                // Not fatal: the log is purged only up to the last durable snapshot.
+                tracing::warn!(%error, "failed to write a metadata snapshot");
             }
             Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(body)) })
         });
@@ -288,7 +289,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
         let read = blocking(move || Ok((decode::<Content>(&body)?, body)));
         let (content, body) = read.await.map_err(failed)?;
-        self.keep_patiently(meta, body).await.map_err(failed)?;
+        self.persist_with_retry(meta, body).await.map_err(failed)?;
         self.view.change(|applied| {
             applied.state = content.state;
             applied.last = meta.last_log_id;
@@ -305,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Does what takes long (a flush, a large encoding) elsewhere: heartbeats and leases go on meanwhile.
+/// Runs slow work, such as an fsync or a large encoding, off the Raft thread, so that heartbeats and leases continue.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     exec::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
@@ -341,11 +342,11 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     Ok(serde_json::from_slice(&unpack(body)?)?)
 }
 
-/// Takes space for snapshots, for two of them at the first start.
-fn take_room(path: &Path) -> io::Result<()> {
-    atomic_file::make_room(path, ROOM_BYTES_MIN)?;
+/// Reserves disk space for snapshots. On the first start that is two files: the current snapshot and the next.
+fn reserve_space(path: &Path) -> io::Result<()> {
+    atomic_file::reserve_spare(path, RESERVED_BYTES_MIN)?;
     let is_there = fs::metadata(path).is_ok_and(|file| file.len() > 0);
-    if is_there { Ok(()) } else { write_snapshot(path, NONE_YET) }
+    if is_there { Ok(()) } else { write_snapshot(path, PLACEHOLDER) }
 }
 
 fn write_snapshot(path: &Path, body: &[u8]) -> io::Result<()> {
@@ -357,23 +358,23 @@ fn write_snapshot(path: &Path, body: &[u8]) -> io::Result<()> {
     covered.extend_from_slice(body);
     header[12..16].copy_from_slice(&crc(&covered).to_le_bytes());
     let content = [&header[..16], &covered].concat();
-    // It may grow while the disk is full.
-    atomic_file::replace(path, &content, ROOM_BYTES_MIN.max(2 * content.len() as u64))
+    // Reserve twice the size, because the state may grow while the disk is full.
+    atomic_file::replace(path, &content, RESERVED_BYTES_MIN.max(2 * content.len() as u64))
 }
 
-/// Meta and body of the snapshot, if there is one, and the cluster that it is of.
-fn read_snapshot(path: &Path) -> Result<(Option<Kept>, Option<String>), MetadataError> {
+/// Reads the snapshot, if there is one, and the id of its cluster.
+fn read_snapshot(path: &Path) -> Result<(Option<StoredSnapshot>, Option<String>), MetadataError> {
     let mut bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),
         Err(error) => return Err(MetadataError::io("read", path, error)),
     };
-    // Whether the log reaches back far enough to do without is for the caller to see.
+    // The caller checks whether the log is complete without a snapshot.
     if bytes.is_empty() {
         return Ok((None, None));
     }
     if bytes.len() < HEADER_BYTES || bytes[..8] != *MAGIC {
-        return Err(MetadataError::corrupt(path, "it does not begin as a snapshot does"));
+        return Err(MetadataError::corrupt(path, "it is not a metadata snapshot"));
     }
     let found = u32_at(&bytes, 8);
     check_version(path, found)?;
@@ -382,10 +383,10 @@ fn read_snapshot(path: &Path) -> Result<(Option<Kept>, Option<String>), Metadata
         bytes.truncate(HEADER_BYTES + u64_at(&bytes, 16) as usize);
     }
     if !whole || crc(&bytes[16..]) != u32_at(&bytes, 12) {
-        return Err(MetadataError::corrupt(path, "its checksum does not match"));
+        return Err(MetadataError::corrupt(path, "checksum mismatch"));
     }
     let body = bytes.split_off(HEADER_BYTES);
-    if body == NONE_YET {
+    if body == PLACEHOLDER {
         return Ok((None, None));
     }
     let content: OnlyMeta = decode(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;

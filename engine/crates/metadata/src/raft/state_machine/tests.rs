@@ -1,4 +1,4 @@
-//! openraft's own suite on our log and state machine, and what it does not cover: restarts.
+//! Runs openraft's storage test suite, and tests what it does not cover, such as restarts.
 
 use std::task::{Context, Poll, Waker};
 
@@ -23,7 +23,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
 }
 
 #[test]
-fn openraft_is_content_with_the_log_and_the_state_machine() {
+fn the_openraft_storage_suite_passes() {
     Suite::test_all(Builder).expect("every check passes");
 }
 
@@ -49,7 +49,7 @@ async fn vote_entries_truncation_and_purge_survive_a_restart() {
     log.blocking_append([entry(2, 6, "new")]).await.expect("appends");
     log.purge(entry(1, 2, "").log_id).await.expect("purges");
     log.save_committed(Some(entry(1, 5, "").log_id)).await.expect("saves");
-    // What nobody waits for goes with the next write.
+    // The vote's write also persists the operations queued before it.
     log.save_vote(&Vote::new(2, 3)).await.expect("saves");
     log.shutdown();
     let mut log = RaftLog::open(&path).expect("opens");
@@ -61,13 +61,13 @@ async fn vote_entries_truncation_and_purge_survive_a_restart() {
     log.shutdown();
 }
 
-/// On a full disk the snapshot may take hours, and an error would end Raft.
+/// On a full disk the snapshot may take hours, and an error would stop Raft.
 #[tokio::test]
 async fn a_purge_does_not_wait_for_its_snapshot() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut log = RaftLog::open(&dir.path().join("log")).expect("creates");
     let (_none, snapshots) = watch::channel(0);
-    log.purge_behind(snapshots);
+    log.track_snapshots(snapshots);
     log.blocking_append((0..10).map(|index| entry(1, index, ""))).await.expect("appends");
     let purged = std::pin::pin!(log.purge(entry(1, 5, "").log_id)).poll(&mut Context::from_waker(Waker::noop()));
     assert!(matches!(purged, Poll::Ready(Ok(()))));
@@ -96,9 +96,9 @@ async fn a_log_that_is_purged_as_it_grows_stays_in_its_file() {
     log.shutdown();
 }
 
-/// The snapshot that it belongs to may not be there: its writing may have failed, which ends Raft.
+/// The snapshot that covers the purge may be missing, because a failed snapshot write stops Raft.
 #[tokio::test]
-async fn a_purge_that_nobody_waits_for_does_not_outlive_the_process() {
+async fn a_trailing_purge_is_not_persisted_at_shutdown() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("log");
     let mut log = RaftLog::open(&path).expect("creates");
@@ -111,42 +111,42 @@ async fn a_purge_that_nobody_waits_for_does_not_outlive_the_process() {
     log.shutdown();
 }
 
-/// Text in which LZ4 finds nothing to shorten.
+/// Returns text that LZ4 cannot compress.
 fn incompressible(bytes: u64) -> String {
     (1..=bytes / 16).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect()
 }
 
 #[tokio::test]
-async fn a_follower_takes_what_it_has_room_for_and_never_outgrows_its_file() {
+async fn a_follower_accepts_only_entries_that_fit_in_its_file() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("log");
     let mut log = RaftLog::open(&path).expect("creates");
     let size = fs::metadata(&path).expect("is there").len();
     let text = incompressible(100_000);
     let sent: Vec<Entry> = (0..60).map(|index| entry(1, index, &text)).collect();
-    // A leader that is far ahead sends all it has, and a snapshot never comes.
+    // A leader that is far ahead sends everything, and the follower never takes a snapshot.
     let mut taken = 0;
-    while let more @ 1.. = log.room_for(&sent[taken..]) {
+    while let more @ 1.. = log.count_that_fit(&sent[taken..]) {
         log.blocking_append(sent[taken..taken + more].to_vec()).await.expect("appends");
         taken += more;
     }
-    assert!(log.is_full() && (15..20).contains(&taken), "{taken} are taken");
-    // What it holds is taken again, because the first answer may have been lost.
-    assert_eq!(log.room_for(&sent[..=taken]), taken);
-    // The entry with which a new leader begins fits: without it what is held is never committed.
+    assert!(log.is_full() && (15..20).contains(&taken), "{taken} were accepted");
+    // Entries already in the log are accepted again, because the first response may have been lost.
+    assert_eq!(log.count_that_fit(&sent[..=taken]), taken);
+    // A new leader's blank entry fits. Without it the stored entries would never commit.
     let blank = Entry { log_id: LogId::new(CommittedLeaderId::new(2, 1), taken as u64), payload: EntryPayload::Blank };
-    assert_eq!(log.room_for(&[blank]), 1);
-    // A snapshot makes room.
+    assert_eq!(log.count_that_fit(&[blank]), 1);
+    // A snapshot and a purge free space.
     let upto = log.purge_upto(taken as u64 - 1).expect("there is something to purge");
     log.purge(entry(1, upto, "").log_id).await.expect("purges");
-    assert!(log.room_for(&sent[taken..]) >= 15);
+    assert!(log.count_that_fit(&sent[taken..]) >= 15);
     log.blocking_append(sent[taken..taken + 15].to_vec()).await.expect("appends");
     log.shutdown();
     assert_eq!(fs::metadata(&path).expect("is there").len(), size);
 }
 
 #[tokio::test]
-async fn a_message_to_a_follower_has_a_limit_and_one_entry_at_least() {
+async fn a_message_to_a_follower_is_size_limited_but_never_empty() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut log = RaftLog::open(&dir.path().join("log")).expect("creates");
     let small = (0..10).map(|index| entry(1, index, "small"));
@@ -167,7 +167,7 @@ async fn a_message_to_a_follower_has_a_limit_and_one_entry_at_least() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_there_after_a_restart_and_its_damage_is_found() {
+async fn a_snapshot_survives_a_restart_and_corruption_is_detected() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("snapshot");
     let mut machine = StateMachine::open(&path).expect("creates");
@@ -175,8 +175,8 @@ async fn a_snapshot_is_there_after_a_restart_and_its_damage_is_found() {
     let older = machine.build_snapshot().await.expect("builds");
     machine.apply([entry(1, 2, "b")]).await.expect("applies");
     machine.build_snapshot().await.expect("builds");
-    // One that took longer to write comes too late.
-    machine.keep(&older.meta, older.snapshot.get_ref()).expect("is passed over");
+    // An older snapshot finishes late.
+    machine.persist(&older.meta, older.snapshot.get_ref()).expect("is ignored");
     let reopened = StateMachine::open(&path).expect("opens");
     assert_eq!(*reopened.view().index().borrow(), 2);
     assert_eq!(reopened.view().read(|state| state.commands), 2);
@@ -199,9 +199,9 @@ async fn a_batch_that_is_bound_to_another_term_changes_nothing() {
     assert_eq!(machine.view().read(|state| state.commands), 0);
 }
 
-/// openraft asks for entries that it has had purged, when a node is back that was out of reach for long.
+/// openraft requests purged entries when a follower returns after a long absence.
 #[tokio::test]
-async fn a_message_to_a_follower_never_begins_behind_a_gap() {
+async fn a_message_to_a_follower_never_skips_purged_entries() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut log = RaftLog::open(&dir.path().join("log")).expect("creates");
     log.blocking_append((0..10).map(|index| entry(1, index, "x"))).await.expect("appends");

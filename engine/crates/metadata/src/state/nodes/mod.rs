@@ -1,4 +1,4 @@
-//! Nodes in the metadata: how they come, come back, and leave.
+//! The commands and queries for registering and decommissioning nodes.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,20 @@ use super::{NodeInfo, Outcome, State};
 use crate::raft::types::{NodeId, raft_id};
 
 impl State {
-    /// The newest generation in which a node was ever registered.
+    /// Returns the latest generation under which this node id was ever registered.
     pub fn generation(&self, node_id: u64) -> Option<u64> {
         self.generations.get(&node_id).copied()
     }
 
-    /// The generation of a node that comes with an empty directory.
+    /// Returns the generation that the node gets if it joins with an empty data directory.
     pub fn next_generation(&self, node_id: u64) -> u64 {
         self.generation(node_id).map_or(0, |newest| newest + 1)
     }
 
-    /// The generation of a node that asks to be let in. One that asks again because the reply was lost, or whose earlier
-    /// request comes late, keeps the generation that this run of it has: it may have started with that, and nobody would
-    /// send entries to it under a newer one.
+    /// Returns the generation to assign for a join request.
+    ///
+    /// A retried or delayed request from the same incarnation gets the same generation. The node may already have started
+    /// with it, and would receive no Raft entries if it were registered under a newer one.
     pub fn generation_to_join(&self, node_id: u64, info: &NodeInfo) -> u64 {
         let is_same_run =
             |known: &&NodeInfo| (known.incarnation_id, &known.disk_id) == (info.incarnation_id, &info.disk_id);
@@ -26,26 +27,27 @@ impl State {
         known.map_or_else(|| self.next_generation(node_id), |known| known.generation)
     }
 
-    /// How many nodes there are to hold copies: those that are to leave do not count.
+    /// Returns the number of nodes that can hold replicas, which excludes leaving nodes.
     pub fn members(&self) -> usize {
         self.nodes.keys().filter(|node_id| !self.leaving.contains(node_id)).count()
     }
 
-    /// Does the replica set of any segment name this node?
+    /// Returns true if the node is in the replica set of any segment.
     pub fn holds_segments(&self, node_id: u64) -> bool {
-        let mut segments = self.topics.values().flat_map(|topic| &topic.segments);
+        let mut segments = self.partitions.values().flat_map(|partition| &partition.segments);
         segments.any(|segment| segment.replicas.iter().any(|replica| replica.node_id == node_id))
     }
 
-    /// Is this node to leave, and does it hold nothing any more?
-    pub fn may_go(&self, node_id: u64) -> bool {
+    /// Returns true if the node is leaving and no longer holds any replica.
+    pub fn is_removable(&self, node_id: u64) -> bool {
         self.leaving.contains(&node_id) && !self.holds_segments(node_id)
     }
 
-    /// Can those that stay decide without those that may go? `live`: nodes that hold a lease, with their runs; one that
-    /// came back empty has a lease before it `can_vote`.
-    pub fn others_suffice(&self, live: &BTreeMap<u64, u64>, can_vote: impl Fn(NodeId) -> bool) -> bool {
-        let stays: Vec<_> = self.nodes.iter().filter(|(node_id, _)| !self.may_go(**node_id)).collect();
+    /// Returns true if the nodes that will remain can form a Raft quorum without the removable ones. A node counts if
+    /// it is in `live` and passes `can_vote`: after rejoining with an empty directory, a node has a lease before it can
+    /// vote.
+    pub fn remaining_have_quorum(&self, live: &BTreeMap<u64, u64>, can_vote: impl Fn(NodeId) -> bool) -> bool {
+        let stays: Vec<_> = self.nodes.iter().filter(|(node_id, _)| !self.is_removable(**node_id)).collect();
         let is_present = |(node_id, info): &&(&u64, &NodeInfo)| {
             live.get(node_id) == Some(&info.incarnation_id) && can_vote(raft_id(info.generation, **node_id))
         };
@@ -61,7 +63,7 @@ impl State {
         if !same {
             self.leaving.remove(&node_id);
         }
-        // It is back, with or without its disk.
+        // The node is back, with or without its old disk, so it is no longer dead.
         self.declared_dead.remove(&node_id);
         self.generations.insert(node_id, info.generation);
         self.nodes.insert(node_id, info.clone());
@@ -70,7 +72,7 @@ impl State {
 
     pub(crate) fn leave_node(&mut self, node_id: u64, generation: u64, lost: bool) -> Outcome {
         let is_meant = self.nodes.get(&node_id).is_some_and(|info| info.generation == generation);
-        // The others may have been told to leave since the caller looked.
+        // The other nodes may have started leaving since the proposer checked.
         let is_last = self.members() == 1 && !self.leaving.contains(&node_id);
         if !is_meant || is_last {
             return Outcome::Stale;

@@ -2,34 +2,34 @@ use super::*;
 use crate::state::tests::{create, register, run};
 use crate::state::{Command, Outcome};
 
-/// Else the last vote that is needed would go.
+/// Otherwise a voter that is needed for a quorum would be removed.
 #[test]
-fn those_that_stay_suffice_only_while_a_majority_of_them_is_there() {
+fn the_remaining_nodes_have_a_quorum_only_if_a_majority_is_live() {
     let leave = Command::LeaveNode { node_id: 1, generation: 0, lost: false };
     let (state, _) = run(&[register(1, 0, "a"), register(2, 0, "b"), register(3, 0, "c"), leave]);
-    let suffice = |live: &[(u64, u64)]| state.others_suffice(&live.iter().copied().collect(), |_| true);
+    let suffice = |live: &[(u64, u64)]| state.remaining_have_quorum(&live.iter().copied().collect(), |_| true);
     assert!(suffice(&[(2, 1), (3, 1)]));
     let is_caught_up = |id| id != 3;
     let live = BTreeMap::from([(2, 1), (3, 1)]);
-    assert!(!state.others_suffice(&live, is_caught_up), "one that came back empty has a lease before it can vote");
-    assert!(!suffice(&[(1, 1), (2, 1)]), "the one that leaves does not count");
-    assert!(!suffice(&[(2, 1), (3, 9)]), "a lease of another run is no sign of this one");
+    assert!(!state.remaining_have_quorum(&live, is_caught_up), "a rejoined node has a lease before it can vote");
+    assert!(!suffice(&[(1, 1), (2, 1)]), "the leaving node does not count");
+    assert!(!suffice(&[(2, 1), (3, 9)]), "the lease of another incarnation does not count");
 }
 
-/// It has started with the generation of the first reply, and nobody sends entries to it under another one.
+/// The node has started with the generation in the first reply, and would receive no entries under another.
 #[test]
-fn a_node_that_asks_twice_to_be_let_in_keeps_its_generation() {
+fn a_repeated_join_request_gets_the_same_generation() {
     let (state, _) = run(&[register(2, 0, "d"), register(2, 1, "e")]);
     let asks = |disk_id, incarnation_id| {
         let Command::RegisterNode { node_id, info } = register(2, u64::MAX, disk_id) else { unreachable!() };
         state.generation_to_join(node_id, &NodeInfo { incarnation_id, ..info })
     };
     assert_eq!(asks("e", 1), 1);
-    assert_eq!((asks("e", 2), asks("f", 1)), (2, 2), "what it has promised may be forgotten");
+    assert_eq!((asks("e", 2), asks("f", 1)), (2, 2), "it may have forgotten its votes");
 }
 
 #[test]
-fn a_node_with_another_disk_needs_the_next_generation_and_no_generation_comes_back() {
+fn a_new_disk_needs_the_next_generation_and_generations_are_not_reused() {
     let leave = Command::LeaveNode { node_id: 2, generation: 1, lost: false };
     let remove = Command::RemoveNode { node_id: 2, generation: 1 };
     let (state, outcomes) = run(&[
@@ -51,7 +51,7 @@ fn a_node_with_another_disk_needs_the_next_generation_and_no_generation_comes_ba
     assert_eq!(state.nodes[&2].generation, 2);
 }
 
-/// Each of two nodes may be told at once that the other one stays.
+/// Two nodes may be asked to leave concurrently, each on the assumption that the other stays.
 #[test]
 fn the_last_node_does_not_leave() {
     let leave = |node_id| Command::LeaveNode { node_id, generation: 0, lost: false };
@@ -62,7 +62,7 @@ fn the_last_node_does_not_leave() {
 }
 
 #[test]
-fn a_node_stays_while_a_segment_names_it() {
+fn a_node_is_not_removed_while_it_holds_a_replica() {
     let leave = Command::LeaveNode { node_id: 1, generation: 0, lost: false };
     let remove = Command::RemoveNode { node_id: 1, generation: 0 };
     let delete = Command::DeleteTopic { name: "t".into(), id: 3 };
@@ -71,9 +71,9 @@ fn a_node_stays_while_a_segment_names_it() {
     assert_eq!((&outcomes[4], &outcomes[6]), (&Outcome::Stale, &Outcome::Applied(vec![true])));
 }
 
-/// Its disk was not lost after all, or it has another one: either way it can be asked.
+/// Whether it has its old disk or a new one, the node can be queried again.
 #[test]
-fn a_node_that_was_given_up_and_comes_back_is_waited_for_again() {
+fn a_node_that_registers_again_is_no_longer_declared_dead() {
     let lost = Command::LeaveNode { node_id: 2, generation: 0, lost: true };
     let nodes = [register(1, 0, "d"), register(2, 0, "e"), lost];
     assert!(run(&nodes).0.declared_dead.contains(&2));

@@ -1,7 +1,7 @@
 //! Streaming decompression of record batches, for validation and for readers that need single records. Batches are
 //! stored as the producer sent them.
 //!
-//! Invariant: a [`Decoder`] never allocates more than its [`DecoderLimits`] allow, whatever sizes a stream declares.
+//! Invariant: a [`Decoder`] never allocates more than its [`DecoderLimits`] allow, even if a stream declares more.
 
 mod lz4;
 mod zstd;
@@ -14,20 +14,20 @@ const NONE: i16 = 0;
 const GZIP: i16 = 1;
 const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
-/// Its number in a batch's attributes.
+/// The codec id of zstd in a batch's attributes.
 pub(super) const ZSTD: i16 = 4;
 
-/// The stream that Java's snappy library makes begins so; then come two versions, and blocks with their lengths.
+/// The magic of Java's snappy stream format. Two version fields follow, then length-prefixed blocks.
 const FRAMED_SNAPPY: &[u8] = b"\x82SNAPPY\0";
-const FRAMED_SNAPPY_HEAD: usize = 16;
-/// Snappy makes nothing smaller than this: an announced length beyond it is wrong.
+const FRAMED_SNAPPY_HEADER_BYTES: usize = 16;
+/// Upper bound on snappy's compression ratio. A block that declares more is invalid.
 const SNAPPY_RATIO_MAX: usize = 32;
 /// A window of 32 KiB, plus 16 to select the gzip container, as in zlib.
 const GZIP_WINDOW_BITS: u8 = 15 + 16;
 /// Bytes that gzip and zstd produce at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Is it a number that stands for something?
+/// Returns true if `codec` is a supported codec id.
 pub(super) fn is_known(codec: i16) -> bool {
     (0..=ZSTD).contains(&codec)
 }
@@ -161,7 +161,7 @@ impl Stream<'_> {
         match state {
             State::Start(GZIP) => *state = State::Gzip(None),
             State::Start(SNAPPY) if input.starts_with(FRAMED_SNAPPY) => {
-                take(input, FRAMED_SNAPPY_HEAD)?;
+                take(input, FRAMED_SNAPPY_HEADER_BYTES)?;
                 *state = State::FramedSnappy;
             }
             State::Start(SNAPPY) => {

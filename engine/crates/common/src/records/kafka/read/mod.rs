@@ -1,43 +1,43 @@
-//! The records within a batch.
+//! Parses and validates the records inside a Kafka record batch.
 //!
 //! ```text
 //! │ length │ attributes │ time delta │ offset delta │ key length │ key │ value length │ value │ headers │
 //! ```
-//! All numbers but the attributes (one byte) are zigzag varints; a length of −1 stands for nothing.
+//! The attributes are one byte and all other numbers are zigzag varints. A length of −1 means null.
 
 use std::io::{self, BufRead, Read, Take};
 
 use super::compression::{Decoder, Stream};
-use super::{APPEND_TIME, CODEC_MASK, HEAD_BYTES, Head, batches};
+use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, batches};
 use crate::records::{PREFIX_BYTES, put_prefix};
 
-/// Uncompressed bytes of a record that readers of text take: no larger one can come through their own protocol.
+/// Maximum size of a record that is converted for the text protocol, which cannot carry a larger one.
 const RECORD_BYTES_MAX: usize = 128 << 20;
 
-/// One record, as far as anybody here wants to know.
+/// The fields of a record that the broker needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record {
-    /// Its offset less that of the batch.
+    /// The record's offset relative to the batch's base offset.
     pub delta: u64,
-    /// Its time, in milliseconds since 1970.
+    /// The record's timestamp, in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// Size of its value; 0 if it has none.
+    /// Size of the value, or 0 if it is null.
     pub value_bytes: usize,
 }
 
-/// Walks over the records of one batch, and uncompresses as it goes. It keeps no record in memory.
+/// Streams the records of one batch, decompressing them on the fly without buffering entire records.
 pub struct RecordReader<'a> {
-    head: Head,
+    header: Header,
     left: i32,
     /// Limited to the rest of the current record.
     input: Take<Stream<'a>>,
 }
 
 impl<'a> RecordReader<'a> {
-    /// At the first record of a whole batch.
-    pub fn new(head: &Head, batch: &'a [u8], decoder: &'a mut Decoder) -> Self {
-        let input = decoder.open(head.attributes & CODEC_MASK, &batch[HEAD_BYTES..], usize::MAX).take(0);
-        RecordReader { head: *head, left: head.count, input }
+    /// Creates a reader at the first record of a complete batch.
+    pub fn new(header: &Header, batch: &'a [u8], decoder: &'a mut Decoder) -> Self {
+        let input = decoder.open(header.attributes & CODEC_MASK, &batch[HEADER_BYTES..], usize::MAX).take(0);
+        RecordReader { header: *header, left: header.count, input }
     }
 
     /// Advances to the value of the next record. Returns `None` after the last one.
@@ -46,7 +46,7 @@ impl<'a> RecordReader<'a> {
             return Ok(None);
         }
         self.left -= 1;
-        let (head, input) = (&self.head, &mut self.input);
+        let (header, input) = (&self.header, &mut self.input);
         let rest = input.limit();
         skip(input, rest)?;
         let length = read_length(input.get_mut())?;
@@ -56,9 +56,9 @@ impl<'a> RecordReader<'a> {
             return Err(io::ErrorKind::InvalidData.into());
         }
         // Earlier versions stored batches with wrong deltas, which must not lead a reader past the batch.
-        let delta = offset_delta.clamp(0, i64::from(head.last_delta.max(0))) as u64;
-        let is_append_time = head.attributes & APPEND_TIME != 0;
-        let time_ms = if is_append_time { head.times.max_ms } else { head.times.base_ms.wrapping_add(time_delta) };
+        let delta = offset_delta.clamp(0, i64::from(header.last_delta.max(0))) as u64;
+        let is_append_time = header.attributes & APPEND_TIME != 0;
+        let time_ms = if is_append_time { header.times.max_ms } else { header.times.base_ms.wrapping_add(time_delta) };
         Ok(Some(Record { delta, time_ms, value_bytes: value_bytes as usize }))
     }
 
@@ -199,7 +199,7 @@ pub struct PayloadLimits {
     pub max_records: u64,
     /// Maximum size of the list, unless it has only one record.
     pub max_bytes: usize,
-    /// Maximum size of a list with one record: what the caller has reserved memory for.
+    /// Maximum size of a list with one record. The caller has reserved this much memory.
     pub reserved_bytes: usize,
 }
 
@@ -217,17 +217,18 @@ pub enum PayloadError {
 /// The payloads of consecutive records.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Payloads {
-    /// Each `[u32 little-endian: length][bytes]`.
+    /// The payloads, each encoded as `[u32 little-endian length][bytes]`.
     pub list: Vec<u8>,
-    /// How many.
     pub count: u64,
-    /// Offset behind the last of them, or, if there are none, behind the batches: less that of the first batch.
+    /// The offset to read next, relative to the first batch: after the last payload, or after the batches if none.
     pub next: u64,
 }
 
-/// The payloads of the records in stored batches, from the one at `skip` (an offset less that of the first batch) on:
-/// within `limits`, at least one if there is one. Ends before offsets without a record, and
-/// passes over them at its start. What cannot be uncompressed ends it, and is an error only if nothing comes before.
+/// Extracts the values of consecutive records from stored batches, starting at offset `skip` relative to the first
+/// batch. Stays within `limits`, but returns at least one record if there is one.
+///
+/// An offset gap is skipped at the start and ends the result elsewhere. An undecodable batch also ends the result, and
+/// is an error only if no record precedes it.
 pub fn payloads(
     bytes: &[u8],
     skip: u64,
@@ -249,9 +250,9 @@ fn gather(
 ) -> Result<(), PayloadError> {
     let PayloadLimits { max_records, max_bytes, reserved_bytes } = limits;
     let mut base = 0;
-    for (head, batch) in batches(bytes) {
-        let end = base + head.span();
-        let mut records = RecordReader::new(&head, batch, decoder);
+    for (header, batch) in batches(bytes) {
+        let end = base + header.span();
+        let mut records = RecordReader::new(&header, batch, decoder);
         while end > found.next
             && let Some(record) = records.next_record()?
         {

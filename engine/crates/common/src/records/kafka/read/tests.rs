@@ -26,9 +26,9 @@ fn batch(records: &[&str]) -> Vec<u8> {
     from_payloads(&list, records.len() as u64, Offset(0), 7)
 }
 
-/// The same batch as a client that compresses sends it.
+/// Returns `batch` with its records compressed, as a producer would send it.
 fn compressed(batch: &[u8], codec: u8, compress: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
-    let mut compressed = [&batch[..HEAD_BYTES], &compress(&batch[HEAD_BYTES..])].concat();
+    let mut compressed = [&batch[..HEADER_BYTES], &compress(&batch[HEADER_BYTES..])].concat();
     compressed[22] |= codec;
     let length = (compressed.len() - 12) as u32;
     compressed[8..12].copy_from_slice(&length.to_be_bytes());
@@ -56,8 +56,8 @@ fn payloads_are_cut_to_what_was_asked_for() {
 }
 
 #[test]
-fn offsets_without_a_record_end_a_read_and_are_passed_over_at_the_start_of_the_next() {
-    // A batch that takes four offsets and holds the first two records.
+fn an_offset_gap_ends_a_read_and_is_skipped_by_the_next() {
+    // A batch that spans four offsets but holds only the first two records.
     let mut holey = batch(&["a", "b"]);
     holey[26] = 3;
     let both = [holey, batch(&["e"])].concat();
@@ -66,7 +66,7 @@ fn offsets_without_a_record_end_a_read_and_are_passed_over_at_the_start_of_the_n
 }
 
 #[test]
-fn what_cannot_be_uncompressed_hides_nothing_before_it() {
+fn records_before_an_undecodable_batch_are_returned() {
     let bad = compressed(&batch(&["c"]), 1, |_| b"no gzip".to_vec());
     let both = [batch(&["a", "b"]), bad].concat();
     assert_eq!(read(&both, 0, 100, 100), (vec!["a".into(), "b".into()], 2));
@@ -74,10 +74,10 @@ fn what_cannot_be_uncompressed_hides_nothing_before_it() {
 }
 
 #[test]
-fn a_record_with_an_impossible_offset_leads_nobody_past_its_batch() {
+fn an_invalid_offset_delta_is_clamped_to_its_batch() {
     let mut wrong = batch(&["a"]);
-    // The offset delta stands behind length, attributes and time delta.
-    wrong[HEAD_BYTES + 3] = 0x7e;
+    // The offset delta follows the length, attributes and time delta.
+    wrong[HEADER_BYTES + 3] = 0x7e;
     assert_eq!(read(&wrong, 0, 100, 100), (vec!["a".into()], 1));
 }
 
@@ -85,7 +85,7 @@ fn numbered(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("record {n} of a batch that is worth it")).collect()
 }
 
-/// A batch of these records in every way in which clients compress.
+/// Returns a batch of `records` for every codec and framing that clients use.
 fn with_every_codec(records: &[String]) -> [Vec<u8>; 8] {
     let plain = batch(&records.iter().map(String::as_str).collect::<Vec<_>>());
     let gzip = |bytes: &[u8]| {
@@ -142,7 +142,7 @@ fn one_decoder_validates_batches_of_every_codec_in_turn_and_rejects_every_trunca
         with_every_codec(&numbered(3)).iter().zip(with_every_codec(&numbered(5000))).enumerate()
     {
         assert!(validate(&large, &mut decoder).is_ok(), "codec {index}");
-        for end in 0..small.len() - HEAD_BYTES {
+        for end in 0..small.len() - HEADER_BYTES {
             let truncated = compressed(small, 0, |bytes| bytes[..end].to_vec());
             assert_eq!(validate(&truncated, &mut decoder), Err(BadBatch::WrongRecords), "codec {index}, {end} bytes");
         }
@@ -169,9 +169,9 @@ fn a_record_is_not_materialized_until_memory_is_reserved_for_it() {
     }
 }
 
-/// Batches are stored as they come, so a reader may meet anything. `FUZZ_CASES=10000000` for more than a look.
+/// Readers must survive arbitrary stored bytes. Set `FUZZ_CASES=10000000` for a thorough run.
 #[test]
-fn whatever_a_batch_holds_its_reader_ends() {
+fn reading_a_corrupt_batch_terminates_without_a_panic() {
     let cases = std::env::var("FUZZ_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(5_000);
     let batches = with_every_codec(&numbered(20));
     let mut state = 1_u64;
@@ -185,7 +185,7 @@ fn whatever_a_batch_holds_its_reader_ends() {
     for case in 0..cases {
         let mut batch = batches[below(batches.len())].clone();
         for _ in 0..=below(3) {
-            let at = HEAD_BYTES + below(batch.len() - HEAD_BYTES);
+            let at = HEADER_BYTES + below(batch.len() - HEADER_BYTES);
             batch[at] = [0, 0x7f, 0x80, 0xff, batch[at] ^ 1, batch[at] ^ 0x10][below(6)];
         }
         let found = std::panic::catch_unwind(|| payloads(&batch, 0, 100, 1 << 20));

@@ -1,4 +1,4 @@
-//! The file behind the Raft log: every byte of it, and how it is found again after a crash.
+//! The on-disk format of the Raft log, and its recovery after a crash.
 //!
 //! ```text
 //! metadata/log        preallocated, zero-filled, written with O_DSYNC
@@ -6,24 +6,23 @@
 //!   ┌──────────┬─────────┬────────────┬───────┬─ zeros ─┬──────────────┬──────────────┐
 //!   │ WALRMETA │ version │ half bytes │ CRC32 │         │ first half   │ second half  │
 //!   └──────────┴─────────┴────────────┴───────┴─────────┴──────────────┴──────────────┘
-//! half:    records one behind the other, each at a multiple of 64, then old bytes or zeros
+//! half:    consecutive records, each aligned to 64 bytes, then stale bytes or zeros
 //! record:  ┌───────┬───────┬────────┬──────┬────────────┬──────────┬─────────────────────┐
 //!          │ magic │ CRC32 │ length │ zero │ checkpoint │ sequence │ operations, `length` │
 //!          │ u32   │ u32   │ u32    │ u32  │ u64        │ u64      │ bytes, then padding  │
 //!          └───────┴───────┴────────┴──────┴────────────┴──────────┴─────────────────────┘
-//! operation:  kind u8, length u32, body (JSON, entries packed; truncate: u64)
+//! operation:  kind u8, length u32, body (JSON, entries may be compressed; truncate: u64)
 //! ```
-//! Behind the header, at byte 64, is the mark of the last run (u64) that all files of a data directory share.
-//! All integers are little-endian; a CRC covers everything after it (padding left out).
+//! Byte 64 holds the directory stamp (u64), which all files of a data directory share. All integers are little-endian.
+//! A record's CRC covers everything after it except the padding; the header's CRC covers the fields before it.
 //!
-//! The first record of a half (sequence 0) is a *checkpoint*: it holds the whole log as it is then,
-//! and those behind it, which bear its number, what came later. When a half is full, the log goes on
-//! in the other one with a checkpoint of the next number. The old half stays as it is until the
-//! one after that, so that a torn checkpoint costs nothing.
+//! The first record of a half (sequence 0) is a *checkpoint* of the entire log. The following records carry the same
+//! checkpoint number and hold later operations. When a half is full, the log continues in the other half with the next
+//! checkpoint. The old half is untouched until the checkpoint after that, so a torn checkpoint loses nothing.
 //!
-//! A record is what one write made durable: nothing in it was answered before that write returned,
-//! and the next one is only written afterwards. So an invalid record with nothing newer behind it is
-//! a torn tail and is cut; one with a newer valid record anywhere is damage and is refused.
+//! Each record is one synchronous write. Nothing in it is acknowledged, and no later record is written, until that
+//! write returns. An invalid record with nothing newer in the file is therefore a torn write and is discarded. If a
+//! newer valid record exists anywhere, the file is corrupt and is rejected.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -38,37 +37,37 @@ const FILE_MAGIC: &[u8; 8] = b"WALRMETA";
 const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"WMR2");
 /// Version of the layout above.
 pub(crate) const VERSION: u32 = 3;
-/// The version before it, in which nothing is compressed; such files are read, and go on as [`VERSION`].
+/// The previous version, which had no compression. Such a file is upgraded to [`VERSION`] when it is opened.
 const VERSION_PLAIN: u32 = 2;
-/// Where the first half begins; before it is the header.
+/// Position of the first half, after the header page.
 const DATA_START: u64 = 4096;
-/// Bytes of the header that are used.
+/// Size of the header fields.
 const HEADER_BYTES: usize = 24;
-/// Where the mark of the last run is.
-const MARK_POSITION: u64 = 64;
-/// Bytes of a record before its operations.
+/// Position of the directory stamp.
+const STAMP_POSITION: u64 = 64;
+/// Size of a record's header.
 const RECORD_HEADER: usize = 32;
 /// Records begin at multiples of this.
 const ALIGNMENT: usize = 64;
-/// Bytes of an operation before its body.
+/// Size of an operation's header.
 const OPERATION_HEADER: usize = 5;
-/// Size of a half when the file is made: enough for thousands of entries.
+/// Initial size of a half, enough for thousands of entries.
 const HALF_BYTES: u64 = if cfg!(feature = "sim") { 128 << 10 } else { 4 << 20 };
-/// The file does not grow beyond this.
+/// Maximum size of a half.
 const HALF_BYTES_MAX: u64 = 256 << 20;
 
-/// What can happen to a Raft log; the bodies are encoded by the caller.
+/// The type of a log operation. The caller encodes the body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The vote.
+    /// Replaces the vote.
     Vote = 1,
-    /// One more entry; one of the same or a higher index gives way to it.
+    /// Appends an entry, replacing any entries with the same or a higher index.
     Entry = 2,
-    /// Entries from this index on are gone.
+    /// Removes the entries from this index on.
     Truncate = 3,
-    /// Entries up to this one are gone.
+    /// Removes the entries up to and including this one.
     Purge = 4,
-    /// Entries up to this one are committed.
+    /// Records the last committed entry.
     Committed = 5,
 }
 
@@ -80,12 +79,11 @@ impl Kind {
     }
 }
 
-/// Operations on their way to the file, encoded.
+/// A buffer of encoded operations to write.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Operations(Vec<u8>);
 
 impl Operations {
-    /// Adds one.
     pub(crate) fn push(&mut self, kind: Kind, body: &[u8]) {
         self.0.push(kind as u8);
         self.0.extend_from_slice(&(body.len() as u32).to_le_bytes());
@@ -93,27 +91,27 @@ impl Operations {
     }
 }
 
-/// Bytes that an operation with such a body takes.
+/// Returns the encoded size of an operation whose body has `body` bytes.
 pub(crate) fn operation_bytes(body: usize) -> usize {
     OPERATION_HEADER + body
 }
 
-/// The open file. One owner: the thread that writes it.
+/// The open log file, owned by the writer thread.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     path: PathBuf,
     file: File,
     half_bytes: u64,
-    /// Number of the current half's checkpoint; its parity says which half that is.
+    /// Number of the current checkpoint. Its parity selects the half.
     checkpoint: u64,
-    /// Sequence of the next record.
+    /// Sequence number of the next record.
     sequence: u64,
-    /// Where it goes, counted from the start of the half.
+    /// Position of the next record, relative to the start of the half.
     position: u64,
 }
 
 impl LogFile {
-    /// Opens or creates the file and hands every operation that it holds to `replay`, in order.
+    /// Opens or creates the file, and passes each stored operation to `replay` in order.
     pub(crate) fn open(
         path: &Path,
         mut replay: impl FnMut(Kind, &[u8]) -> Result<(), String>,
@@ -124,7 +122,7 @@ impl LogFile {
         let (file, half_bytes) = open_file(path)?;
         let mut bytes = Vec::new();
         (&file).read_to_end(&mut bytes).map_err(|error| match error.raw_os_error() {
-            Some(libc::EIO) => MetadataError::corrupt(path, "the device cannot read all of it"),
+            Some(libc::EIO) => MetadataError::corrupt(path, "the device reported a read error"),
             _ => MetadataError::io("read", path, error),
         })?;
         let halves = [half(&bytes, half_bytes, 0), half(&bytes, half_bytes, 1)];
@@ -135,11 +133,11 @@ impl LogFile {
             log.replay(halves[(first.checkpoint % 2) as usize], &mut replay)
                 .map_err(|reason| MetadataError::corrupt(path, &reason))?;
         }
-        log.refuse_damage(&halves)?;
+        log.check_for_corruption(&halves)?;
         Ok(log)
     }
 
-    /// Makes operations durable. `false`: the half is full, a [`LogFile::checkpoint`] is due.
+    /// Writes operations durably. Returns false, without writing, if a [`LogFile::checkpoint`] is needed instead.
     pub(crate) fn append(&mut self, operations: &Operations) -> io::Result<bool> {
         let record = encode(operations, self.checkpoint, self.sequence);
         if self.checkpoint == 0 || self.position + record.len() as u64 > self.half_bytes {
@@ -151,20 +149,19 @@ impl LogFile {
         Ok(true)
     }
 
-    /// Goes on in the other half, with the whole log as `operations`. A log that does not fit
-    /// gets a larger file.
+    /// Switches to the other half and writes `operations`, which must encode the entire log. Grows the file if needed.
     pub(crate) fn checkpoint(&mut self, operations: &Operations) -> io::Result<()> {
         let record = encode(operations, self.checkpoint + 1, 0);
-        // Half of a half stays free, else the next checkpoint would be due at once.
+        // Keep half of the space free, or the next checkpoint would be due immediately.
         let needed = 2 * record.len() as u64;
         if needed > self.half_bytes {
             match self.grow(operations, needed.next_power_of_two()) {
-                // The disk may be full. Checkpoints come more often then, and each tries again.
+                // The disk may be full, but the checkpoint still fits. The next checkpoint tries again.
                 Err(error) if record.len() as u64 <= self.half_bytes => {
-                    tracing::warn!(%error, "the metadata log cannot get a larger file");
+                    tracing::warn!(%error, "failed to grow the metadata log file");
                 }
                 Err(error) => return Err(error),
-                // The larger file is the log by now. Should its name not last, a restart would find an old log.
+                // The new file is now the log. Without a durable rename, a restart would find the old one.
                 Ok(()) => return sync_parent(&self.path),
             }
         }
@@ -175,15 +172,15 @@ impl LogFile {
         Ok(())
     }
 
-    /// Bytes that the log may have, without growing, when it is next written as a checkpoint.
-    pub(crate) fn roomy_bytes(&self) -> u64 {
+    /// Returns the largest log size whose checkpoint does not grow the file.
+    pub(crate) fn capacity_bytes(&self) -> u64 {
         self.half_bytes / 2
     }
 
-    /// The name of the new file is yet to be flushed.
+    /// Replaces the file with a larger one that starts with this checkpoint. The caller must fsync the directory.
     fn grow(&mut self, operations: &Operations, half_bytes: u64) -> io::Result<()> {
         if half_bytes > HALF_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "the metadata log has outgrown its limit"));
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "the metadata log has reached its maximum size"));
         }
         let larger = self.path.with_extension("larger");
         create(&larger, half_bytes)?;
@@ -191,9 +188,9 @@ impl LogFile {
         let record = encode(operations, self.checkpoint + 1, 0);
         let start = DATA_START + (self.checkpoint + 1) % 2 * half_bytes;
         file.write_all_at(&record, start)?;
-        let mut mark = [0; 8];
-        self.file.read_exact_at(&mut mark, MARK_POSITION)?;
-        file.write_all_at(&mark, MARK_POSITION)?;
+        let mut stamp = [0; 8];
+        self.file.read_exact_at(&mut stamp, STAMP_POSITION)?;
+        file.write_all_at(&stamp, STAMP_POSITION)?;
         fs::rename(&larger, &self.path)?;
         (self.file, self.half_bytes, self.checkpoint) = (file, half_bytes, self.checkpoint + 1);
         (self.sequence, self.position) = (1, record.len() as u64);
@@ -220,15 +217,15 @@ impl LogFile {
         Ok(())
     }
 
-    /// Is there a record that is newer than the last one that was found in its place?
-    fn refuse_damage(&self, halves: &[&[u8]; 2]) -> Result<(), MetadataError> {
+    /// Fails if the file holds a valid record newer than the last replayed one, which indicates corruption.
+    fn check_for_corruption(&self, halves: &[&[u8]; 2]) -> Result<(), MetadataError> {
         let magic = RECORD_MAGIC.to_le_bytes();
         for half in halves {
             let starts = (0..half.len()).step_by(ALIGNMENT).filter(|&at| half[at..].starts_with(&magic));
             for record in starts.filter_map(|at| decode(&half[at..])) {
                 if (record.checkpoint, record.sequence) >= (self.checkpoint, self.sequence) {
                     let reason = format!(
-                        "record {}.{} is there, but record {}.{} before it is damaged",
+                        "record {}.{} is valid, but the earlier record {}.{} is not",
                         record.checkpoint, record.sequence, self.checkpoint, self.sequence
                     );
                     return Err(MetadataError::corrupt(&self.path, &reason));
@@ -239,24 +236,24 @@ impl LogFile {
     }
 }
 
-/// The mark of the run that last used the file at `path`; `None`: there is no such file, or it is cut short.
-pub(crate) fn read_mark(path: &Path) -> Result<Option<u64>, MetadataError> {
-    let mut mark = [0; 8];
-    match File::open(path).and_then(|file| file.read_exact_at(&mut mark, MARK_POSITION)) {
-        Ok(()) => Ok(Some(u64::from_le_bytes(mark))),
+/// Reads the directory stamp. Returns `None` if the file is missing or too short.
+pub(crate) fn read_stamp(path: &Path) -> Result<Option<u64>, MetadataError> {
+    let mut stamp = [0; 8];
+    match File::open(path).and_then(|file| file.read_exact_at(&mut stamp, STAMP_POSITION)) {
+        Ok(()) => Ok(Some(u64::from_le_bytes(stamp))),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => Ok(None),
         Err(error) => Err(MetadataError::io("read", path, error)),
     }
 }
 
-/// Marks the file as this run's. In place, so that it needs no space.
-pub(crate) fn write_mark(path: &Path, mark: u64) -> Result<(), MetadataError> {
+/// Writes the directory stamp in place, which works even on a full disk.
+pub(crate) fn write_stamp(path: &Path, stamp: u64) -> Result<(), MetadataError> {
     let file = OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(path);
-    let written = file.and_then(|file| file.write_all_at(&mark.to_le_bytes(), MARK_POSITION));
-    written.map_err(|error| MetadataError::io("mark", path, error))
+    let written = file.and_then(|file| file.write_all_at(&stamp.to_le_bytes(), STAMP_POSITION));
+    written.map_err(|error| MetadataError::io("stamp", path, error))
 }
 
-/// A record as it was found.
+/// A decoded record.
 struct Record<'a> {
     checkpoint: u64,
     sequence: u64,
@@ -296,10 +293,10 @@ fn decode(bytes: &[u8]) -> Option<Record<'_>> {
 
 fn each_operation(mut bytes: &[u8], each: &mut impl FnMut(Kind, &[u8]) -> Result<(), String>) -> Result<(), String> {
     while !bytes.is_empty() {
-        let kind = Kind::from_byte(bytes[0]).ok_or("it holds an operation that nobody knows")?;
-        let header = bytes.get(..OPERATION_HEADER).ok_or("an operation is cut")?;
+        let kind = Kind::from_byte(bytes[0]).ok_or("unknown operation kind")?;
+        let header = bytes.get(..OPERATION_HEADER).ok_or("an operation is truncated")?;
         let end = OPERATION_HEADER + u32_at(header, 1) as usize;
-        each(kind, bytes.get(OPERATION_HEADER..end).ok_or("an operation is cut")?)?;
+        each(kind, bytes.get(OPERATION_HEADER..end).ok_or("an operation is truncated")?)?;
         bytes = &bytes[end..];
     }
     Ok(())
@@ -317,22 +314,22 @@ fn open_file(path: &Path) -> Result<(File, u64), MetadataError> {
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0).map_err(wrap)?;
     if header[..8] != *FILE_MAGIC {
-        return Err(MetadataError::corrupt(path, "it does not begin as a metadata log does"));
+        return Err(MetadataError::corrupt(path, "it is not a metadata log"));
     }
     let found = u32_at(&header, 8);
     check_version(path, found)?;
     if crc(&header[..20]) != u32_at(&header, 20) {
-        return Err(MetadataError::corrupt(path, "its header's checksum does not match"));
+        return Err(MetadataError::corrupt(path, "header checksum mismatch"));
     }
     if found != VERSION {
-        // Within one sector, so that a crash leaves the one header or the other.
+        // The header lies within one sector, so this write is atomic.
         header = encode_header(u64_at(&header, 12));
-        file.write_all_at(&header, 0).map_err(|error| MetadataError::io("mark", path, error))?;
+        file.write_all_at(&header, 0).map_err(|error| MetadataError::io("upgrade", path, error))?;
     }
     Ok((file, u64_at(&header, 12)))
 }
 
-/// Refuses a file of metadata that another version of the broker must read.
+/// Rejects a metadata file whose format version is not supported.
 pub(crate) fn check_version(path: &Path, found: u32) -> Result<(), MetadataError> {
     let known = (VERSION_PLAIN..=VERSION).contains(&found);
     if known { Ok(()) } else { Err(MetadataError::Version { path: path.to_owned(), found, wanted: VERSION }) }
@@ -348,14 +345,15 @@ fn encode_header(half_bytes: u64) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// Makes the file under its final name only once it is complete.
+/// Creates the file under a temporary name, and renames it once it is complete.
 fn create(path: &Path, half_bytes: u64) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary)?;
     let mut page = vec![0; DATA_START as usize];
     page[..HEADER_BYTES].copy_from_slice(&encode_header(half_bytes));
     file.write_all(&page)?;
-    // Written zeros, not a hole: a later write needs neither space nor a journal commit.
+    // Write zeros instead of leaving a hole, so that later writes need neither free space nor a file system journal
+    // commit.
     let zeros = vec![0; half_bytes.min(1 << 20) as usize];
     for _ in 0..(2 * half_bytes).div_ceil(zeros.len() as u64) {
         file.write_all(&zeros)?;
@@ -365,20 +363,20 @@ fn create(path: &Path, half_bytes: u64) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// The checksum of every metadata file.
+/// Computes the CRC-32C that the metadata files use.
 pub(crate) fn crc(bytes: &[u8]) -> u32 {
     // The algorithm has 32 bits, so the upper half is always zero.
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
-/// The little-endian number at `at`.
+/// Reads a little-endian `u32` at `at`.
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut word = [0; 4];
     word.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(word)
 }
 
-/// The little-endian number at `at`.
+/// Reads a little-endian `u64` at `at`.
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.copy_from_slice(&bytes[at..at + 8]);

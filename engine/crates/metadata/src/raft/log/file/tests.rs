@@ -1,6 +1,6 @@
 use super::*;
 
-/// What replay finds: the bodies in order.
+/// Opens the log and returns the replayed operation bodies in order.
 fn open(dir: &Path) -> Result<(LogFile, Vec<String>), MetadataError> {
     let mut found = Vec::new();
     let log = LogFile::open(&dir.join("log"), |_, body| {
@@ -16,7 +16,7 @@ fn entry(text: &str) -> Operations {
     operations
 }
 
-/// Writes as the log's thread does: everything so far as a checkpoint when a half is full.
+/// Writes like the writer thread: appends, or checkpoints everything when the half is full.
 fn write(log: &mut LogFile, all: &mut Vec<String>, text: &str) {
     all.push(text.to_owned());
     if !log.append(&entry(text)).expect("writes") {
@@ -33,7 +33,7 @@ fn flip(dir: &Path, at: u64) {
     file.write_all_at(&[byte[0] ^ 0xff], at).expect("writes");
 }
 
-/// A log with the records "0", "1", …; the first is the checkpoint.
+/// Creates a log with the records "0", "1", …, of which the first is the checkpoint.
 fn written(dir: &Path, records: usize) -> (LogFile, Vec<String>) {
     let (mut log, mut all) = open(dir).expect("creates");
     (0..records).for_each(|n| write(&mut log, &mut all, &n.to_string()));
@@ -41,7 +41,7 @@ fn written(dir: &Path, records: usize) -> (LogFile, Vec<String>) {
 }
 
 #[test]
-fn what_was_written_is_there_after_a_restart() {
+fn written_records_survive_a_restart() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (log, all) = written(dir.path(), 5);
     drop(log);
@@ -49,7 +49,7 @@ fn what_was_written_is_there_after_a_restart() {
 }
 
 #[test]
-fn a_torn_last_record_is_cut_and_written_over() {
+fn a_torn_last_record_is_discarded_and_overwritten() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (log, mut all) = written(dir.path(), 5);
     flip(dir.path(), log.half_start() + log.position - 64 + RECORD_HEADER as u64);
@@ -63,19 +63,19 @@ fn a_torn_last_record_is_cut_and_written_over() {
 }
 
 #[test]
-fn damage_before_a_whole_record_is_refused_not_cut() {
+fn corruption_before_a_valid_record_is_an_error() {
     for record in 0..4 {
         let dir = tempfile::tempdir().expect("temp dir");
         let (log, _) = written(dir.path(), 5);
         flip(dir.path(), log.half_start() + 64 * record + RECORD_HEADER as u64);
         drop(log);
-        let error = open(dir.path()).expect_err("is refused");
+        let error = open(dir.path()).expect_err("is rejected");
         assert!(matches!(error, MetadataError::Corrupt { .. }), "{error}");
     }
 }
 
 #[test]
-fn the_halves_take_turns_and_old_records_are_ignored() {
+fn the_halves_alternate_and_old_records_are_ignored() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut log, _) = written(dir.path(), 1);
     for round in 2..6 {
@@ -92,7 +92,7 @@ fn the_halves_take_turns_and_old_records_are_ignored() {
 }
 
 #[test]
-fn a_torn_checkpoint_leaves_the_half_before_it() {
+fn a_torn_checkpoint_falls_back_to_the_previous_half() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut log, all) = written(dir.path(), 3);
     log.checkpoint(&entry("torn")).expect("writes");
@@ -110,23 +110,23 @@ fn a_log_that_outgrows_its_file_gets_a_larger_one() {
     assert!(log.half_bytes > HALF_BYTES);
     drop(log);
     let (mut log, found) = open(dir.path()).expect("opens");
-    assert!(found == all, "all {} entries are there, {} found", all.len(), found.len());
+    assert!(found == all, "expected {} entries, found {}", all.len(), found.len());
     write(&mut log, &mut all, "more");
     drop(log);
     assert_eq!(open(dir.path()).expect("opens").1.len(), all.len());
 }
 
 #[test]
-fn another_version_is_refused() {
+fn an_unsupported_version_is_rejected() {
     let dir = tempfile::tempdir().expect("temp dir");
     drop(open(dir.path()).expect("creates"));
     flip(dir.path(), 8);
-    let error = open(dir.path()).expect_err("is refused");
+    let error = open(dir.path()).expect_err("is rejected");
     assert!(matches!(error, MetadataError::Version { wanted: VERSION, .. }), "{error}");
 }
 
 #[test]
-fn a_file_of_the_version_before_goes_on_as_one_of_this() {
+fn a_file_of_the_previous_version_is_upgraded() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut log, mut all) = written(dir.path(), 3);
     let path = log.path.clone();

@@ -1,0 +1,142 @@
+//! The failure detector: fences the segments of nodes that have failed or restarted.
+//!
+//! A node has failed when its lease has expired. The Raft leader then proposes `BeginSeal` for every unsealed segment
+//! that the node leads or recovers, which raises the segment's epoch and names a live node to recover it. The same
+//! applies to the segments of a node's earlier incarnation. A node with a full disk is denied lease renewals, so that
+//! its segments move in the same way.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use walrus_common::types::SegmentUid;
+
+use super::placement::LiveNodes;
+use super::{placement, write};
+use crate::raft::RaftNode;
+use crate::state::{Command, Incarnation, Phase, SegmentAt, State};
+
+/// How often a follower checks whether it leads, in the absence of a notification.
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the leader checks for expired leases.
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// A check that is this late means that this process was paused, so expired leases prove nothing about other nodes.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
+/// Maximum number of segments in one `BeginSeal`.
+const SEALS_MAX: usize = 1000;
+
+/// Runs the failure detector while this node is the Raft leader.
+pub(crate) async fn run(raft_node: Arc<RaftNode>) {
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_check = Instant::now();
+    let mut seen = 0;
+    let mut leadership = raft_node.raft.server_metrics();
+    loop {
+        if !raft_node.leads() {
+            // Poll as well: a leader that stepped down can be re-elected just before it resumes, and resuming sends no
+            // notification.
+            if timeout(LEADERSHIP_POLL_INTERVAL, leadership.changed()).await.is_ok_and(|changed| changed.is_err()) {
+                return;
+            }
+            last_check = Instant::now();
+            continue;
+        }
+        ticks.tick().await;
+        let late = last_check.elapsed() > CHECK_INTERVAL + PAUSE_THRESHOLD;
+        last_check = Instant::now();
+        if late {
+            continue;
+        }
+        seen = check(&raft_node, seen).await;
+        last_check = Instant::now();
+    }
+}
+
+/// Runs one failure-detection pass. `seen` is the last applied index at which no unsealed segment belonged to an old
+/// incarnation. Returns its new value.
+async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
+    let applied = *raft_node.view.index().borrow();
+    let now = raft_node.clock.now();
+    let (term, live, lost, full) = {
+        let granter = raft_node.granter();
+        let nodes: Vec<u64> = raft_node.view.read(|state| state.nodes.keys().copied().collect());
+        let lost: BTreeSet<u64> = nodes.into_iter().filter(|node_id| granter.is_expired(*node_id, now)).collect();
+        let Some(term) = granter.term() else { return seen };
+        let live = granter.live(now);
+        let full: BTreeSet<u64> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
+        (term, live, lost, full)
+    };
+    // A node with a full disk may serve its partitions' high watermarks while it has a lease, so let that expire first.
+    let full_leaders = raft_node.view.read(|state| full_leaders(state, &live, &full));
+    raft_node.granter().withhold(full_leaders);
+    if lost.is_empty() && applied == seen {
+        return seen;
+    }
+    let (segments, recoverers) = raft_node.view.read(|state| orphaned_segments(state, &live, &lost));
+    if segments.is_empty() {
+        return applied;
+    }
+    let lost: Vec<u64> = lost.into_iter().collect();
+    tracing::info!(?lost, segments = segments.len(), "sealing the segments of failed or restarted nodes");
+    // There is no await between checking the leases and this call, so no grant can intervene.
+    raft_node.granter().begin_reassignment(&lost);
+    let command = Command::BeginSeal { segments, recoverers };
+    let written = timeout(Duration::from_secs(1), write(raft_node, Some(term), vec![command])).await;
+    if written.is_err() {
+        // The quorum is lost and the entry's fate is unknown. Grant these nodes no lease until a quorum responds or
+        // this leadership ends.
+        while raft_node.leads() && raft_node.granter().term() == Some(term) && !has_quorum(raft_node).await {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+    raft_node.granter().end_reassignment(&lost);
+    seen
+}
+
+/// Returns true if a quorum responds, which implies that all earlier proposals are in the log.
+async fn has_quorum(raft_node: &RaftNode) -> bool {
+    raft_node.read_index_batcher.confirm().await.is_ok()
+}
+
+/// Returns the nodes with a full disk that lead a partition which other nodes could take over.
+fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<u64>) -> BTreeSet<u64> {
+    if full.is_empty() {
+        return BTreeSet::new();
+    }
+    let open = state.partitions.values().filter(|partition| partition.last().phase == Phase::Open);
+    let on_full_disks = open.filter(|partition| full.contains(&partition.last().leader));
+    let movable = on_full_disks.filter(|partition| {
+        let last = partition.last();
+        // No other node can recover a segment that has no other live replica. Its leader seals it itself.
+        let has_live_follower =
+            last.replicas.iter().any(|replica| replica.node_id != last.leader && live.contains_key(&replica.node_id));
+        has_live_follower && placement::can_store(state, live, full, partition.config.replicas)
+    });
+    movable.map(|partition| partition.last().leader).collect()
+}
+
+/// Returns the unsealed segments whose leader or recoverer has failed or restarted, and a new recoverer for each.
+fn orphaned_segments(state: &State, live: &LiveNodes, lost: &BTreeSet<u64>) -> (Vec<SegmentAt>, Vec<Incarnation>) {
+    let gone = |node_id: u64, incarnation_id: u64| {
+        lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)
+    };
+    state
+        .partitions
+        .values()
+        .filter_map(|partition| {
+            let last = partition.last();
+            let is_orphaned = match last.phase {
+                Phase::Open => gone(last.leader, last.leader_incarnation),
+                Phase::Sealing { recoverer, recoverer_incarnation } => gone(recoverer, recoverer_incarnation),
+                Phase::Sealed { .. } => false,
+            };
+            let uid = SegmentUid { partition_id: partition.id, number: last.number };
+            let at = SegmentAt { uid, epoch: last.epoch };
+            // Skip the segment while all its replicas are down.
+            is_orphaned.then(|| Some((at, placement::recoverer(state, live, at)?))).flatten()
+        })
+        .take(SEALS_MAX)
+        .unzip()
+}

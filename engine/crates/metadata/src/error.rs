@@ -1,0 +1,109 @@
+//! The error type of the metadata layer.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// An error from the metadata layer.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum MetadataError {
+    /// A file operation failed.
+    #[error("failed to {what} {path}: {error}")]
+    Io {
+        /// The operation, as a verb.
+        what: &'static str,
+        path: PathBuf,
+        error: Arc<std::io::Error>,
+    },
+    /// A file failed validation.
+    #[error(
+        "{path} is corrupt: {reason}. Restore it from a backup or, in a cluster, move the data directory away and \
+         start with --join to replicate the records from the other nodes"
+    )]
+    Corrupt { path: PathBuf, reason: String },
+    /// A file has an unsupported format version.
+    #[error(
+        "{path} has metadata format {found}, this program reads format {wanted}; use the matching version or another \
+         --data-dir"
+    )]
+    Version { path: PathBuf, found: u32, wanted: u32 },
+    /// The Raft log is full and cannot be purged until a snapshot has been written.
+    #[error("the metadata log is full and cannot be purged until a snapshot is written; check the free disk space")]
+    Full,
+    /// The command exceeds the size limit.
+    #[error("a metadata command of {bytes} bytes is too large")]
+    TooLarge { bytes: usize },
+    /// The data directory belongs to another node id.
+    #[error("{path} belongs to node {node_id}; use another --data-dir, or --node-id {node_id}")]
+    OtherNode { path: PathBuf, node_id: u64 },
+    /// A Raft file is missing, outdated or from another node, so this node may have lost its vote and log.
+    #[error(
+        "{path} {found}: this node may have lost its Raft vote, so it cannot resume as the same member. Restore the \
+         matching file, or move {dir} away and start with --join and the other nodes' addresses to rejoin as a new \
+         member; the records are kept. A single-node cluster needs the file from a backup",
+        dir = .path.parent().unwrap_or(.path).display()
+    )]
+    Forgotten {
+        path: PathBuf,
+        /// The problem, phrased to follow the path in the message.
+        found: &'static str,
+    },
+    /// This directory founded a new cluster, but another cluster lists the node as a member, so its original disk was
+    /// probably lost. The directory never serves again.
+    #[error(
+        "the node at {member} lists this node as a member of its cluster, but {path} belongs to a new cluster that \
+         this node founded. Its disk was probably lost. Move the data directory away and start with --join {member}. \
+         If the other node is wrong, remove `claimed_by` from the file"
+    )]
+    Claimed {
+        /// The identity file.
+        path: PathBuf,
+        /// Address of the member that claimed this node.
+        member: String,
+    },
+    /// The other nodes cannot reach this node at its advertised address. Nothing was changed.
+    #[error(
+        "this node is not reachable at {0}; check --raft-host (where it listens) and --raft-advertise-host (where \
+         other nodes connect)"
+    )]
+    OutOfReach(String),
+    /// A running node already has this node id.
+    #[error("node id {0} belongs to a node that is running; choose another --node-id")]
+    NodeIdInUse(u64),
+    /// The node belongs to a multi-node cluster but has no peer listener.
+    #[error("this node is a member of a cluster, but cannot listen on {0}; choose another --raft-host or --raft-port")]
+    NoListener(String),
+    /// Raft hit a fatal error. The process must be restarted.
+    #[error("Raft has stopped: {0}")]
+    Raft(Arc<str>),
+    #[error("the broker is stopping")]
+    Stopped,
+    /// No Raft leader could be reached in time. Nothing was changed.
+    #[error("there is no Raft leader; nothing was changed")]
+    NoLeader,
+    /// Too few nodes are alive to place a segment. Nothing was changed.
+    #[error("too few live nodes ({live}, need {needed}); nothing was changed")]
+    TooFewNodes {
+        needed: usize,
+        /// Number of nodes with a valid lease.
+        live: usize,
+    },
+    /// The proposal timed out in flight and may still be applied. Every command is a compare-and-set, so it is safe to
+    /// retry.
+    #[error("a metadata change was not confirmed in time; it may still be applied")]
+    Unknown,
+}
+
+impl MetadataError {
+    pub(crate) fn io(what: &'static str, path: &Path, error: std::io::Error) -> Self {
+        MetadataError::Io { what, path: path.to_owned(), error: Arc::new(error) }
+    }
+
+    pub(crate) fn forgotten(path: &Path, found: &'static str) -> Self {
+        MetadataError::Forgotten { path: path.to_owned(), found }
+    }
+
+    pub(crate) fn corrupt(path: &Path, reason: &str) -> Self {
+        MetadataError::Corrupt { path: path.to_owned(), reason: reason.to_owned() }
+    }
+}

@@ -1,0 +1,15 @@
+//! Pins the JSON of `__consumer_offsets` and of offsets sent between nodes. See [`walrus_common::golden`].
+
+use super::Positions;
+use super::records::Event;
+use walrus_common::golden;
+
+#[test]
+fn events() {
+    golden::check::<Event>(include_str!("events.json"));
+}
+
+#[test]
+fn positions() {
+    golden::check::<Positions>(include_str!("positions.json"));
+}

@@ -1,0 +1,137 @@
+//! Tracks which data this node should hold but does not hold yet. Readiness and the ISR are derived from it.
+//!
+//! An operator stops the next node, or replaces its disk, as soon as this one reports ready.
+//!
+//! **Invariant:** a partition counts as caught up only on evidence, never after a timeout. At startup, every segment
+//! that lists this node as a replica or is under-replicated enters the [`Backlog`]. It leaves in one of these ways:
+//!
+//! | segment | evidence |
+//! |---|---|
+//! | sealed | repair has verified or fetched the local replica |
+//! | open | its leader reports that the local replica has caught up since it reconnected |
+//! | under-replicated | it has all its replicas again, on any nodes |
+//! | any | it was deleted, or recorded as lost because no replica can supply it |
+//!
+//! The backlog is rebuilt from the metadata at every start, so a restart during a repair forgets nothing. A running
+//! node falls behind again if repair finds one of its replicas incomplete, or if it has missed a segment of a topic
+//! that needs a replica on every node.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Mutex;
+
+use walrus_common::platform::lock::lock;
+use walrus_common::types::SegmentUid;
+use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
+
+/// Segments that this node may have to hold and is not known to hold completely. `None` until the node has current
+/// metadata. Lock order: the metadata first.
+#[derive(Debug, Default)]
+pub struct Backlog(Mutex<Option<HashSet<SegmentUid>>>);
+
+impl Backlog {
+    /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
+    pub fn initialize(&self, state: &State, me: &Replica, incarnation_id: u64) {
+        let mut segments = HashSet::new();
+        for partition in state.partitions.values() {
+            let led_by_this_process =
+                |info: &SegmentInfo| (info.leader, info.leader_incarnation) == (me.node_id, incarnation_id);
+            let due = partition
+                .segments
+                .iter()
+                .filter(|info| !led_by_this_process(info) && concerns(state, partition, info, me));
+            segments.extend(due.map(|info| uid(partition, info)));
+        }
+        let previous = lock(&self.0).replace(segments);
+        assert!(previous.is_none(), "the backlog is initialized once");
+    }
+
+    /// Records that the local replica of a segment is incomplete.
+    pub fn insert(&self, uid: SegmentUid) {
+        if let Some(segments) = &mut *lock(&self.0) {
+            segments.insert(uid);
+        }
+    }
+
+    /// Records that nothing is left to fetch for a segment.
+    pub fn remove(&self, uid: SegmentUid) {
+        if let Some(segments) = &mut *lock(&self.0) {
+            segments.remove(&uid);
+        }
+    }
+
+    /// Returns whether a segment is in the backlog.
+    pub fn contains(&self, uid: SegmentUid) -> bool {
+        lock(&self.0).as_ref().is_some_and(|segments| segments.contains(&uid))
+    }
+
+    /// Returns the ids of the partitions in which this node lacks data.
+    pub fn lagging_partitions(&self, state: &State, me: &Replica) -> BTreeSet<u64> {
+        // A single node has no source to catch up from.
+        if state.nodes.len() <= 1 {
+            return BTreeSet::new();
+        }
+        let backlog = lock(&self.0);
+        let lacks = |partition: &PartitionInfo, info: &SegmentInfo| {
+            if backlog.as_ref().is_none_or(|segments| segments.contains(&uid(partition, info))) {
+                concerns(state, partition, info, me)
+            } else if info.replicas.contains(me) {
+                info.incomplete.contains(&me.node_id)
+            } else {
+                is_required(state, partition, info, me)
+            }
+        };
+        let lagging =
+            state.partitions.values().filter(|partition| partition.segments.iter().any(|info| lacks(partition, info)));
+        lagging.map(|partition| partition.id).collect()
+    }
+
+    /// Drops the segments that are gone or no longer concern this node. Returns the open segments that remain, or
+    /// `None` if the backlog is empty.
+    pub(super) fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
+        let mut backlog = lock(&self.0);
+        let mut open = Vec::new();
+        let Some(segments) = &mut *backlog else { return Some(open) };
+        segments.retain(|uid| {
+            let Some((_, partition)) = state.partition_by_id(uid.partition_id) else { return false };
+            let Ok(index) = partition.segments.binary_search_by_key(&uid.number, |info| info.number) else {
+                return false;
+            };
+            let info = &partition.segments[index];
+            if info.phase == Phase::Open && info.replicas.contains(me) {
+                open.push(SegmentAt { uid: *uid, epoch: info.epoch });
+            }
+            concerns(state, partition, info, me)
+        });
+        if segments.is_empty() {
+            segments.shrink_to_fit();
+            return None;
+        }
+        Some(open)
+    }
+}
+
+fn uid(partition: &PartitionInfo, info: &SegmentInfo) -> SegmentUid {
+    SegmentUid { partition_id: partition.id, number: info.number }
+}
+
+/// Returns whether this node is a replica of the segment, or could become one because the segment has too few.
+fn concerns(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
+    info.replicas.contains(me)
+        || (!state.leaving.contains(&me.node_id) && has_too_few(state, partition, info, &state.leaving))
+}
+
+/// Returns whether the segment is missing a replica that no other node can provide. The replicas of a node that is
+/// being decommissioned count here, or a planned decommission would make all remaining nodes unready at once.
+fn is_required(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
+    state.members() <= partition.config.replicas as usize
+        && !state.leaving.contains(&me.node_id)
+        && has_too_few(state, partition, info, &state.declared_dead)
+}
+
+fn has_too_few(state: &State, partition: &PartitionInfo, info: &SegmentInfo, excluded: &BTreeSet<u64>) -> bool {
+    let counts = |replica: &&Replica| state.exists(replica) && !excluded.contains(&replica.node_id);
+    info.replicas.iter().filter(counts).count() < state.target_replicas(&partition.config)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,50 @@
+//! Updates the [backlog](crate::log::backlog) from the reports of partition leaders, until this node is ready.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use walrus_metadata::state::SegmentAt;
+
+use crate::log::Log;
+use crate::log::in_sync::ReplicaStates;
+
+/// Interval between updates while the backlog has entries.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between checks of an empty backlog.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Removes from the backlog what repair does not: open segments, and segments that no longer concern this node. Runs
+/// until the broker stops.
+pub async fn run(log: Arc<Log>) {
+    let update = async {
+        loop {
+            match log.metadata.view(|state| log.backlog.prune(state, &log.replicas.me)) {
+                Some(open) => {
+                    confirm(&log, open).await;
+                    tokio::time::sleep(INTERVAL).await;
+                }
+                None => tokio::time::sleep(IDLE_INTERVAL).await,
+            }
+        }
+    };
+    tokio::select! {
+        () = update => {}
+        () = log.shutdown.stopping() => {}
+    }
+}
+
+/// Removes the open segments whose leaders report the local replica as caught up.
+async fn confirm(log: &Arc<Log>, mut open: Vec<SegmentAt>) {
+    // Checked before the leaders are asked: until a leader has reconnected, it reports on the previous process.
+    open.retain(|at| log.replicas.get(at.uid).is_some_and(|replica| replica.reports.is_connected(*at)));
+    if open.is_empty() {
+        return;
+    }
+    let states = ReplicaStates::collect(log, &BTreeSet::new()).await;
+    for at in open {
+        if states.lagging_followers(at.uid).is_some_and(|lagging| !lagging.contains(&log.config.node_id)) {
+            log.backlog.remove(at.uid);
+        }
+    }
+}

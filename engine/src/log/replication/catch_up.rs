@@ -1,0 +1,58 @@
+//! Catch-up for lagging followers. The sender reads the batches that a follower lacks from the segment file and queues
+//! them, until the follower can receive live batches again. Lagging segments take turns, so a large backlog in one
+//! does not starve the others.
+
+use walrus_common::platform::exec;
+use walrus_common::platform::lock::lock;
+
+use super::leader::Next;
+use super::queue::Item;
+use super::send_buffer::ROUND_BYTES;
+use super::sender::Sender;
+
+/// Number of bytes read from the segment file per catch-up step.
+const CATCH_UP_BYTES: usize = 512 << 10;
+
+impl Sender {
+    /// Runs one catch-up step for each lagging segment, until the queue is full.
+    pub(super) async fn catch_up_lagging(&self) {
+        let turns = lock(&self.queue.waiting).lagging.len();
+        for _ in 0..turns {
+            if self.queue.waiting_bytes() >= ROUND_BYTES {
+                // The sender calls this again after it has sent the queued batches.
+                return;
+            }
+            self.catch_up_step().await;
+        }
+    }
+
+    /// Reads the next batches of the first lagging segment from its file, and queues them.
+    async fn catch_up_step(&self) {
+        let Some(uid) = lock(&self.queue.waiting).lagging.pop_front() else { return };
+        let Some((segment, leading)) = self.led.get(uid) else { return };
+        let Next::From(from) = leading.next_for(self.queue.node_id()) else { return };
+        let reader = segment.clone();
+        let read = exec::spawn_blocking(move || reader.read_batches(from, CATCH_UP_BYTES)).await;
+        let raw = match read {
+            Ok(Ok(raw)) => raw,
+            Ok(Err(error)) => {
+                tracing::error!(segment = %uid, node = self.queue.node_id(), %error, "failed to read batches for a lagging follower");
+                lock(&self.queue.waiting).to_ask.insert(uid);
+                return;
+            }
+            Err(_) => return,
+        };
+        let mut again = true;
+        if raw.bytes.is_empty() {
+            // The next batch is being written; its completion wakes this task.
+            lock(&self.queue.waiting).lagging.push_back(uid);
+            return;
+        } else if raw.base_index <= from {
+            self.queue.push(Item::Stored { segment, at: leading.at, batches: raw.bytes });
+            again = leading.record_catch_up(self.queue.node_id(), from, raw.end_index);
+        }
+        if again {
+            self.queue.push_lagging(uid);
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Samples memory and file descriptor usage to detect leaks.
+
+use std::collections::BTreeMap;
+use std::{fmt, fs};
+
+use crate::support::cluster::Cluster;
+
+/// Allowed growth after the first set of topics. It covers differences between topic settings, but not a leak.
+const MAX_MORE_MIB: u64 = 64;
+/// A node keeps up to 64 idle connections to each of the three others.
+const MAX_MORE_DESCRIPTORS: u64 = 3 * 64;
+
+/// The resource usage of one node.
+#[derive(Debug, Clone, Copy)]
+pub struct ResourceUsage {
+    /// Resident memory.
+    pub mib: u64,
+    pub descriptors: u64,
+}
+
+impl ResourceUsage {
+    /// Samples all running nodes, by node id.
+    pub fn of_all(cluster: &Cluster) -> BTreeMap<u64, ResourceUsage> {
+        cluster.running().into_iter().map(|id| (id, ResourceUsage::of(cluster.node(id).pid()))).collect()
+    }
+
+    fn of(pid: u32) -> Self {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("it has memory");
+        let kib: u64 = resident.trim().trim_end_matches(" kB").parse().expect("a number");
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).expect("the process runs").count() as u64;
+        ResourceUsage { mib: kib >> 10, descriptors }
+    }
+
+    /// Returns true if usage has grown by more than the allowed amounts since `before`.
+    pub fn has_leaked_since(&self, before: &ResourceUsage) -> bool {
+        self.mib > before.mib + MAX_MORE_MIB || self.descriptors > before.descriptors + MAX_MORE_DESCRIPTORS
+    }
+}
+
+impl fmt::Display for ResourceUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} MiB, {} descriptors", self.mib, self.descriptors)
+    }
+}

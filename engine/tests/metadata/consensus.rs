@@ -1,0 +1,162 @@
+//! Three metadata nodes form a Raft group and stay consistent across stops and restarts.
+
+use std::net::TcpListener;
+use std::time::{Duration, Instant};
+
+use walrus_common::types::SegmentUid;
+use walrus_metadata::Metadata;
+use walrus_metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
+
+use crate::support::{MetadataCluster, WAIT_TIMEOUT, create, eventually, propose, voters};
+
+#[test]
+fn a_topic_created_on_any_node_is_the_same_on_all() {
+    let cluster = MetadataCluster::start(3);
+    for (node_id, node) in &cluster.nodes {
+        let name = format!("t{node_id}");
+        assert!(matches!(propose(node, &create(&name)), Outcome::Created(_)));
+        assert!(node.view(|state| state.partitions.contains_key(&name)), "the proposing node has applied the command");
+    }
+    let state = cluster.state();
+    assert_eq!(state.partitions.len(), 3);
+    for topic in state.partitions.values() {
+        let segment = topic.last();
+        assert_eq!((segment.replicas.len(), segment.write_quorum), (3, 2));
+        assert_eq!(segment.leader_incarnation, cluster.nodes[&segment.leader].incarnation_id());
+    }
+}
+
+/// With these timeouts a normal election starts after 6 s: 3 s of leader stickiness plus the 3 s election timeout. A
+/// voter that knows that the leader's process has died starts one after the first 3 s.
+#[test]
+fn a_voter_skips_the_election_timeout_when_the_leader_process_has_died() {
+    let mut cluster = MetadataCluster::start_with_timeouts(3, 3000..3001);
+    let lost = cluster.leader();
+    let before = Instant::now();
+    cluster.stop_node(lost);
+    let other = |node: &Metadata| node.leader().is_some_and(|leader| leader != lost);
+    eventually("another node leads", || cluster.nodes.values().any(other));
+    let took = before.elapsed();
+    assert!(took < Duration::from_millis(5900), "the voter waited for its election timeout: {took:?}");
+}
+
+#[test]
+fn the_cluster_survives_the_loss_of_its_leader_which_then_rejoins() {
+    let mut cluster = MetadataCluster::start(3);
+    propose(&cluster.nodes[&1], &create("before"));
+    let lost = cluster.leader();
+    cluster.stop_node(lost);
+    let survivor = cluster.nodes.keys().next().copied().expect("two are left");
+    propose(&cluster.nodes[&survivor], &create("without"));
+    cluster.start_node(lost, &[]);
+    propose(&cluster.nodes[&lost], &create("after"));
+    assert_eq!(cluster.state().partitions.keys().collect::<Vec<_>>(), ["after", "before", "without"]);
+}
+
+#[test]
+fn the_state_survives_a_full_restart_with_new_addresses() {
+    let mut cluster = MetadataCluster::start(3);
+    propose(&cluster.nodes[&2], &create("t"));
+    let before = cluster.state();
+    for node_id in 1..=3 {
+        cluster.stop_node(node_id);
+    }
+    // Only `--join` lets the nodes find each other, because all stored addresses are stale.
+    cluster.start_node(1, &[]);
+    cluster.start_node(2, &[1]);
+    cluster.start_node(3, &[1]);
+    propose(&cluster.nodes[&3], &create("u"));
+    let after = cluster.state();
+    assert_eq!(after.partitions["t"].id, before.partitions["t"].id);
+    assert!(after.partitions.contains_key("u"));
+    eventually("the new addresses are registered", || {
+        let state = cluster.state();
+        state.nodes.iter().all(|(node_id, node)| node.peer_address == cluster.addresses[node_id])
+    });
+}
+
+/// Otherwise it would be assigned partitions that no other node can reach.
+#[test]
+fn a_node_that_restarts_with_an_unreachable_address_gets_no_lease() {
+    let mut cluster = MetadataCluster::start(3);
+    let lost = if cluster.leader() == 3 { 2 } else { 3 };
+    let before = cluster.addresses[&lost].clone();
+    cluster.stop_node(lost);
+    let elsewhere = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let mut setup = cluster.setup_at(lost, &[1], &before);
+    setup.peer_address = elsewhere.local_addr().expect("the listener is bound").to_string();
+    let (called, calls) = std::sync::mpsc::channel();
+    // The listener at the advertised address is not a Walrus node.
+    std::thread::spawn(move || elsewhere.incoming().try_for_each(|_| called.send(())));
+    cluster.start_with(setup);
+    let node = cluster.nodes[&lost].clone();
+    eventually("the node learns the leader", || node.leader().is_some());
+    // The others connect ten times per second, among other reasons to verify the registration.
+    (0..20).for_each(|_| calls.recv_timeout(WAIT_TIMEOUT).expect("the other nodes try to connect"));
+    assert!(!node.lease().is_valid());
+    let registered =
+        |cluster: &MetadataCluster| cluster.nodes[&1].view(|state| state.nodes[&lost].peer_address.clone());
+    assert_eq!(registered(&cluster), before);
+    cluster.stop_node(lost);
+    cluster.start_node(lost, &[1]);
+    eventually("the node registers its new address", || registered(&cluster) == cluster.addresses[&lost]);
+}
+
+#[test]
+fn without_a_majority_nothing_is_committed() {
+    let mut cluster = MetadataCluster::start(3);
+    let kept = cluster.leader();
+    for node_id in 1..=3 {
+        if node_id != kept {
+            cluster.stop_node(node_id);
+        }
+    }
+    let node = &cluster.nodes[&kept];
+    assert!(node.propose_blocking(create("t")).is_err());
+    eventually("the lease expires", || !node.lease().is_valid());
+}
+
+#[test]
+fn a_single_node_is_ready_at_once_and_keeps_its_state() {
+    let mut cluster = MetadataCluster::start(1);
+    propose(&cluster.nodes[&1], &create("t"));
+    cluster.stop_node(1);
+    cluster.start_node(1, &[]);
+    let node = &cluster.nodes[&1];
+    eventually("the topic is there", || node.view(|state| state.partitions.contains_key("t")));
+    eventually("the node is a voter", || voters(node) == [1]);
+}
+
+#[test]
+fn a_leaving_node_is_removed_once_it_holds_no_replica() {
+    let mut cluster = MetadataCluster::start(3);
+    let node = cluster.nodes[&1].clone();
+    let Outcome::Created(partition_id) = propose(&node, &create("t")) else { panic!("the name is new") };
+    let leave = Command::LeaveNode { node_id: 3, generation: 0, lost: false };
+    assert_eq!(propose(&node, &leave), Outcome::Applied(vec![true]));
+    assert!(node.view(|state| state.nodes.contains_key(&3)), "its replica of the open segment is still needed");
+    let closing = Closing {
+        segment: SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 },
+        count: 10,
+        bytes: 100,
+        possible_loss: false,
+        holders: None,
+        next: Placement::default(),
+        cursors: Vec::new(),
+        hands_over: false,
+        ahead_ms: None,
+        incomplete: Vec::new(),
+    };
+    propose(&node, &Command::SealAndOpen { closings: vec![closing], at_ms: 2 });
+    let uid = SegmentUid { partition_id, number: 1 };
+    let from = node.view(|state| state.partitions["t"].segments[0].replicas.clone());
+    let to = from.iter().filter(|replica| replica.node_id != 3).cloned().collect();
+    propose(&node, &Command::SetReplicas { incarnation_id: node.incarnation_id(), uid, from, to });
+    eventually("node 3 is removed", || voters(&node) == [1, 2] && node.view(|state| !state.nodes.contains_key(&3)));
+    assert!(node.view(|state| !state.holds_segments(3)));
+    // The node id can be reused with an empty directory. The node then gets a new Raft id.
+    cluster.stop_node(3);
+    cluster.wipe(3);
+    cluster.start_node(3, &[1]);
+    eventually("the node is a voter", || voters(&node) == [1, 2, 65_539]);
+}
