@@ -1,4 +1,4 @@
-//! The program finds a ready-made RocksDB where it was linked with it, however it is started.
+//! Adds the directory of a prebuilt `RocksDB` library to the rpath, so that the binary runs without `LD_LIBRARY_PATH`.
 
 use std::env::var;
 

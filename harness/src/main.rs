@@ -1,4 +1,4 @@
-//! `harness`: runs one workload on several systems, proves what was stored, and draws it.
+//! The benchmark harness: runs the same workload on several systems, verifies what they stored, and draws charts.
 //!
 //! ```text
 //!  profile + workload ─▶ plan ─▶ session ─▶ run (a row) ─▶ worker (a process): load, verify, read

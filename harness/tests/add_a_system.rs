@@ -1,10 +1,10 @@
-//! Follows `drivers/systems/README.md` to the letter: whoever does so has a measured system.
+//! Follows `drivers/systems/README.md` literally and checks that the new system gets measured.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The blocks of one language in the page, in order.
+/// Returns the page's code blocks in the given language, in order.
 fn blocks(page: &str, language: &str) -> Vec<String> {
     let fence = format!("```{language}\n");
     page.split(&fence).skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
@@ -16,12 +16,12 @@ fn checkout() -> PathBuf {
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let told = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{command:?}: {told}");
-    told
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{command:?}: {text}");
+    text
 }
 
-/// Changes the lines of the file that have the same name, or adds them before the first table.
+/// Replaces the lines of `file` that set the same keys as `lines`, and prepends the others.
 fn change(file: &Path, lines: &str) {
     let mut text = std::fs::read_to_string(file).unwrap();
     for line in lines.lines() {
@@ -33,8 +33,8 @@ fn change(file: &Path, lines: &str) {
 }
 
 #[test]
-fn whoever_follows_the_page_has_a_measured_system() {
-    // On the disk of the build: `/tmp` may be in memory, which the preflight refuses.
+fn following_the_readme_adds_a_measured_system() {
+    // Use the build directory, because `/tmp` may be a tmpfs, which the preflight check rejects.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let root = dir.path();
     for part in ["drivers/systems", "scripts"] {
@@ -49,14 +49,14 @@ fn whoever_follows_the_page_has_a_measured_system() {
     change(&mine.join("system.toml"), &blocks(&page, "toml")[0]);
     std::fs::write(mine.join("install.sh"), &blocks(&page, "bash")[0]).unwrap();
 
-    // `make bench-all` is these two, after it has built the harness.
+    // After building the harness, `make bench-all` runs these two commands.
     let systems = measure.trim().strip_prefix("make bench-all SYSTEMS=").unwrap();
-    let told = run(Command::new(root.join("scripts/setup.sh")).env("SYSTEMS", systems));
-    if told.contains("needs micromamba") {
+    let text = run(Command::new(root.join("scripts/setup.sh")).env("SYSTEMS", systems));
+    if text.contains("needs micromamba") {
         println!("SKIPPED: the page's example is installed with micromamba, and there is none here");
         return;
     }
-    assert!(!told.contains("could not be installed"), "{told}");
+    assert!(!text.contains("failed to install"), "{text}");
     let results = root.join("results/one");
     run(Command::new(env!("CARGO_BIN_EXE_harness"))
         .args(["run", "--yes", "--profile", "smoke", "--workload", "writes-burst,writes-synced"])
@@ -74,5 +74,5 @@ fn whoever_follows_the_page_has_a_measured_system() {
     assert_eq!(measured.len(), 3, "a burst, and synced writes one by one and many at once: {summary}");
     assert!(measured.iter().all(|row| &row[verified] == "true"), "{summary}");
     let provenance = std::fs::read_to_string(results.join("env.json")).unwrap();
-    assert!(provenance.contains("v=9.1.0"), "the version that runs is written down");
+    assert!(provenance.contains("v=9.1.0"), "env.json records the installed version");
 }

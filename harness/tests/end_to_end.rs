@@ -1,4 +1,4 @@
-//! The harness as its users run it: the binary, its CSV files, Ctrl-C.
+//! End-to-end tests of the harness binary: its CSV files, reports, signals and exit codes.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::PermissionsExt;
@@ -24,7 +24,7 @@ fn harness_of(systems: &str, dir: &Path, workloads: &str, more: &[&str]) -> Comm
     command
 }
 
-/// On the disk of the build: `/tmp` may be in memory, which the preflight refuses.
+/// Creates a directory under the build directory, because `/tmp` may be a tmpfs, which the preflight check rejects.
 fn scratch() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
@@ -69,21 +69,21 @@ fn a_run_ends_with_its_charts_and_its_page() {
         assert!(chart.starts_with(b"\x89PNG"));
     }
     assert!(read(&results.join("index.html")).contains("<svg"));
-    let told = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(told.contains("index.html"), "{told}");
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(told.contains('█'), "the terminal has a chart, too: {told}");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(text.contains("index.html"), "{text}");
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(text.contains('█'), "the terminal has a chart, too: {text}");
 }
 
 #[test]
-fn the_same_out_goes_on_and_runs_nothing_twice() {
+fn resuming_a_run_repeats_nothing() {
     let dir = scratch();
     assert!(harness(dir.path(), "writes-burst", &[]).status().unwrap().success());
     let summary = dir.path().join("results/one/summary.csv");
     let before = read(&summary);
     assert!(harness(dir.path(), "writes-burst", &["--repeats", "2"]).status().unwrap().success());
     let after = read(&summary);
-    assert!(after.starts_with(&before), "rows that were there are kept as they were");
+    assert!(after.starts_with(&before), "existing rows must be unchanged");
     assert_eq!(column(&after, "repeat"), ["1", "1", "1", "2", "2", "2"]);
 }
 
@@ -92,7 +92,7 @@ fn ctrl_c_leaves_what_was_measured_and_no_children() {
     let dir = scratch();
     let mut child = harness(dir.path(), "writes-burst,writes", &["--seconds", "6"]).spawn().unwrap();
     let (summary, page) = (dir.path().join("results/one/summary.csv"), dir.path().join("results/latest/index.html"));
-    // The page is there after the first block already.
+    // The page is written after the first block.
     wait_for(&mut child, |pid| read(&summary).lines().count() == 4 && page.exists() && !children(pid).is_empty());
     let before = children(child.id());
     let pid = libc::pid_t::try_from(child.id()).unwrap();
@@ -100,14 +100,14 @@ fn ctrl_c_leaves_what_was_measured_and_no_children() {
     unsafe { libc::kill(pid, libc::SIGINT) };
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert_eq!(column(&read(&summary), "workload"), ["writes-burst"; 3]);
-    assert!(read(&dir.path().join("results/one/index.html")).contains("<h1>"), "what was measured is drawn, too");
+    assert!(read(&dir.path().join("results/one/index.html")).contains("<h1>"), "an interrupted run has a report");
     let alive = |pid: &u32| read(Path::new(&format!("/proc/{pid}/stat"))).contains("harness");
     assert!(!before.iter().any(alive), "{before:?}");
     assert!(!dir.path().join(format!("walrus-bench-{}", child.id())).exists());
 }
 
 #[test]
-fn killed_hard_the_harness_takes_its_children_along() {
+fn sigkill_to_the_harness_also_kills_its_children() {
     let dir = scratch();
     let mut child = harness(dir.path(), "writes", &["--seconds", "6"]).spawn().unwrap();
     wait_for(&mut child, |pid| !children(pid).is_empty());
@@ -122,14 +122,14 @@ fn killed_hard_the_harness_takes_its_children_along() {
     }
 }
 
-/// The broker beside the harness, where `make test-harness` puts it.
+/// Returns the path of the broker, which `make test-harness` builds next to the harness.
 fn walrus() -> PathBuf {
     let walrus = Path::new(env!("CARGO_BIN_EXE_harness")).with_file_name("walrus");
-    assert!(walrus.exists(), "{} is missing: `make test-harness` brings it", walrus.display());
+    assert!(walrus.exists(), "{} is missing; `make test-harness` builds it", walrus.display());
     walrus
 }
 
-/// Runs a workload for three nodes of Walrus; returns its rows.
+/// Runs a workload on three Walrus nodes and returns its rows.
 fn three_nodes(workload: &str) -> String {
     walrus();
     let dir = scratch();
@@ -145,7 +145,7 @@ fn three_nodes(workload: &str) -> String {
         .fold(String::new(), |rows, (_, row)| rows + row + "\n")
 }
 
-fn assert_three_copies_proved(rows: &str) {
+fn assert_three_replicas_verified(rows: &str) {
     let all = |name: &str, wanted: &str| column(rows, name).iter().all(|value| *value == wanted);
     assert!(all("error", "") && all("verified", "true"), "{rows}");
     assert!(all("nodes", "3") && all("replicas", "3"), "{rows}");
@@ -154,10 +154,10 @@ fn assert_three_copies_proved(rows: &str) {
 }
 
 #[test]
-fn rows_of_a_cluster_are_proved_and_say_how_many_nodes_and_copies() {
+fn cluster_rows_are_verified_and_record_nodes_and_replicas() {
     let rows = three_nodes("cluster");
-    assert_three_copies_proved(&rows);
-    // A steady rate and a burst, each through any node, to the leader, and with all copies.
+    assert_three_replicas_verified(&rows);
+    // A fixed rate and a burst, each in three modes: through any node, to the leader, and with all replicas.
     let mut variants = column(&rows, "variant");
     variants.sort_unstable();
     assert_eq!(
@@ -167,17 +167,17 @@ fn rows_of_a_cluster_are_proved_and_say_how_many_nodes_and_copies() {
 }
 
 #[test]
-fn a_killed_leader_leaves_a_gap_that_is_told() {
+fn a_failover_reports_its_pause() {
     let rows = three_nodes("failover");
-    assert_three_copies_proved(&rows);
-    let marks = column(&rows, "marks");
-    let gap = marks[0].split(' ').find_map(|mark| mark.strip_prefix("gap_ms="));
+    assert_three_replicas_verified(&rows);
+    let flags = column(&rows, "marks");
+    let gap = flags[0].split(' ').find_map(|flag| flag.strip_prefix("gap_ms="));
     assert!(gap.is_some_and(|gap_ms| gap_ms.parse::<u64>().unwrap() > 0), "{rows}");
 }
 
 #[test]
-fn a_baseline_runs_beside_this_build_and_one_pair_is_no_proof() {
-    // A copy, to see that this one is started.
+fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
+    // The baseline is a wrapper script that logs each start.
     let dir = scratch();
     let (place, log) = (tempfile::tempdir().unwrap(), dir.path().join("starts"));
     let baseline = place.path().join("older-walrus");
@@ -191,26 +191,26 @@ fn a_baseline_runs_beside_this_build_and_one_pair_is_no_proof() {
     let count = |name: &str| systems.iter().filter(|system| **system == name).count();
     assert_eq!((count("walrus"), count("walrus-baseline")), (2, 2), "{summary}");
     assert!(column(&summary, "error").iter().all(|error| error.is_empty()), "{summary}");
-    // Both of its rows were killed and started again.
+    // Each of the baseline's two rows was killed and restarted.
     assert_eq!(read(&log).matches("--data-dir").count(), 4);
-    let told = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(told.contains("1 of 9 pairs: too few to tell"), "{told}");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(text.contains("1 of 9 pairs: too few to tell"), "{text}");
     assert_eq!(output.status.code(), Some(1));
 }
 
 #[test]
-fn what_is_no_broker_is_refused_as_a_baseline() {
+fn a_baseline_that_is_not_a_broker_is_rejected() {
     let dir = scratch();
     for (path, why) in [("/bin/ls", "does not say `walrus`"), ("/nowhere/walrus", "No such file")] {
         let output = harness_of("walrus", dir.path(), "writes-burst", &["--baseline", path]).output().unwrap();
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{told}");
-        assert!(told.contains(path) && told.contains(why), "{told}");
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{text}");
+        assert!(text.contains(path) && text.contains(why), "{text}");
     }
 }
 
 #[test]
-fn wrong_words_are_told_with_the_right_ones() {
+fn an_unknown_workload_error_lists_the_known_ones() {
     let dir = scratch();
     let output = harness(dir.path(), "wirtes", &[]).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
@@ -220,8 +220,8 @@ fn wrong_words_are_told_with_the_right_ones() {
 fn wait_for(child: &mut Child, mut is_there: impl FnMut(u32) -> bool) {
     let deadline = Instant::now() + Duration::from_mins(1);
     while !is_there(child.id()) {
-        assert!(child.try_wait().unwrap().is_none(), "it ended early");
-        assert!(Instant::now() < deadline, "nothing happened");
+        assert!(child.try_wait().unwrap().is_none(), "the harness exited early");
+        assert!(Instant::now() < deadline, "timed out waiting for the harness");
         std::thread::yield_now();
     }
 }

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Uses a report as a reader would, in headless Chromium: chooses, follows the link, looks at it on a phone.
+"""Tests a report in headless Chromium: filters, shared links, and the desktop and phone layouts.
 
     page.py index.html [--screenshots DIR]
 
-Ends with an error at the first thing that is not as it should be; exit code 77 where there is no Chromium.
+Fails at the first violated check. Exits with 77 if Chromium is not installed.
 """
 
 import argparse
@@ -14,7 +14,7 @@ import sys
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "scripts"))
 from browser import chromium  # noqa: E402
 
-LOOK = """JSON.stringify({
+PAGE_STATE = """JSON.stringify({
     address: location.hash,
     bars: [...document.querySelectorAll(".bars li")].filter((bar) => bar.offsetParent).map((bar) => bar.innerText),
     rows: [...document.querySelectorAll("tbody tr")].filter((row) => row.offsetParent).length,
@@ -26,11 +26,11 @@ LOOK = """JSON.stringify({
 LOADED = """new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", done))"""
 
 
-def look(browser, url=None):
+def page_state(browser, url=None):
     if url:
         browser.open_page(url)
         browser.call("Runtime.evaluate", expression=LOADED, awaitPromise=True)
-    return json.loads(browser.evaluate(LOOK))
+    return json.loads(browser.evaluate(PAGE_STATE))
 
 
 def key(browser, name, code):
@@ -40,28 +40,28 @@ def key(browser, name, code):
 
 
 def check(browser, url, is_wide):
-    everything = look(browser, url)
+    everything = page_state(browser, url)
     assert everything["bars"] and everything["rows"], everything
     assert not everything["overflow"], "the page is wider than the window"
     assert not (is_wide and everything["cut"]), everything["cut"]
 
-    # By keyboard alone: the box of Kafka, then a space.
+    # Deselect Kafka using only the keyboard.
     browser.evaluate("document.querySelector('#choice [value=kafka]').focus()")
     key(browser, " ", 32)
-    chosen = look(browser)
+    chosen = page_state(browser)
     assert "kafka" not in chosen["address"] and "system=" in chosen["address"], chosen
     assert chosen["bars"] and not any(bar.startswith("Kafka") for bar in chosen["bars"]), chosen
     assert "Kafka" in everything["crashed"] and "Kafka" not in chosen["crashed"], chosen
     assert chosen["rows"] <= everything["rows"], chosen
 
-    # Links within the page keep the choice, and whoever gets the address sees the same.
+    # In-page links keep the filters, and opening the URL restores them.
     browser.evaluate("document.querySelector('nav li:last-child a').click()")
-    assert look(browser)["address"] == chosen["address"]
-    assert look(browser, url + chosen["address"]) == chosen
+    assert page_state(browser)["address"] == chosen["address"]
+    assert page_state(browser, url + chosen["address"]) == chosen
 
     browser.evaluate("document.querySelector('#choice button').click()")
     browser.call("Runtime.evaluate", expression="new Promise((done) => setTimeout(done, 50))", awaitPromise=True)
-    assert look(browser)["bars"] == everything["bars"]
+    assert page_state(browser)["bars"] == everything["bars"]
     assert not browser.errors, browser.errors
 
 

@@ -1,10 +1,10 @@
-//! The pages in a real browser: what a reader can choose, and that the link keeps it.
+//! Tests the generated pages in a real browser, using `page.py`.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 use std::process::Command;
 
-/// Exit code of the script where there is no Chromium.
+/// Exit code of `page.py` if Chromium is not installed.
 const NO_CHROMIUM: i32 = 77;
 
 fn here() -> &'static Path {
@@ -15,7 +15,7 @@ fn harness() -> Command {
     Command::new(env!("CARGO_BIN_EXE_harness"))
 }
 
-/// Uses a page as a reader would.
+/// Runs the browser checks on a page.
 fn read(page: &Path) {
     match Command::new("python3").arg(here().join("tests/page.py")).arg(page).output() {
         Ok(output) if output.status.code() != Some(NO_CHROMIUM) => {
@@ -36,7 +36,7 @@ fn a_reader_chooses_systems_and_shares_the_link() {
 }
 
 #[test]
-fn published_runs_are_whole_and_their_page_is_up_to_date() {
+fn published_runs_are_valid_and_their_page_is_up_to_date() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (machines, results) = (dir.path().join("machines"), here().join("../results"));
     std::fs::create_dir(&machines).unwrap();
@@ -46,6 +46,6 @@ fn published_runs_are_whole_and_their_page_is_up_to_date() {
     let output = harness().args(["publish", "--results"]).arg(dir.path()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let page = |dir: &Path| std::fs::read_to_string(dir.join("index.html")).unwrap();
-    assert!(page(dir.path()) == page(&results), "results/index.html is old; type: make publish");
+    assert!(page(dir.path()) == page(&results), "results/index.html is out of date; run: make publish");
     read(&dir.path().join("index.html"));
 }

@@ -1,32 +1,32 @@
-//! Figures made of bars: one bar a row, a panel a deployment.
+//! Bar charts, with one bar per row and one panel per deployment.
 
 use walrus_drivers::{Deployment, Durability};
 
 use super::figure::{Axis, Bar, Ceiling, Figure, Panel, Plot};
 use super::scale::{Kind, number_label};
 use crate::results::csv::SummaryRow;
-use crate::results::stats::{human_us, three_digits};
-use crate::results::{Group, RowKey, labels};
+use crate::results::units::{human_us, three_digits};
+use crate::results::{RowGroup, RowKey, labels};
 
-/// What a bar figure shows of the rows that it is given.
-struct Spec<'s> {
+/// The definition of a bar chart.
+struct BarSpec<'s> {
     slug: &'s str,
     title: &'s str,
     /// Quantity with its unit.
     y_label: &'s str,
-    /// `higher is better`.
+    /// A hint such as `higher is better`.
     better: &'s str,
     format: fn(f64) -> String,
     value: fn(&SummaryRow) -> Option<f64>,
-    /// Part of the value that is the client's, for costs.
+    /// The client's share of the value, for costs.
     lower_part: fn(&SummaryRow) -> Option<f64>,
     has_ceiling: bool,
-    /// Said below the panels.
+    /// Shown below the panels.
     note: &'s str,
-    reading: &'s str,
+    caption: &'s str,
 }
 
-const THROUGHPUT: Spec<'static> = Spec {
+const THROUGHPUT: BarSpec<'static> = BarSpec {
     slug: "",
     title: "",
     y_label: "acknowledged records per second",
@@ -36,23 +36,23 @@ const THROUGHPUT: Spec<'static> = Spec {
     lower_part: |_| None,
     has_ceiling: true,
     note: "",
-    reading: "",
+    caption: "",
 };
 
-/// Both headline figures, as far as their workloads were run.
-pub(crate) fn headline(groups: &[Group<'_>]) -> Vec<Figure> {
-    let burst = Spec {
+/// Returns the headline figures for burst and sustained writes, if those workloads ran.
+pub(crate) fn headline(groups: &[RowGroup<'_>]) -> Vec<Figure> {
+    let burst = BarSpec {
         slug: "headline-burst",
-        title: "Writes in a burst",
-        reading: "One fixed volume, small enough for the page cache to take it before the kernel \
-            throttles writers: how fast each system is when the device is not the limit.",
+        title: "Burst writes",
+        caption: "Each system writes a fixed volume that fits in the page cache before the kernel throttles writers. \
+            This shows its speed when the device is not the bottleneck.",
         ..THROUGHPUT
     };
-    let sustained = Spec {
+    let sustained = BarSpec {
         slug: "headline-sustained",
         title: "Sustained writes",
-        reading: "Writing goes on until the kernel throttles writers to the device's own rate. \
-            What the device can do is the limit then, so systems come closer to each other.",
+        caption: "Writing continues after the kernel throttles writers to the speed of the device. The device is then \
+            the bottleneck, so the differences between systems shrink.",
         ..THROUGHPUT
     };
     [("writes-burst", burst), ("writes", sustained)]
@@ -61,37 +61,37 @@ pub(crate) fn headline(groups: &[Group<'_>]) -> Vec<Figure> {
         .collect()
 }
 
-/// Three nodes on one machine: latency and cost at one rate, then throughput.
-pub(crate) fn cluster(groups: &[Group<'_>]) -> Vec<Figure> {
-    let latency = Spec {
+/// Returns the figures for three nodes on one machine: latency and CPU cost at a fixed rate, then throughput.
+pub(crate) fn cluster(groups: &[RowGroup<'_>]) -> Vec<Figure> {
+    let latency = BarSpec {
         slug: "cluster-latency",
-        title: "Latency of writes to three nodes on one machine",
-        y_label: "p99 latency from the intended send",
+        title: "Write latency, three nodes on one machine",
+        y_label: "p99 latency from the scheduled send",
         better: "lower is better",
         format: human_us,
         value: |row| row.p99_us,
         has_ceiling: false,
         note: labels::CLUSTER_NAMES,
-        reading: "Records are offered at one low rate, and timed from when each should \
-            have been sent to its acknowledgement.",
+        caption: "Records are offered at a low, fixed rate. Latency is measured from the scheduled send time to the \
+            acknowledgement.",
         ..THROUGHPUT
     };
-    let cost = Spec {
+    let cost = BarSpec {
         slug: "cluster-cpu",
         title: "CPU per million records, three nodes on one machine",
-        note: "Pale: the client; strong: the servers. At a low rate most of it is waking up. “to the leader”: the client sends to \
-            the node that leads, as Kafka's does, else to any node. “all copies”: acknowledged once all three replicas have it, \
-            else once two have it.",
+        note: "Faded: client; solid: servers. At a low rate, most of the cost is wake-ups. “to the leader”: the \
+            client sends directly to the leader, like Kafka's, instead of to any node. “all replicas”: acknowledged \
+            by all three replicas instead of two.",
         ..CPU
     };
-    let throughput = Spec {
+    let throughput = BarSpec {
         slug: "cluster",
-        title: "Writes to three nodes on one machine",
+        title: "Write throughput, three nodes on one machine",
         has_ceiling: false,
         note: labels::CLUSTER_NAMES,
-        reading: "Every record is stored by three processes that share one machine's processors and device, \
-            and is acknowledged once a majority has it (Kafka: all replicas in sync, two at least). The \
-            figures say what replication costs, not what three machines would do.",
+        caption: "Three processes that share one machine's CPUs and device each store every record. It is \
+            acknowledged once a majority has it (Kafka: all in-sync replicas, at least two). The results show the \
+            cost of replication, not the performance of three machines.",
         ..THROUGHPUT
     };
     [(true, latency), (true, cost), (false, throughput)]
@@ -103,44 +103,41 @@ pub(crate) fn cluster(groups: &[Group<'_>]) -> Vec<Figure> {
         .collect()
 }
 
-/// After a leader was killed: how long a topic was without it.
-pub(crate) fn failover(groups: &[Group<'_>]) -> Vec<Figure> {
-    let few = Spec {
+/// Returns the figures for the pause in writes after a leader is killed.
+pub(crate) fn failover(groups: &[RowGroup<'_>]) -> Vec<Figure> {
+    let few = BarSpec {
         slug: "failover-gap",
         title: "Pause after a leader is killed, three nodes on one machine",
         y_label: "seconds without an acknowledged write",
         better: "lower is better",
         format: three_digits,
-        value: |row| Some(row.mark_value("gap_ms")? / 1e3),
+        value: |row| Some(row.flag_value("gap_ms")? / 1e3),
         has_ceiling: false,
         note: labels::FAILOVER_NAMES,
-        reading: "Of all topics the one that waits longest, from its last acknowledgement before to its \
-            first one after.",
+        caption: "The longest time that any topic went without an acknowledgement after the leader was killed.",
         ..THROUGHPUT
     };
-    let many = Spec { slug: "failover-1000-gap", ..few };
+    let many = BarSpec { slug: "failover-1000-gap", ..few };
     [("failover", few), ("failover-1000", many)]
         .iter()
         .filter_map(|(name, spec)| figure(&select(groups, |key| key.workload == *name), Durability::PageCache, spec))
         .collect()
 }
 
-/// Writes that wait for a flush of the device: one record in flight, and a window of them.
-pub(crate) fn synced(groups: &[Group<'_>]) -> Vec<Figure> {
-    let windowed = Spec {
+/// Returns the figures for synced writes, with a window of records and with one record in flight.
+pub(crate) fn synced(groups: &[RowGroup<'_>]) -> Vec<Figure> {
+    let windowed = BarSpec {
         slug: "synced-windowed",
-        title: "Writes that wait for the device, many in flight",
-        reading: "Every acknowledgement waits until the device has flushed the record. With many \
-            records in flight one flush serves all that wait for it, so that the device's \
-            bandwidth is the limit.",
+        title: "Synced writes, many in flight",
+        caption: "Every acknowledgement waits for an fsync. With many records in flight, one fsync covers all of \
+            them, so the bandwidth of the device is the bottleneck.",
         ..THROUGHPUT
     };
-    let one = Spec {
+    let one = BarSpec {
         slug: "synced-one-in-flight",
-        title: "Writes that wait for the device, one in flight",
-        reading: "Each producer waits for the flush of its record before it sends the next: the \
-            number of producers divided by the time of one flush is the limit, unless flushes are \
-            shared between producers.",
+        title: "Synced writes, one in flight",
+        caption: "Each producer waits for the fsync of one record before it sends the next. Unless producers share \
+            fsyncs, throughput is limited to the number of producers divided by the fsync latency.",
         ..THROUGHPUT
     };
     [(false, windowed), (true, one)]
@@ -152,32 +149,32 @@ pub(crate) fn synced(groups: &[Group<'_>]) -> Vec<Figure> {
         .collect()
 }
 
-/// Reading back: from the page cache, from the device, and at the tail.
-pub(crate) fn read(groups: &[Group<'_>]) -> Vec<Figure> {
-    let read = Spec { y_label: "records read per second", has_ceiling: false, ..THROUGHPUT };
-    let warm = Spec {
+/// Returns the figures for warm, cold and tailing reads.
+pub(crate) fn read(groups: &[RowGroup<'_>]) -> Vec<Figure> {
+    let read = BarSpec { y_label: "records read per second", has_ceiling: false, ..THROUGHPUT };
+    let warm = BarSpec {
         slug: "read-warm",
-        title: "Reading everything back, from the page cache",
-        reading: "The records were just written and lie in memory. Kafka's client checks its \
-            checksums, for Walrus the broker does. Each asks for as much at a time as its profile says.",
+        title: "Reads from the page cache",
+        caption: "The records were just written and are still in memory. Checksums are verified by the client in \
+            Kafka and by the broker in Walrus. Each system uses the fetch size from its settings.",
         ..read
     };
-    let cold = Spec {
+    let cold = BarSpec {
         slug: "read-cold",
-        title: "Reading everything back, from the device",
-        reading: "The files were dropped from the page cache before, so that the device and the \
-            order in which it is read decide.",
+        title: "Reads from the device",
+        caption: "The files were evicted from the page cache first, so the device and the access pattern determine \
+            the speed.",
         ..read
     };
-    let tail = Spec {
+    let tail = BarSpec {
         slug: "read-tail",
-        title: "Reading at the tail while records are written",
-        y_label: "p99 latency, intended send to reader",
+        title: "Tailing reads during writes",
+        y_label: "p99 latency, scheduled send to consumer",
         better: "lower is better",
         format: human_us,
         value: |row| row.p99_us,
-        reading: "Records are sent on a fixed schedule and read as soon as they can be; the time \
-            counts from when a record should have been sent.",
+        caption: "Records are sent on a fixed schedule and consumed as soon as they are available. Latency is \
+            measured from the scheduled send time.",
         ..read
     };
     [("warm", warm), ("cold", cold), ("tail", tail)]
@@ -190,14 +187,14 @@ pub(crate) fn read(groups: &[Group<'_>]) -> Vec<Figure> {
         .collect()
 }
 
-/// What a million records cost in CPU time.
-pub(crate) fn cpu(groups: &[Group<'_>]) -> Option<Figure> {
+/// Returns the figure for CPU time per million records.
+pub(crate) fn cpu(groups: &[RowGroup<'_>]) -> Option<Figure> {
     ["writes", "writes-burst"]
         .into_iter()
         .find_map(|name| figure(&select(groups, |key| key.workload == name), Durability::PageCache, &CPU))
 }
 
-const CPU: Spec<'static> = Spec {
+const CPU: BarSpec<'static> = BarSpec {
     slug: "cpu",
     title: "CPU time per million records",
     y_label: "CPU seconds per million records",
@@ -209,19 +206,19 @@ const CPU: Spec<'static> = Spec {
     },
     lower_part: |row| row.cpu_s_per_million_server.and(row.cpu_s_per_million_client),
     has_ceiling: false,
-    note: "Pale: the client; strong: the server. An embedded system is in its client's process.",
-    reading: "What is left of the machine for other work. Taken from the processes' own \
-            accounts during the writes shown; the kernel's background writing is in neither.",
+    note: "Faded: client; solid: server. An embedded system runs in its client's process.",
+    caption: "CPU time that the client and server processes used during the writes. The kernel's background writeback \
+        is not included.",
 };
 
-fn select<'g, 'a>(groups: &'g [Group<'a>], filter: impl Fn(&RowKey) -> bool) -> Vec<&'g Group<'a>> {
+fn select<'g, 'a>(groups: &'g [RowGroup<'a>], filter: impl Fn(&RowKey) -> bool) -> Vec<&'g RowGroup<'a>> {
     groups.iter().filter(|g| filter(&g.key)).collect()
 }
 
-fn figure(groups: &[&Group<'_>], durability: Durability, spec: &Spec<'_>) -> Option<Figure> {
+fn figure(groups: &[&RowGroup<'_>], durability: Durability, spec: &BarSpec<'_>) -> Option<Figure> {
     let mut panels = Vec::new();
     let mut deployments = Vec::new();
-    let mut shown: Vec<&Group<'_>> = Vec::new();
+    let mut shown: Vec<&RowGroup<'_>> = Vec::new();
     for deployment in labels::DEPLOYMENTS {
         let all = labels::panel_groups(groups.iter().copied(), durability, deployment);
         let chosen = labels::keep_best_original(&all);
@@ -242,11 +239,11 @@ fn figure(groups: &[&Group<'_>], durability: Durability, spec: &Spec<'_>) -> Opt
         only.title.clear();
     }
     let apart = if panels.len() > 1 { labels::PANELS_APART } else { "" };
-    let bound = shown.iter().filter(|group| group.rows.iter().any(|row| row.has_mark("client-bound")));
+    let bound = shown.iter().filter(|group| group.rows.iter().any(|row| row.has_flag("client-bound")));
     let bound: Vec<String> = bound.map(|group| labels::full_name(&group.key)).collect();
     let bound = match bound.join("; ") {
         none if none.is_empty() => none,
-        names => format!("The client was the limit in at least one repeat of: {names}."),
+        names => format!("The client was the bottleneck in at least one repeat of: {names}."),
     };
     Some(Figure {
         stem: labels::stem(spec.slug, durability, &deployments),
@@ -254,20 +251,20 @@ fn figure(groups: &[&Group<'_>], durability: Durability, spec: &Spec<'_>) -> Opt
         title: labels::title(spec.title, durability, &deployments),
         subtitle: format!(
             "{} · {}\n{} · {}",
-            labels::tier_meaning(durability),
+            labels::durability_meaning(durability),
             labels::full_load(key),
-            labels::repeats_words(&shown, "bar"),
+            labels::repeats_label(&shown, "bar"),
             spec.better,
         ),
-        x: Axis::linear("system and its settings", number_label),
+        x: Axis::linear("system and settings", number_label),
         y: Axis { label: spec.y_label.to_owned(), kind: Kind::Linear, format: spec.format, fixed: vec![] },
         note: [spec.note, apart, &bound].join(" ").trim().to_owned(),
         panels,
-        reading: spec.reading.to_owned(),
+        caption: spec.caption.to_owned(),
     })
 }
 
-fn bar(group: &Group<'_>, spec: &Spec<'_>) -> Option<Bar> {
+fn bar(group: &RowGroup<'_>, spec: &BarSpec<'_>) -> Option<Bar> {
     let median = group.spread(spec.value)?.median;
     let names = [labels::system_name(&group.key.system).to_owned(), labels::settings_name(&group.key)];
     Some(Bar {
@@ -279,8 +276,8 @@ fn bar(group: &Group<'_>, spec: &Spec<'_>) -> Option<Bar> {
     })
 }
 
-/// The hardware's limit for one panel: the best raw row that did the same work.
-fn ceiling(groups: &[&Group<'_>], durability: Durability, deployment: Deployment) -> Option<Ceiling> {
+/// Returns the ceiling of a panel: the best `raw` row under the same load.
+fn ceiling(groups: &[&RowGroup<'_>], durability: Durability, deployment: Deployment) -> Option<Ceiling> {
     groups
         .iter()
         .filter(|g| g.key.system == "raw" && g.key.durability == durability && g.key.deployment == deployment)

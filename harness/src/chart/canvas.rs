@@ -1,4 +1,5 @@
-//! Drawing on one SVG page, in CSS pixels. Text is measured with an embedded font: none needs to be installed.
+//! Drawing primitives for an SVG image, in CSS pixels. Text is measured with an embedded font, so no system fonts are
+//! needed.
 
 use std::sync::OnceLock;
 
@@ -10,51 +11,45 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use super::theme;
 use super::theme::Tone;
 
-/// Drawing units per CSS pixel. plotters draws on whole units; finer ones make smooth curves.
+/// Drawing units per CSS pixel. Plotters rounds to whole units, so smaller units give smoother curves.
 const UNITS: f64 = 2.0;
-/// plotters asks for a line height where SVG wants an em.
+/// Converts an SVG font size (em) to the line height that plotters expects.
 const LINE_PER_EM: f64 = 1.24;
 /// Plotters' name for the embedded font, and the generic family in the SVG.
 const FAMILY: &str = "sans-serif";
-/// How much wider than the embedded font a browser's own may run.
+/// Allowance for browser fonts that are wider than the embedded one.
 const BROWSER_WIDTH: f64 = 1.1;
-/// What a browser is told, best first.
+/// The CSS font stack.
 const FAMILY_CSS: &str = "system-ui,-apple-system,Segoe UI,Roboto,Helvetica,Arial,sans-serif";
 
-/// Where a text stands, seen from its point.
+/// Horizontal alignment of text relative to its anchor point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Align {
-    /// Begins there.
     Start,
-    /// Is centred there.
     Middle,
-    /// Ends there.
     End,
 }
 
-/// How a text looks.
+/// A text style.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Font {
     /// Size in CSS pixels.
     pub(crate) px: f64,
-    /// Colour.
     pub(crate) tone: Tone,
-    /// Bold?
     pub(crate) bold: bool,
 }
 
 impl Font {
-    /// A regular font.
+    /// Creates a regular-weight font.
     pub(crate) const fn new(px: f64, tone: Tone) -> Self {
         Self { px, tone, bold: false }
     }
 
-    /// The same in bold.
     pub(crate) const fn bold(self) -> Self {
         Self { bold: true, ..self }
     }
 
-    /// Distance of two lines in CSS pixels.
+    /// Returns the line height in CSS pixels.
     pub(crate) fn line_px(self) -> f64 {
         (self.px * 1.35).round()
     }
@@ -63,7 +58,7 @@ impl Font {
         if self.bold { FontStyle::Bold } else { FontStyle::Normal }
     }
 
-    /// Width of a text in CSS pixels, with room for fonts of browsers that run wider.
+    /// Returns the width of `text` in CSS pixels, with an allowance for wider browser fonts.
     pub(crate) fn width(self, text: &str) -> f64 {
         register_fonts();
         let desc = FontDesc::new(FontFamily::SansSerif, self.px * UNITS * LINE_PER_EM, self.style());
@@ -71,7 +66,7 @@ impl Font {
         units / UNITS * BROWSER_WIDTH
     }
 
-    /// Breaks a text into lines of at most `width_px` where it has spaces.
+    /// Wraps `text` at spaces into lines of at most `width_px`.
     pub(crate) fn wrap(self, text: &str, width_px: f64) -> Vec<String> {
         text.split('\n').flat_map(|line| self.wrap_line(line, width_px)).collect()
     }
@@ -91,34 +86,29 @@ impl Font {
     }
 }
 
-/// Shapes of the points of a series, so that colour is not the only difference.
+/// Marker shapes, which distinguish series without relying on colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Marker {
-    /// A disc.
     Circle,
-    /// A square.
     Square,
-    /// A triangle.
     Triangle,
-    /// A square on its corner.
     Diamond,
 }
 
-/// How a line looks.
+/// A line style.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stroke {
-    /// Colour.
     pub(crate) tone: Tone,
     /// Width in CSS pixels.
     pub(crate) px: f64,
     /// Length of dash and gap in CSS pixels; `None` is solid.
     pub(crate) dash: Option<(f64, f64)>,
-    /// 1 is opaque.
+    /// Opacity from 0 to 1.
     pub(crate) alpha: f64,
 }
 
 impl Stroke {
-    /// Solid and opaque.
+    /// Creates a solid, opaque stroke.
     pub(crate) const fn solid(tone: Tone, px: f64) -> Self {
         Self { tone, px, dash: None, alpha: 1.0 }
     }
@@ -129,17 +119,17 @@ impl Stroke {
 }
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-/// Errors of the drawing library, as text.
+/// The result of drawing, with the library's error as text.
 pub(crate) type DrawResult = Result<(), String>;
 
-/// One page.
+/// The drawing surface of one image.
 pub(crate) struct Canvas<'a> {
     area: Area<'a>,
 }
 
 impl Canvas<'_> {
-    /// Draws a page of that many CSS pixels and returns it as SVG with `title` and `desc` for
-    /// screen readers.
+    /// Draws an image of the given size in CSS pixels and returns it as SVG, with `title` and `desc` for screen
+    /// readers.
     pub(crate) fn svg(
         (width, height): (f64, f64),
         title: &str,
@@ -156,10 +146,10 @@ impl Canvas<'_> {
             draw(&canvas)?;
             canvas.area.present().map_err(text)?;
         }
-        Ok(dress(&svg, size, (width, height), title, desc))
+        Ok(decorate(&svg, size, (width, height), title, desc))
     }
 
-    /// A line through points.
+    /// Draws a polyline.
     pub(crate) fn line(&self, points: &[(f64, f64)], stroke: Stroke) -> DrawResult {
         let Some(dash) = stroke.dash else {
             let path: Vec<(i32, i32)> = points.iter().map(|&p| at(p)).collect();
@@ -172,14 +162,14 @@ impl Canvas<'_> {
         Ok(())
     }
 
-    /// A filled rectangle between two corners.
+    /// Draws a filled rectangle between two corners.
     pub(crate) fn rect(&self, a: (f64, f64), b: (f64, f64), tone: Tone, alpha: f64) -> DrawResult {
         let style = tone.rgb().mix(alpha).filled();
         self.area.draw(&Rectangle::new([at(a), at(b)], style)).map_err(text)
     }
 
-    /// A point of a series, `radius` in CSS pixels, with a rim of paper so that points that lie
-    /// on each other can be told apart.
+    /// Draws a marker with an outline in the background colour, so that overlapping markers stay distinct. `radius` is
+    /// in CSS pixels.
     pub(crate) fn marker(&self, at_px: (f64, f64), radius: f64, marker: Marker, tone: Tone) -> DrawResult {
         self.shape(at_px, radius + 1.0, marker, theme::PAPER)?;
         self.shape(at_px, radius, marker, tone)
@@ -208,24 +198,24 @@ impl Canvas<'_> {
         self.area.draw(&Polygon::new(corners, style)).map_err(text)
     }
 
-    /// One line of text whose middle (vertically) is at the point.
+    /// Draws one line of text, vertically centred on the point.
     pub(crate) fn text(&self, at_px: (f64, f64), words: &str, font: Font, align: Align) -> DrawResult {
         self.put(at_px, words, font, align, FontTransform::None)
     }
 
-    /// A line of text that begins at the point, on a plate that hides lines behind it.
+    /// Draws left-aligned text on a background that hides the lines behind it.
     pub(crate) fn plate(&self, (x, y): (f64, f64), words: &str, font: Font) -> DrawResult {
         let (width, half) = (font.width(words), font.line_px() / 2.0);
         self.rect((x - 2.0, y - half), (x + width, y + half), theme::PAPER, 0.85)?;
         self.text((x, y), words, font, Align::Start)
     }
 
-    /// One line of text in the middle of the point, turned to be read from below upwards.
+    /// Draws one line of text, centred on the point and rotated to read upwards.
     pub(crate) fn text_up(&self, at_px: (f64, f64), words: &str, font: Font) -> DrawResult {
         self.put(at_px, words, font, Align::Middle, FontTransform::Rotate270)
     }
 
-    /// Lines of text below `top`; returns where they end.
+    /// Draws wrapped text below `top` and returns the y coordinate of its bottom.
     pub(crate) fn paragraph(&self, (x, top): (f64, f64), width: f64, words: &str, font: Font) -> Result<f64, String> {
         let mut y = top;
         for line in font.wrap(words, width) {
@@ -282,9 +272,8 @@ fn dashes(points: &[(f64, f64)], (dash, gap): (f64, f64)) -> Vec<Vec<(f64, f64)>
     pieces
 }
 
-/// Gives the SVG a view box instead of a fixed size, its dark colours, and words for screen
-/// readers.
-fn dress(svg: &str, size: (u32, u32), px: (f64, f64), title: &str, desc: &str) -> String {
+/// Replaces the SVG's opening tag to add a view box, dark-mode colours and text for screen readers.
+fn decorate(svg: &str, size: (u32, u32), px: (f64, f64), title: &str, desc: &str) -> String {
     let body = svg.split_once('>').map_or("", |(_, body)| body);
     let body = body.replace("font-family=\"sans-serif\"", &format!("font-family=\"{FAMILY_CSS}\""));
     let (title, desc) = (escape(title), escape(desc));
@@ -305,7 +294,7 @@ pub(crate) fn escape(raw: &str) -> String {
     raw.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// Gives plotters the font to measure with; it can only fail on bytes that are no font.
+/// Registers the embedded fonts with plotters. This can only fail for invalid font data.
 fn register_fonts() {
     static DONE: OnceLock<()> = OnceLock::new();
     DONE.get_or_init(|| {
@@ -346,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_becomes_svg_with_words() {
+    fn the_svg_has_a_title_and_dark_mode_styles() {
         let svg = Canvas::svg((80.0, 40.0), "A & B", "what it shows", |canvas| {
             canvas.text((40.0, 20.0), "Walrus", Font::new(12.0, theme::INK), Align::Middle)
         })

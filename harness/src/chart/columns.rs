@@ -1,5 +1,4 @@
-//! Bars of a panel: standing beside each other on a wide page, lying below each other on a phone,
-//! where names need the width.
+//! Draws the bars of a panel: vertical on a wide page, and horizontal on a phone, where the labels need the width.
 
 use super::canvas::{Align, Canvas, DrawResult, Font, Marker, Stroke};
 use super::figure::{Bar, Ceiling};
@@ -7,35 +6,35 @@ use super::render::{Frame, Page};
 use super::scale::Scale;
 use super::theme;
 
-/// Height of a lying bar with its gap, in CSS pixels.
-const LYING_STEP: f64 = 40.0;
-/// The same if a name needs three lines.
-const LYING_STEP_TALL: f64 = 54.0;
-const LYING_HALF: f64 = 11.0;
-/// Room for the names left of lying bars.
-pub(crate) const LYING_NAMES: f64 = 118.0;
-/// Room for the values right of lying bars.
-const LYING_VALUES: f64 = 50.0;
-/// Distance of the middle of a value from what is below it.
+/// Height of a horizontal bar including its gap, in CSS pixels.
+const ROW_STEP: f64 = 40.0;
+/// Like [`ROW_STEP`], when a label needs three lines.
+const ROW_STEP_TALL: f64 = 54.0;
+const ROW_HALF_HEIGHT: f64 = 11.0;
+/// Width reserved for the labels left of horizontal bars.
+pub(crate) const ROW_LABEL_WIDTH: f64 = 118.0;
+/// Width reserved for the values right of horizontal bars.
+const ROW_VALUE_WIDTH: f64 = 50.0;
+/// Distance from the centre of a value label to the bar or dot below it.
 const LABEL_ABOVE: f64 = 12.0;
-/// The client's part of a cost, and the rest.
+/// Opacity of the client's share of a cost, and of the remainder.
 const ALPHAS: (f64, f64) = (0.45, 0.88);
 
 /// Bars with the scale of their values.
 pub(crate) struct Columns<'b> {
     pub(crate) bars: &'b [Bar],
     pub(crate) scale: &'b Scale,
-    /// Writes values.
+    /// Formats the value labels.
     pub(crate) format: fn(f64) -> String,
     pub(crate) ceiling: Option<&'b Ceiling>,
 }
 
-/// Font of the names below or beside bars.
+/// Returns the font for a line of a bar's label.
 fn name_font(is_system: bool) -> Font {
     if is_system { Font::new(12.5, theme::INK).bold() } else { Font::new(12.5, theme::MUTED) }
 }
 
-/// The lines of a name; whether a line is the system's is its first element.
+/// Wraps a bar's label. Each line is paired with whether it is part of the system's name.
 fn name_lines(bar: &Bar, width: f64) -> Vec<(bool, String)> {
     let mut lines = Vec::new();
     for (i, text) in bar.label.iter().enumerate() {
@@ -45,17 +44,17 @@ fn name_lines(bar: &Bar, width: f64) -> Vec<(bool, String)> {
 }
 
 impl Columns<'_> {
-    /// Height of the plot itself.
-    pub(crate) fn height(&self, page: Page, standing: f64) -> f64 {
-        if page == Page::Wide { standing } else { self.bars.len() as f64 * self.lying_step() }
+    /// Returns the height of the plot area.
+    pub(crate) fn height(&self, page: Page, default_height: f64) -> f64 {
+        if page == Page::Wide { default_height } else { self.bars.len() as f64 * self.row_step() }
     }
 
-    fn lying_step(&self) -> f64 {
-        let lines = self.bars.iter().map(|bar| name_lines(bar, LYING_NAMES - 10.0).len()).max();
-        if lines > Some(2) { LYING_STEP_TALL } else { LYING_STEP }
+    fn row_step(&self) -> f64 {
+        let lines = self.bars.iter().map(|bar| name_lines(bar, ROW_LABEL_WIDTH - 10.0).len()).max();
+        if lines > Some(2) { ROW_STEP_TALL } else { ROW_STEP }
     }
 
-    /// Height of the names below standing bars, and of the axis below lying ones.
+    /// Returns the height below the plot: labels for vertical bars, or the axis for horizontal ones.
     pub(crate) fn foot_height(&self, page: Page, width: f64) -> f64 {
         if page == Page::Narrow {
             return 40.0;
@@ -65,7 +64,7 @@ impl Columns<'_> {
         8.0 + lines.unwrap_or(0) as f64 * name_font(false).line_px()
     }
 
-    /// Middle of each standing bar, and half of their width.
+    /// Returns the centre of each vertical bar, and half the bar width.
     fn places(&self, frame: &Frame) -> (impl Iterator<Item = (f64, &Bar)>, f64) {
         let step = frame.width() / self.bars.len().max(1) as f64;
         let left = frame.left;
@@ -73,8 +72,8 @@ impl Columns<'_> {
         (middles, (step * 0.3).min(34.0))
     }
 
-    /// Standing bars, whose grid is already drawn.
-    pub(crate) fn stand(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
+    /// Draws vertical bars on an existing grid.
+    pub(crate) fn draw_vertical(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
         let (places, half) = self.places(frame);
         for (middle, bar) in places {
             let y = |value: f64| frame.y(self.scale, value);
@@ -85,8 +84,8 @@ impl Columns<'_> {
         Ok(())
     }
 
-    /// Repeats, values and names of standing bars, over whatever lines there are.
-    pub(crate) fn label_standing(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
+    /// Draws the dots, values and labels of vertical bars on top of any lines.
+    pub(crate) fn label_vertical(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
         let step = frame.width() / self.bars.len().max(1) as f64;
         let (places, half) = self.places(frame);
         for (middle, bar) in places {
@@ -109,25 +108,25 @@ impl Columns<'_> {
         Ok(())
     }
 
-    /// Lying bars with their own grid and axis; `label` says what is measured.
-    pub(crate) fn lie(&self, canvas: &Canvas<'_>, frame: &Frame, label: &str) -> DrawResult {
-        let right = frame.right - LYING_VALUES;
+    /// Draws horizontal bars with their own grid and axis. `label` is the axis label.
+    pub(crate) fn draw_horizontal(&self, canvas: &Canvas<'_>, frame: &Frame, label: &str) -> DrawResult {
+        let right = frame.right - ROW_VALUE_WIDTH;
         let x = |value: f64| frame.left + self.scale.position(value) * (right - frame.left);
-        self.lying_grid(canvas, frame, label, &x)?;
-        let step = self.lying_step();
+        self.horizontal_grid(canvas, frame, label, &x)?;
+        let step = self.row_step();
         for (i, bar) in self.bars.iter().enumerate() {
             let middle = frame.top + (i as f64 + 0.5) * step;
             for (low, high, alpha) in parts(bar) {
-                let (top, bottom) = (middle - LYING_HALF, middle + LYING_HALF);
+                let (top, bottom) = (middle - ROW_HALF_HEIGHT, middle + ROW_HALF_HEIGHT);
                 canvas.rect((x(low), top), (x(high), bottom), bar.tone, alpha)?;
             }
-            for (offset, value) in spread_dots(&bar.repeats, LYING_HALF) {
+            for (offset, value) in spread_dots(&bar.repeats, ROW_HALF_HEIGHT) {
                 canvas.marker((x(value), middle + offset), 2.4, Marker::Circle, theme::INK)?;
             }
             let value = Font::new(12.5, theme::INK).bold();
             let end = x(highest(bar)) + 8.0;
             canvas.plate((end, middle), &(self.format)(bar.median), value)?;
-            let lines = name_lines(bar, LYING_NAMES - 10.0);
+            let lines = name_lines(bar, ROW_LABEL_WIDTH - 10.0);
             let line_px = name_font(false).line_px() - 2.0;
             let mut y = middle - (lines.len() as f64 - 1.0) * line_px / 2.0;
             for (is_system, line) in lines {
@@ -138,7 +137,7 @@ impl Columns<'_> {
         Ok(())
     }
 
-    fn lying_grid(&self, canvas: &Canvas<'_>, frame: &Frame, label: &str, x: &impl Fn(f64) -> f64) -> DrawResult {
+    fn horizontal_grid(&self, canvas: &Canvas<'_>, frame: &Frame, label: &str, x: &impl Fn(f64) -> f64) -> DrawResult {
         let font = Font::new(12.0, theme::MUTED);
         let mut free_from = f64::MIN;
         for (value, text) in &self.scale.ticks {
@@ -161,7 +160,7 @@ impl Columns<'_> {
     }
 }
 
-/// From where to where, and how strong: the client's part of a cost is paler.
+/// Returns a bar's sections as `(from, to, opacity)`. The client's share of a cost is lighter.
 fn parts(bar: &Bar) -> Vec<(f64, f64, f64)> {
     let (pale, strong) = ALPHAS;
     bar.lower_part
@@ -172,7 +171,7 @@ fn highest(bar: &Bar) -> f64 {
     bar.repeats.iter().copied().fold(bar.median, f64::max)
 }
 
-/// The middle of a label as near above a bar's end as the dots allow.
+/// Returns the y position of a value label: as close above the bar as possible without covering a dot.
 fn free_above(end: f64, dots: &[f64]) -> f64 {
     let mut middle = end - LABEL_ABOVE;
     let mut rising: Vec<f64> = dots.to_vec();
@@ -185,7 +184,7 @@ fn free_above(end: f64, dots: &[f64]) -> f64 {
     middle
 }
 
-/// Repeats with their offset across the bar, so that equal ones can be counted.
+/// Spreads the repeats across the bar's width, so that equal values do not overlap.
 fn spread_dots(repeats: &[f64], half: f64) -> impl Iterator<Item = (f64, f64)> + '_ {
     let step = (half * 1.2 / repeats.len().max(1) as f64).min(9.0);
     let first = -step * repeats.len().saturating_sub(1) as f64 / 2.0;
@@ -197,8 +196,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_stands_by_its_bar_and_on_no_dot() {
-        // One repeat far above the bar does not carry the value away.
+    fn a_value_label_stays_near_its_bar_and_avoids_dots() {
+        // An outlier far above the bar does not move the label.
         let px = |end, dots: &[f64]| free_above(end, dots).round() as i64;
         assert_eq!(px(100.0, &[100.0, 103.0, 20.0]), 88);
         assert_eq!(px(100.0, &[100.0, 95.0]), 83);

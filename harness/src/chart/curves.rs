@@ -1,4 +1,4 @@
-//! Figures made of lines: over time, over producers, topics and record sizes.
+//! Line charts: throughput over time, and by producer count, topic count and record size.
 
 use walrus_drivers::{Deployment, Durability};
 
@@ -8,33 +8,33 @@ use super::scale::{number_label, plain_label};
 use super::theme;
 use crate::plan::KILL_AT_S;
 use crate::results::csv::{SummaryRow, ThroughputRow};
-use crate::results::stats::human_bytes;
-use crate::results::{Group, Results, RowKey, labels};
+use crate::results::units::human_bytes;
+use crate::results::{Results, RowGroup, RowKey, labels};
 
-/// A failover chart ends at so many times the offered rate.
+/// A failover chart is clipped at this multiple of the offered rate.
 const CATCH_UP_SHOWN: f64 = 3.0;
-/// Shapes in the order in which variants of one system get them.
+/// The markers assigned, in order, to the variants of one system.
 const MARKERS: [Marker; 4] = [Marker::Circle, Marker::Square, Marker::Triangle, Marker::Diamond];
-/// Shorter intervals than this are the ragged end of a run.
+/// Minimum sample interval. A shorter one is the partial interval at the end of a run.
 const INTERVAL_MS_MIN: u64 = 250;
-/// The same where samples come each 100 ms.
+/// Minimum sample interval in a failover run, which samples every 100 ms.
 const FAILOVER_INTERVAL_MS_MIN: u64 = 80;
 
-/// Sustained writes as they went: a line a system.
-pub(crate) fn over_time(results: &Results, groups: &[Group<'_>]) -> Option<Figure> {
-    let rows: Vec<&Group<'_>> = groups.iter().filter(|g| g.key.workload == "writes").collect();
-    let sketch = Sketch {
+/// Returns the figure of sustained write throughput over time, with one line per system.
+pub(crate) fn over_time(results: &Results, groups: &[RowGroup<'_>]) -> Option<Figure> {
+    let rows: Vec<&RowGroup<'_>> = groups.iter().filter(|g| g.key.workload == "writes").collect();
+    let spec = LineSpec {
         slug: "throughput-over-time",
         title: "Sustained writes over time",
         load: &labels::load(&rows.first()?.key),
         note: "",
-        marks: "strong line: the median repeat, faint lines: the others · higher is better",
+        subtitle_hint: "bold line: median repeat, faint lines: other repeats · higher is better",
         x: Axis::linear("seconds since the first send", plain_label),
-        y: Axis::linear("acknowledged records per second, each 500 ms", number_label),
-        reading: "The first seconds go into free page cache; then the kernel throttles writers, \
-            and what the device takes remains. Dips are flushes, compactions and pauses.",
+        y: Axis::linear("acknowledged records per second (500 ms samples)", number_label),
+        caption: "The first seconds of writes go into free page cache. Then the kernel throttles writers to the speed \
+            of the device. Dips are caused by flushes, compactions and pauses.",
     };
-    sketch.draw(&rows, Durability::PageCache, |all, deployment| {
+    spec.draw(&rows, Durability::PageCache, |all, deployment| {
         let mut series: Vec<Series> = labels::representatives(&all)
             .into_iter()
             .filter_map(|g| time_series(results, g, INTERVAL_MS_MIN))
@@ -42,7 +42,7 @@ pub(crate) fn over_time(results: &Results, groups: &[Group<'_>]) -> Option<Figur
         set_markers(&mut series);
         let raw = rows.iter().filter(|g| g.key.system == "raw" && g.key.deployment == deployment);
         let raw = raw.max_by(|a, b| a.median_per_s().total_cmp(&b.median_per_s()));
-        // The hardware has its own burst and its own steady state: one line across would lie.
+        // The hardware also has a burst phase and a steady state, so a horizontal ceiling would be misleading.
         series.extend(raw.and_then(|g| time_series(results, g, INTERVAL_MS_MIN)).map(|raw| Series {
             label: labels::RAW.to_owned(),
             marker: Marker::Square,
@@ -53,36 +53,33 @@ pub(crate) fn over_time(results: &Results, groups: &[Group<'_>]) -> Option<Figur
     })
 }
 
-/// A leader lost in the middle: a line a system.
-pub(crate) fn failover(results: &Results, groups: &[Group<'_>]) -> Option<Figure> {
-    let rows: Vec<&Group<'_>> = groups.iter().filter(|g| g.key.workload == "failover").collect();
+/// Returns the figure of throughput during a failover, with one line per system.
+pub(crate) fn failover(results: &Results, groups: &[RowGroup<'_>]) -> Option<Figure> {
+    let rows: Vec<&RowGroup<'_>> = groups.iter().filter(|g| g.key.workload == "failover").collect();
     let key = &rows.first()?.key;
-    let sketch = Sketch {
+    let spec = LineSpec {
         slug: "failover",
-        title: &format!("A leader is killed, {} nodes on one machine", key.nodes),
+        title: &format!("Leader failover, {} nodes on one machine", key.nodes),
         load: &labels::full_load(key),
-        note: &format!(
-            "{} Lines that leave at the top come back within moments: what piled up is written at once.",
-            labels::FAILOVER_NAMES
-        ),
-        marks: "strong line: the median repeat, faint lines: the others",
+        note: &format!("{} Peaks are clipped: after a pause, the backlog is written at once.", labels::FAILOVER_NAMES),
+        subtitle_hint: "bold line: median repeat, faint lines: other repeats",
         x: Axis::linear("seconds since the first send", plain_label),
-        y: Axis::linear("acknowledged records per second, each 100 ms", number_label),
-        reading: "Records are offered at one steady rate. Where a line falls, nobody acknowledges; where it \
-            rises above the rate, what had piled up meanwhile is written.",
+        y: Axis::linear("acknowledged records per second (100 ms samples)", number_label),
+        caption: "Records are offered at a fixed rate. A line drops while writes are not acknowledged, and rises \
+            above the rate while the backlog is written.",
     };
-    sketch.draw(&rows, Durability::PageCache, |all, _| {
+    spec.draw(&rows, Durability::PageCache, |all, _| {
         let mut series: Vec<Series> =
             all.into_iter().filter_map(|g| time_series(results, g, FAILOVER_INTERVAL_MS_MIN)).collect();
         set_markers(&mut series);
-        // What is written at once after a pause would leave no height for the pause itself.
+        // Clip the catch-up peak, which would otherwise dwarf the pause.
         let top = CATCH_UP_SHOWN * key.offered_per_s as f64;
         for line in series.iter_mut().flat_map(|s| s.shadows.iter_mut().chain([&mut s.points])) {
             *line = cut_at(line, top);
         }
-        // A panel that shows nothing gets no line either.
+        // Add the kill marker only to panels that have data.
         series.extend((!series.is_empty()).then(|| Series {
-            label: "the leader is killed".into(),
+            label: "leader killed".into(),
             tone: theme::INK,
             marker: Marker::Triangle,
             points: vec![(KILL_AT_S, 0.0), (KILL_AT_S, top)],
@@ -94,7 +91,7 @@ pub(crate) fn failover(results: &Results, groups: &[Group<'_>]) -> Option<Figure
     })
 }
 
-/// The line without what rises above `top`.
+/// Clips a line at `top`.
 fn cut_at(points: &[(f64, f64)], top: f64) -> Vec<(f64, f64)> {
     let mut cut: Vec<(f64, f64)> = Vec::new();
     let mut before: Option<(f64, f64)> = None;
@@ -108,86 +105,85 @@ fn cut_at(points: &[(f64, f64)], top: f64) -> Vec<(f64, f64)> {
     cut
 }
 
-/// More producers: how throughput grows.
-pub(crate) fn over_producers(groups: &[Group<'_>]) -> Option<Figure> {
-    let rows: Vec<&Group<'_>> = groups.iter().filter(|g| g.key.workload == "scaling").collect();
+/// Returns the figure of throughput by number of producers.
+pub(crate) fn over_producers(groups: &[RowGroup<'_>]) -> Option<Figure> {
+    let rows: Vec<&RowGroup<'_>> = groups.iter().filter(|g| g.key.workload == "scaling").collect();
     let topics = most_spread(&rows, |key| key.topics, |key| key.producers)?;
-    let rows: Vec<&Group<'_>> = rows.into_iter().filter(|g| g.key.topics == topics).collect();
-    let sketch = Sketch {
+    let rows: Vec<&RowGroup<'_>> = rows.into_iter().filter(|g| g.key.topics == topics).collect();
+    let spec = LineSpec {
         slug: "scaling-producers",
         title: "Throughput by number of producers",
         load: &format!("{topics} topics, {}", labels::records(&rows.first()?.key)),
         note: "",
-        marks: "mark: median, small dot: one repeat · higher is better",
+        subtitle_hint: "marker: median, small dot: one repeat · higher is better",
         x: Axis::log("producers (logarithmic)", number_label, &counts(&rows, |key| key.producers)),
         y: Axis::linear("acknowledged records per second", number_label),
-        reading: "A line that rises and stays up shares the machine well; one that falls pays for \
-            contention.",
+        caption: "A line that rises and stays high scales well. A line that falls shows contention between producers.",
     };
-    lines_over(&sketch, &rows, |key| f64::from(key.producers), |row| Some(row.records_per_s))
+    lines_over(&spec, &rows, |key| f64::from(key.producers), |row| Some(row.records_per_s))
 }
 
-/// More topics: what each costs.
-pub(crate) fn over_topics(groups: &[Group<'_>]) -> Option<Figure> {
-    let rows: Vec<&Group<'_>> = groups.iter().filter(|g| g.key.workload == "scaling").collect();
+/// Returns the figure of throughput by number of topics.
+pub(crate) fn over_topics(groups: &[RowGroup<'_>]) -> Option<Figure> {
+    let rows: Vec<&RowGroup<'_>> = groups.iter().filter(|g| g.key.workload == "scaling").collect();
     let producers = most_spread(&rows, |key| key.producers, |key| key.topics)?;
-    let rows: Vec<&Group<'_>> = rows.into_iter().filter(|g| g.key.producers == producers).collect();
-    let sketch = Sketch {
+    let rows: Vec<&RowGroup<'_>> = rows.into_iter().filter(|g| g.key.producers == producers).collect();
+    let spec = LineSpec {
         slug: "scaling-topics",
         title: "Throughput by number of topics",
         load: &format!("{producers} producers, {}", labels::records(&rows.first()?.key)),
         note: "",
-        marks: "mark: median, small dot: one repeat · higher is better",
+        subtitle_hint: "marker: median, small dot: one repeat · higher is better",
         x: Axis::log("topics (logarithmic)", number_label, &counts(&rows, |key| key.topics)),
         y: Axis::linear("acknowledged records per second", number_label),
-        reading: "The same producers spread the same records over more topics: every topic has a \
-            file or a partition of its own, and writes get smaller.",
+        caption: "The same producers spread the same records over more topics. Each topic has its own file or \
+            partition, so writes get smaller.",
     };
-    lines_over(&sketch, &rows, |key| f64::from(key.topics), |row| Some(row.records_per_s))
+    lines_over(&spec, &rows, |key| f64::from(key.topics), |row| Some(row.records_per_s))
 }
 
-/// Larger records: from the cost of a record to the cost of a byte.
-pub(crate) fn over_sizes(groups: &[Group<'_>]) -> Option<Figure> {
-    let rows: Vec<&Group<'_>> = groups.iter().filter(|g| g.key.workload == "sizes").collect();
+/// Returns the figure of payload throughput by record size.
+pub(crate) fn over_sizes(groups: &[RowGroup<'_>]) -> Option<Figure> {
+    let rows: Vec<&RowGroup<'_>> = groups.iter().filter(|g| g.key.workload == "sizes").collect();
     let first = &rows.first()?.key;
     let mut sizes: Vec<f64> = rows.iter().map(|g| g.key.record_bytes as f64).collect();
     sizes.sort_by(f64::total_cmp);
     sizes.dedup();
-    let sketch = Sketch {
+    let spec = LineSpec {
         slug: "sizes",
-        title: "Payload by record size",
+        title: "Payload throughput by record size",
         load: &format!("{} producers, {} topics", first.producers, first.topics),
         note: "",
-        marks: "mark: median, small dot: one repeat · higher is better",
-        x: Axis::log("bytes of a record (logarithmic)", human_bytes, &sizes),
+        subtitle_hint: "marker: median, small dot: one repeat · higher is better",
+        x: Axis::log("record size (logarithmic)", human_bytes, &sizes),
         y: Axis::linear("acknowledged payload, MB per second", plain_label),
-        reading: "Small records show what one record costs, large ones what one byte costs. The \
-            same volume of payload is written at every size.",
+        caption: "Small records show the cost per record, and large ones the cost per byte. The same payload volume \
+            is written at every size.",
     };
-    lines_over(&sketch, &rows, |key| key.record_bytes as f64, |row| Some(row.payload_mb_per_s))
+    lines_over(&spec, &rows, |key| key.record_bytes as f64, |row| Some(row.payload_mb_per_s))
 }
 
-/// What all panels of a line figure have in common.
-struct Sketch<'s> {
+/// The definition of a line chart.
+struct LineSpec<'s> {
     slug: &'s str,
     title: &'s str,
-    /// What all panels load the systems with.
+    /// Describes the load, for the subtitle.
     load: &'s str,
-    /// Said below the panels.
+    /// Shown below the panels.
     note: &'s str,
-    marks: &'s str,
+    subtitle_hint: &'s str,
     x: Axis,
     y: Axis,
-    reading: &'s str,
+    caption: &'s str,
 }
 
-impl Sketch<'_> {
-    /// A panel for each deployment that has series.
+impl LineSpec<'_> {
+    /// Builds the figure, with one panel for each deployment that has data.
     fn draw<'g, 'a: 'g>(
         self,
-        groups: &[&'g Group<'a>],
+        groups: &[&'g RowGroup<'a>],
         durability: Durability,
-        series: impl Fn(Vec<&'g Group<'a>>, Deployment) -> Vec<Series>,
+        series: impl Fn(Vec<&'g RowGroup<'a>>, Deployment) -> Vec<Series>,
     ) -> Option<Figure> {
         let mut panels = Vec::new();
         let mut deployments = Vec::new();
@@ -212,27 +208,27 @@ impl Sketch<'_> {
             stem: labels::stem(self.slug, durability, &deployments),
             workload: groups.first()?.key.workload.clone(),
             title: labels::title(self.title, durability, &deployments),
-            subtitle: format!("{} · {}\n{}", labels::tier_meaning(durability), self.load, self.marks),
+            subtitle: format!("{} · {}\n{}", labels::durability_meaning(durability), self.load, self.subtitle_hint),
             x: self.x,
             y: self.y,
             note: [self.note, apart].join(" ").trim().to_owned(),
             panels,
-            reading: self.reading.to_owned(),
+            caption: self.caption.to_owned(),
         })
     }
 }
 
-/// One line for each system and variant, with the raw row as a line of its own.
+/// Builds a figure with one line per system and variant, plus one for the ceiling.
 fn lines_over(
-    sketch: &Sketch<'_>,
-    groups: &[&Group<'_>],
+    spec: &LineSpec<'_>,
+    groups: &[&RowGroup<'_>],
     x: impl Fn(&RowKey) -> f64,
     y: fn(&SummaryRow) -> Option<f64>,
 ) -> Option<Figure> {
     let durability = groups.first()?.key.durability;
-    let sketch = Sketch { x: sketch.x.clone(), y: sketch.y.clone(), ..*sketch };
-    sketch.draw(groups, durability, |all, deployment| {
-        let raw: Vec<&Group<'_>> =
+    let spec = LineSpec { x: spec.x.clone(), y: spec.y.clone(), ..*spec };
+    spec.draw(groups, durability, |all, deployment| {
+        let raw: Vec<&RowGroup<'_>> =
             groups.iter().copied().filter(|g| g.key.system == "raw" && g.key.deployment == deployment).collect();
         let mut series = series_over(&all, &x, y);
         set_markers(&mut series);
@@ -247,9 +243,9 @@ fn lines_over(
     })
 }
 
-/// Groups of one system and variant become one series.
+/// Builds one series per system and variant.
 pub(crate) fn series_over(
-    groups: &[&Group<'_>],
+    groups: &[&RowGroup<'_>],
     x: impl Fn(&RowKey) -> f64,
     y: fn(&SummaryRow) -> Option<f64>,
 ) -> Vec<Series> {
@@ -274,7 +270,7 @@ pub(crate) fn series_over(
         .collect()
 }
 
-fn empty_series(group: &Group<'_>) -> Series {
+fn empty_series(group: &RowGroup<'_>) -> Series {
     Series {
         label: labels::full_name(&group.key),
         tone: theme::of_system(&group.key.system),
@@ -286,7 +282,7 @@ fn empty_series(group: &Group<'_>) -> Series {
     }
 }
 
-/// Variants of one system get different shapes and dashes.
+/// Assigns different markers and dash patterns to the variants of one system.
 pub(crate) fn set_markers(series: &mut [Series]) {
     for i in 0..series.len() {
         let before = series[..i].iter().filter(|s| s.tone == series[i].tone).count();
@@ -294,7 +290,7 @@ pub(crate) fn set_markers(series: &mut [Series]) {
     }
 }
 
-fn time_series(results: &Results, group: &Group<'_>, interval_ms_min: u64) -> Option<Series> {
+fn time_series(results: &Results, group: &RowGroup<'_>, interval_ms_min: u64) -> Option<Series> {
     let typical = group.typical();
     let rates = |row: &SummaryRow| results.throughput.get(&row.run_id).map(|rows| rates(rows, interval_ms_min));
     let others = group.rows.iter().filter(|row| row.run_id != typical.run_id);
@@ -306,7 +302,7 @@ fn time_series(results: &Results, group: &Group<'_>, interval_ms_min: u64) -> Op
     })
 }
 
-/// Records a second in each interval, at its end.
+/// Converts cumulative samples to `(end of the interval in seconds, records per second)`.
 fn rates(rows: &[ThroughputRow], interval_ms_min: u64) -> Vec<(f64, f64)> {
     let start = ThroughputRow { run_id: String::new(), t_ms: 0, records_acked: 0, bytes_acked: 0, dirty_bytes: 0 };
     let mut before = &start;
@@ -322,18 +318,18 @@ fn rates(rows: &[ThroughputRow], interval_ms_min: u64) -> Vec<(f64, f64)> {
     points
 }
 
-/// The value of `fixed` under which `varied` takes the most values; `None` if it never varies.
-fn most_spread(groups: &[&Group<'_>], fixed: fn(&RowKey) -> u32, varied: fn(&RowKey) -> u32) -> Option<u32> {
+/// Returns the value of `fixed` for which `varied` has the most distinct values, or `None` if it never varies.
+fn most_spread(groups: &[&RowGroup<'_>], fixed: fn(&RowKey) -> u32, varied: fn(&RowKey) -> u32) -> Option<u32> {
     let spread = |value: u32| {
-        let rows: Vec<&Group<'_>> = groups.iter().copied().filter(|g| fixed(&g.key) == value).collect();
+        let rows: Vec<&RowGroup<'_>> = groups.iter().copied().filter(|g| fixed(&g.key) == value).collect();
         counts(&rows, varied).len()
     };
     let best = groups.iter().map(|g| fixed(&g.key)).max_by_key(|value| spread(*value))?;
     (spread(best) > 1).then_some(best)
 }
 
-/// The different values, rising.
-fn counts(groups: &[&Group<'_>], of: fn(&RowKey) -> u32) -> Vec<f64> {
+/// Returns the distinct values in ascending order.
+fn counts(groups: &[&RowGroup<'_>], of: fn(&RowKey) -> u32) -> Vec<f64> {
     let mut all: Vec<u32> = groups.iter().map(|g| of(&g.key)).collect();
     all.sort_unstable();
     all.dedup();
@@ -349,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_per_interval_and_the_ragged_end_is_left_out() {
+    fn rates_are_per_interval_and_the_partial_last_interval_is_dropped() {
         let rates = rates(&[tick(500, 1000), tick(1000, 3000), tick(1010, 3500)], INTERVAL_MS_MIN);
         assert_eq!(rates, vec![(0.5, 2000.0), (1.0, 4000.0)]);
     }

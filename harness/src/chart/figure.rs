@@ -1,30 +1,29 @@
-//! What a figure says, before anything is drawn: data that the renderer lays out.
+//! The data model of a figure, independent of layout. The renderer turns it into SVG.
 
 use super::canvas::Marker;
 use super::scale::Kind;
 use super::theme::Tone;
 
-/// A figure: a title, one or more panels with one common y-scale, and how to read it.
+/// A figure: a title, one or more panels with a shared y-axis, and a caption.
 #[derive(Debug, Clone)]
 pub(crate) struct Figure {
-    /// File name without its ending; holds tier and deployments.
+    /// File name without its extension. It includes the durability and the deployments.
     pub(crate) stem: String,
     /// The workload whose rows it shows.
     pub(crate) workload: String,
-    /// Headline of the figure.
     pub(crate) title: String,
-    /// Tier, deployment, repeats.
+    /// Describes the durability, the load and the repeats.
     pub(crate) subtitle: String,
     /// Horizontal axis of line panels.
     pub(crate) x: Axis,
     /// Vertical axis, shared by all panels.
     pub(crate) y: Axis,
-    /// At least one.
+    /// Never empty.
     pub(crate) panels: Vec<Panel>,
-    /// Below the panels, inside the picture: what must not be overlooked.
+    /// A note drawn inside the image, below the panels, for caveats that must stay with it.
     pub(crate) note: String,
-    /// Beside the picture, on the page: how to read it.
-    pub(crate) reading: String,
+    /// The caption shown next to the image on the page.
+    pub(crate) caption: String,
 }
 
 /// One axis.
@@ -32,21 +31,20 @@ pub(crate) struct Figure {
 pub(crate) struct Axis {
     /// Quantity with its unit.
     pub(crate) label: String,
-    /// Linear or logarithmic.
     pub(crate) kind: Kind,
-    /// Writes the tick labels.
+    /// Formats the tick labels.
     pub(crate) format: fn(f64) -> String,
-    /// Ticks at exactly these values; computed if empty.
+    /// Explicit tick values. If empty, ticks are computed.
     pub(crate) fixed: Vec<f64>,
 }
 
 impl Axis {
-    /// Linear from zero.
+    /// Creates a linear axis that starts at zero.
     pub(crate) fn linear(label: &str, format: fn(f64) -> String) -> Self {
         Self { label: label.to_owned(), kind: Kind::Linear, format, fixed: Vec::new() }
     }
 
-    /// Logarithmic, with ticks at the values given, if any are.
+    /// Creates a logarithmic axis, with ticks at `fixed` unless that is empty.
     pub(crate) fn log(label: &str, format: fn(f64) -> String, fixed: &[f64]) -> Self {
         Self { label: label.to_owned(), kind: Kind::Log, format, fixed: fixed.to_vec() }
     }
@@ -55,68 +53,65 @@ impl Axis {
 /// One plot of a figure.
 #[derive(Debug, Clone)]
 pub(crate) struct Panel {
-    /// What distinguishes it from its neighbour.
     pub(crate) title: String,
-    /// Bars or lines.
     pub(crate) plot: Plot,
     /// The hardware's limit.
     pub(crate) ceiling: Option<Ceiling>,
 }
 
-/// What a panel holds.
+/// The contents of a panel.
 #[derive(Debug, Clone)]
 pub(crate) enum Plot {
-    /// A category each.
+    /// One bar per category.
     Bars(Vec<Bar>),
     /// Series over the x-axis.
     Lines(Vec<Series>),
 }
 
-/// A line across the panel.
+/// A reference line across the panel.
 #[derive(Debug, Clone)]
 pub(crate) struct Ceiling {
-    /// On the y-axis.
     pub(crate) value: f64,
-    /// What it is.
     pub(crate) label: String,
 }
 
 /// One category of a bar panel.
 #[derive(Debug, Clone)]
 pub(crate) struct Bar {
-    /// Below the bar; the first line is the system.
+    /// The lines of the label. The first is the system's name.
     pub(crate) label: Vec<String>,
     /// The system's colour.
     pub(crate) tone: Tone,
-    /// Height.
+    /// The height of the bar.
     pub(crate) median: f64,
-    /// A dot each.
+    /// The value of each repeat, drawn as a dot.
     pub(crate) repeats: Vec<f64>,
-    /// How much of the bar's foot is the client's, for stacked costs; drawn paler.
+    /// For stacked costs, the client's share at the base of the bar. Drawn in a lighter shade.
     pub(crate) lower_part: Option<f64>,
 }
 
-/// One line.
+/// One line of a line chart.
 #[derive(Debug, Clone)]
 pub(crate) struct Series {
-    /// In the legend.
+    /// The legend entry.
     pub(crate) label: String,
     /// The system's colour.
     pub(crate) tone: Tone,
-    /// Shape of its points and, by it, its dashes: variants of one system share a colour.
+    /// The marker shape, which also selects the dash pattern. It distinguishes variants, which share their system's
+    /// colour.
     pub(crate) marker: Marker,
-    /// `(x, median)`, by rising x.
+    /// `(x, median)` pairs in ascending order of x.
     pub(crate) points: Vec<(f64, f64)>,
     /// `(x, value)` of every repeat.
     pub(crate) dots: Vec<(f64, f64)>,
-    /// Paler lines behind it: the other repeats of a time series.
+    /// The other repeats of a time series, drawn as faint lines.
     pub(crate) shadows: Vec<Vec<(f64, f64)>>,
-    /// Are the points marked? Time series have too many.
+    /// Whether to draw markers. Time series have too many points for that.
     pub(crate) has_markers: bool,
 }
 
 impl Figure {
-    /// What somebody who cannot see the picture is told.
+    /// Returns a text description for screen readers.
     pub(crate) fn description(&self) -> String {
         let format = self.y.format;
         let panels: Vec<String> = self
@@ -136,7 +131,7 @@ impl Figure {
         format!("{subtitle} {} ({}). {}", self.y.label, self.x.label, panels.join(" ")).replace(" ().", ".")
     }
 
-    /// Every y value that must fit.
+    /// Returns all y values that the axis must cover.
     pub(crate) fn y_values(&self) -> impl Iterator<Item = f64> + '_ {
         self.panels.iter().flat_map(|panel| {
             let ceiling = panel.ceiling.iter().map(|c| c.value);
@@ -150,7 +145,7 @@ impl Figure {
         })
     }
 
-    /// Every x value that must fit.
+    /// Returns all x values that the axis must cover.
     pub(crate) fn x_values(&self) -> impl Iterator<Item = f64> + '_ {
         self.panels.iter().flat_map(|panel| match &panel.plot {
             Plot::Bars(_) => Vec::new(),

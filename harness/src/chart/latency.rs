@@ -1,4 +1,4 @@
-//! Latency: against the offered rate, and by percentile at one rate.
+//! Latency charts: by offered rate, and by percentile at a fixed rate.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,25 @@ use super::curves::{series_over, set_markers};
 use super::figure::{Axis, Figure, Panel, Plot, Series};
 use super::scale::{Kind, number_label, percentile_label};
 use crate::results::csv::SummaryRow;
-use crate::results::stats::{Spread, human, human_us};
-use crate::results::{Group, Results, labels};
+use crate::results::stats::Spread;
+use crate::results::units::{human, human_us};
+use crate::results::{Results, RowGroup, labels};
 
-/// A column of a row.
+/// Extracts a column from a row.
 type Value = fn(&SummaryRow) -> Option<f64>;
 
-/// Percentiles below the median say nothing about waiting.
+/// Percentiles below the median are not shown.
 const PERCENTILE_MIN: f64 = 50.0;
-/// With fewer records beyond it, a percentile is the story of a few, or simply the slowest one.
+/// Minimum number of records above a percentile for it to be shown. With fewer, it only reflects a few outliers.
 const BEYOND_MIN: f64 = 10.0;
 
-/// Median and tail against the offered rate.
-pub(crate) fn against_rate(groups: &[Group<'_>]) -> Option<Figure> {
+/// Returns the figure of p50 and p99 latency by offered rate.
+pub(crate) fn against_rate(groups: &[RowGroup<'_>]) -> Option<Figure> {
     let rows = open_rows(groups);
     let mut rates: Vec<f64> = rows.iter().map(|g| g.key.offered_per_s as f64).collect();
     rates.sort_by(f64::total_cmp);
     rates.dedup();
-    let shown: Vec<&Group<'_>> = rows.iter().copied().filter(|g| is_up_to_knee(g, &rows)).collect();
+    let shown: Vec<&RowGroup<'_>> = rows.iter().copied().filter(|g| is_up_to_knee(g, &rows)).collect();
     let quantiles: [(&str, Value); 2] =
         [("Median (p50)", |row| row.p50_us), ("99th percentile (p99)", |row| row.p99_us)];
     let panels: Vec<Panel> = quantiles
@@ -41,20 +42,19 @@ pub(crate) fn against_rate(groups: &[Group<'_>]) -> Option<Figure> {
         &shown,
         panels,
         "latency-against-rate",
-        "Latency against the offered rate",
-        "mark: median, small dot: one repeat · lower is better",
+        "Latency by offered rate",
+        "marker: median, small dot: one repeat · lower is better",
         Axis::log("offered records per second (logarithmic)", number_label, &rates),
-        "A line ends at the first rate that its system could not keep up with, or at the last one that was tried.",
-        "Records are sent on a fixed schedule, and the time counts from when a record should have \
-         been sent, so that a pause of the system is not hidden by a sender that waits. Each \
-         system runs with its own settings for low latency. Kafka's client waits up to 5 ms for further records, as it \
-         does by default: at low rates that is most of its median.",
+        "A line ends at the first rate that its system could not sustain, or at the highest rate tested.",
+        "Records are sent on a fixed schedule and latency is measured from the scheduled send time, so a blocked \
+         sender cannot hide a stall. Each system uses its low-latency settings. Kafka's client lingers for up to 5 \
+         ms, as it does by default, which accounts for most of its median at low rates.",
     )
 }
 
-/// Up to the first rate at which the system fell behind: beyond it a latency only tells how long
-/// the run was.
-fn is_up_to_knee(group: &Group<'_>, all: &[&Group<'_>]) -> bool {
+/// Returns true for rates up to the first one that the system could not sustain. Beyond that, latency only reflects the
+/// length of the run.
+fn is_up_to_knee(group: &RowGroup<'_>, all: &[&RowGroup<'_>]) -> bool {
     let first_lost = all
         .iter()
         .filter(|g| g.key.system == group.key.system && g.key.variant == group.key.variant)
@@ -64,15 +64,15 @@ fn is_up_to_knee(group: &Group<'_>, all: &[&Group<'_>]) -> bool {
     first_lost.is_none_or(|rate| group.key.offered_per_s <= rate)
 }
 
-/// The whole distribution, at a low rate and at half of what Kafka can do.
-pub(crate) fn percentiles(results: &Results, groups: &[Group<'_>]) -> Option<Figure> {
+/// Returns the figure of the latency distribution at the lowest rate and at half of Kafka's knee.
+pub(crate) fn percentiles(results: &Results, groups: &[RowGroup<'_>]) -> Option<Figure> {
     let rows = open_rows(groups);
-    let mut told: Vec<u64> =
-        [rows.iter().map(|g| g.key.offered_per_s).min(), told_rate(&rows)].into_iter().flatten().collect();
-    told.dedup();
-    let shown: Vec<&Group<'_>> =
-        rows.into_iter().filter(|g| told.contains(&g.key.offered_per_s) && labels::keeps_up(g)).collect();
-    let panels: Vec<Panel> = told
+    let mut rates: Vec<u64> =
+        [rows.iter().map(|g| g.key.offered_per_s).min(), comparison_rate(&rows)].into_iter().flatten().collect();
+    rates.dedup();
+    let shown: Vec<&RowGroup<'_>> =
+        rows.into_iter().filter(|g| rates.contains(&g.key.offered_per_s) && labels::keeps_up(g)).collect();
+    let panels: Vec<Panel> = rates
         .iter()
         .filter_map(|rate| {
             let at_rate = shown.iter().filter(|g| g.key.offered_per_s == *rate);
@@ -83,7 +83,7 @@ pub(crate) fn percentiles(results: &Results, groups: &[Group<'_>]) -> Option<Fig
         })
         .collect();
     let x = Axis {
-        label: "percentile of records (logarithmic in what lies beyond)".to_owned(),
+        label: "percentile (logarithmic tail)".to_owned(),
         kind: Kind::Percentile,
         format: percentile_label,
         fixed: vec![],
@@ -93,30 +93,30 @@ pub(crate) fn percentiles(results: &Results, groups: &[Group<'_>]) -> Option<Fig
         panels,
         "latency-percentiles",
         "Latency by percentile",
-        "mark: median of the repeats, small dot: one repeat · lower is better",
+        "marker: median of the repeats, small dot: one repeat · lower is better",
         x,
         "",
-        "At 99.9 one record of a thousand waits longer than the line says. The further right, the \
-         rarer; a flat line means that nobody waits much longer than the others.",
+        "At 99.9, one record in a thousand takes longer than the line shows. A flat line means that the slowest \
+         records are not much slower than the median.",
     )
 }
 
-/// Half of Kafka's knee; without Kafka the highest rate that every system kept up with.
-fn told_rate(rows: &[&Group<'_>]) -> Option<u64> {
+/// Returns half of Kafka's knee or, without Kafka, the highest rate that every system sustained.
+fn comparison_rate(rows: &[&RowGroup<'_>]) -> Option<u64> {
     labels::half_knee(rows).or_else(|| {
         let lost = rows.iter().filter(|g| !labels::keeps_up(g)).map(|g| g.key.offered_per_s).min();
         rows.iter().map(|g| g.key.offered_per_s).filter(|rate| lost.is_none_or(|l| *rate < l)).max()
     })
 }
 
-fn open_rows<'g, 'a>(groups: &'g [Group<'a>]) -> Vec<&'g Group<'a>> {
-    let mut rows: Vec<&Group<'_>> =
+fn open_rows<'g, 'a>(groups: &'g [RowGroup<'a>]) -> Vec<&'g RowGroup<'a>> {
+    let mut rows: Vec<&RowGroup<'_>> =
         groups.iter().filter(|g| g.key.workload == "latency" && labels::is_system(g)).collect();
     rows.sort_by_key(|g| labels::rank(&g.key));
     rows
 }
 
-fn distribution(results: &Results, group: &Group<'_>) -> Option<Series> {
+fn distribution(results: &Results, group: &RowGroup<'_>) -> Option<Series> {
     let mut by_percentile: BTreeMap<Thousandths, Vec<f64>> = BTreeMap::new();
     for run in &group.rows {
         let is_shown = |percentile: f64| {
@@ -138,7 +138,7 @@ fn distribution(results: &Results, group: &Group<'_>) -> Option<Series> {
     (series.points.len() > 1).then_some(series)
 }
 
-/// Percentiles as whole numbers, to be keys.
+/// A percentile scaled to an integer, for use as a map key.
 type Thousandths = u32;
 
 #[allow(clippy::cast_sign_loss)] // Percentiles are not negative.
@@ -146,16 +146,16 @@ fn thousandths(percentile: f64) -> Thousandths {
     (percentile * 1e3).round() as Thousandths
 }
 
-#[allow(clippy::too_many_arguments)] // The words of one figure, each said once.
+#[allow(clippy::too_many_arguments)] // Each argument is a distinct part of the figure.
 fn frame(
-    shown: &[&Group<'_>],
+    shown: &[&RowGroup<'_>],
     panels: Vec<Panel>,
     slug: &str,
     title: &str,
-    marks: &str,
+    subtitle_hint: &str,
     x: Axis,
     note: &str,
-    reading: &str,
+    caption: &str,
 ) -> Option<Figure> {
     let first = shown.first().filter(|_| !panels.is_empty())?;
     let (durability, deployment): (Durability, _) = (first.key.durability, first.key.deployment);
@@ -163,11 +163,11 @@ fn frame(
         stem: labels::stem(slug, durability, &[deployment]),
         workload: first.key.workload.clone(),
         title: labels::title(title, durability, &[deployment]),
-        subtitle: format!("{} · {}\n{marks}", labels::tier_meaning(durability), labels::load(&first.key)),
+        subtitle: format!("{} · {}\n{subtitle_hint}", labels::durability_meaning(durability), labels::load(&first.key)),
         x,
         y: Axis::log("latency (logarithmic)", human_us, &[]),
         panels,
         note: note.to_owned(),
-        reading: reading.to_owned(),
+        caption: caption.to_owned(),
     })
 }

@@ -1,11 +1,11 @@
-//! Charts, drawn from the CSV files alone.
+//! Draws charts from the CSV files.
 //!
 //! ```text
-//! Results ──▶ groups ──▶ Figure (what is said)  ──▶ render (where it goes) ──▶ SVG ──▶ PNG
-//!             results.rs  bars, curves, latency      on a wide page and a phone
+//! Results ──▶ measurements ──▶ Figure (content) ──────▶ render (layout) ──▶ SVG ──▶ PNG
+//!             results/mod.rs   bars, curves, latency    wide and narrow
 //! ```
 //!
-//! A figure is made only from rows that passed their proof; a workload without rows has no figure.
+//! Only verified rows are drawn. A workload without rows has no figure.
 
 mod bars;
 mod canvas;
@@ -31,27 +31,26 @@ use self::figure::Figure;
 use self::render::Page;
 use crate::results::{ReportError, Results};
 
-/// Where the charts of a run lie, below its directory.
+/// The subdirectory of a run that holds its charts.
 pub const CHART_DIR: &str = "charts";
 
 /// A finished chart.
 #[derive(Debug, Clone)]
 pub struct Chart {
-    /// File name without its ending; holds tier and deployments.
+    /// File name without its extension. It includes the durability and the deployments.
     pub stem: String,
     /// The workload whose rows it shows.
     pub workload: String,
-    /// Title.
     pub title: String,
-    /// How to read it.
-    pub reading: String,
+    /// The caption shown next to the image on the page.
+    pub caption: String,
     /// For wide pages.
     pub wide_svg: String,
     /// For phones.
     pub narrow_svg: String,
 }
 
-/// Draws every chart that the results have rows for. Another build of ours is no other system: a table has it.
+/// Draws every chart for which there are rows. The baseline build is left out, because it has its own table.
 pub fn draw(results: &Results) -> Result<Vec<Chart>, ReportError> {
     let mut groups = results.groups();
     groups.retain(|group| group.key.system != BASELINE);
@@ -81,38 +80,38 @@ fn chart(figure: &Figure) -> Result<Chart, ReportError> {
         stem: figure.stem.clone(),
         workload: figure.workload.clone(),
         title: figure.title.clone(),
-        reading: figure.reading.clone(),
+        caption: figure.caption.clone(),
         wide_svg: draw(Page::Wide)?,
         narrow_svg: draw(Page::Narrow)?,
     })
 }
 
-/// Writes each chart as SVG and, with the feature `png`, as PNG into `dir/charts`, in place of those of before, and
-/// returns the files.
+/// Replaces the contents of `dir/charts` with an SVG of each chart, plus a PNG if the `png` feature is enabled. Returns
+/// the files written.
 pub fn write(charts: &[Chart], dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     let dir = dir.join(CHART_DIR);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     remove_old(&dir)?;
     let mut files = Vec::new();
-    let mut keep = |stem: &str, ending: &str, bytes: &[u8]| {
+    let mut save = |stem: &str, ending: &str, bytes: &[u8]| {
         let path = dir.join(format!("{stem}.{ending}"));
         fs::write(&path, bytes).map_err(ReportError::io(&path))?;
         files.push(path);
         Ok::<(), ReportError>(())
     };
     for chart in charts {
-        keep(&chart.stem, "svg", chart.wide_svg.as_bytes())?;
+        save(&chart.stem, "svg", chart.wide_svg.as_bytes())?;
         #[cfg(feature = "png")]
         {
             let png = png::from_svg(&chart.wide_svg);
             let png = png.map_err(|cause| ReportError::Draw { chart: chart.stem.clone(), cause })?;
-            keep(&chart.stem, "png", &png)?;
+            save(&chart.stem, "png", &png)?;
         }
     }
     Ok(files)
 }
 
-/// Charts of workloads that are no longer in the CSV files would be lies.
+/// Removes existing charts, which may show workloads that are no longer in the CSV files.
 fn remove_old(dir: &Path) -> Result<(), ReportError> {
     for entry in fs::read_dir(dir).map_err(ReportError::io(dir))?.flatten() {
         let path = entry.path();

@@ -1,8 +1,6 @@
-//! An SVG as a PNG, for places that take no SVG. The SVG is the only drawing, so that the two never differ; text is
-//! rasterised with an embedded font.
+//! Rasterizes SVG charts to PNG with an embedded font, so that both formats show the same drawing.
 //!
-//! The libraries for it take a third of the time that an impatient newcomer waits for the compiler, so the feature
-//! `png` can be left out.
+//! The libraries for this account for a third of the first build, so the `png` feature is optional.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,12 +9,12 @@ use resvg::{tiny_skia, usvg};
 /// Pixels per CSS pixel.
 const SCALE: f32 = 2.0;
 
-/// Rasterises a chart.
+/// Rasterizes a chart.
 pub(super) fn from_svg(svg: &str) -> Result<Vec<u8>, String> {
     let options = usvg::Options { fontdb: Arc::clone(font_database()), ..usvg::Options::default() };
     let tree = usvg::Tree::from_str(svg, &options).map_err(|error| error.to_string())?;
-    let size = tree.size().to_int_size().scale_by(SCALE).ok_or("an empty picture")?;
-    let mut pixels = tiny_skia::Pixmap::new(size.width(), size.height()).ok_or("an empty picture")?;
+    let size = tree.size().to_int_size().scale_by(SCALE).ok_or("the image is empty")?;
+    let mut pixels = tiny_skia::Pixmap::new(size.width(), size.height()).ok_or("the image is empty")?;
     resvg::render(&tree, tiny_skia::Transform::from_scale(SCALE, SCALE), &mut pixels.as_mut());
     pixels.encode_png().map_err(|error| error.to_string())
 }

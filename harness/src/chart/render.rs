@@ -1,27 +1,27 @@
-//! Lays a [`Figure`] out on a page: beside each other on a wide one, below each other on a phone.
+//! Lays out and draws a [`Figure`], with its panels side by side on a wide page and stacked on a phone.
 
 use super::canvas::{Align, Canvas, DrawResult, Font, Marker, Stroke};
-use super::columns::{Columns, LYING_NAMES};
+use super::columns::{Columns, ROW_LABEL_WIDTH};
 use super::figure::{Bar, Ceiling, Figure, Panel, Plot, Series};
 use super::scale::Scale;
 use super::theme;
 
-/// Where a figure is read.
+/// The page width that a figure is laid out for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Page {
-    /// A desktop, a README, a slide.
+    /// A desktop browser, a README or a slide.
     Wide,
-    /// A phone held upright.
+    /// A phone in portrait orientation.
     Narrow,
 }
 
 const MARGIN: f64 = 18.0;
-/// Room for tick labels and the turned axis label, left of the first panel of a row.
+/// Width reserved for tick labels and the rotated axis label, left of the first panel in a row.
 const Y_AXIS_WIDTH: f64 = 66.0;
-/// Size of tick labels that have little room.
+/// Font size for crowded tick labels.
 const CROWDED_PX: f64 = 10.5;
 const PANEL_GAP: f64 = 34.0;
-/// The least part of a row that a panel gets: its title must fit.
+/// Minimum fraction of a row that a panel gets, so that its title fits.
 const PANEL_SHARE_MIN: f64 = 0.32;
 
 impl Page {
@@ -54,16 +54,16 @@ impl Page {
     }
 }
 
-/// Positions of one panel, in CSS pixels.
+/// The position of one panel, in CSS pixels.
 pub(crate) struct Frame {
     pub(crate) left: f64,
     pub(crate) right: f64,
     /// Top of the plot area.
     pub(crate) top: f64,
     pub(crate) bottom: f64,
-    /// Where its title and legend begin.
+    /// Top of the title and legend.
     head: f64,
-    /// Is it the first of its row, and so carries the y labels?
+    /// Whether this is the first panel in its row, which carries the y-axis labels.
     is_first: bool,
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn svg(figure: &Figure, page: Page) -> Result<String, String> {
     Canvas::svg(size, &figure.title, &figure.description(), |canvas| renderer.draw(canvas, &layout))
 }
 
-/// Where everything goes.
+/// The computed positions of a figure's parts.
 struct Layout {
     frames: Vec<Frame>,
     /// Top of the note.
@@ -170,17 +170,17 @@ impl Renderer<'_> {
     }
 
     fn plot_height(&self, panel: &Panel) -> f64 {
-        let standing = self.page.plot_height();
+        let default_height = self.page.plot_height();
         match &panel.plot {
-            Plot::Bars(bars) => self.columns(panel, bars).height(self.page, standing),
-            Plot::Lines(_) => standing,
+            Plot::Bars(bars) => self.columns(panel, bars).height(self.page, default_height),
+            Plot::Lines(_) => default_height,
         }
     }
 
-    /// Room left of the plots: for the y-axis, or for the names of lying bars.
+    /// Returns the width left of the plots, for the y-axis or the labels of horizontal bars.
     fn axis_width(&self) -> f64 {
         let has_bars = self.figure.panels.iter().any(|p| matches!(p.plot, Plot::Bars(_)));
-        if has_bars && self.page == Page::Narrow { LYING_NAMES } else { Y_AXIS_WIDTH }
+        if has_bars && self.page == Page::Narrow { ROW_LABEL_WIDTH } else { Y_AXIS_WIDTH }
     }
 
     fn columns<'b>(&'b self, panel: &'b Panel, bars: &'b [Bar]) -> Columns<'b> {
@@ -209,11 +209,11 @@ impl Renderer<'_> {
             canvas.text((left, frame.head + title.line_px() / 2.0), &panel.title, title, Align::Start)?;
         }
         if let (Plot::Bars(bars), Page::Narrow) = (&panel.plot, self.page) {
-            return self.columns(panel, bars).lie(canvas, frame, &self.figure.y.label);
+            return self.columns(panel, bars).draw_horizontal(canvas, frame, &self.figure.y.label);
         }
         self.y_axis(canvas, frame)?;
         match &panel.plot {
-            Plot::Bars(bars) => self.columns(panel, bars).stand(canvas, frame)?,
+            Plot::Bars(bars) => self.columns(panel, bars).draw_vertical(canvas, frame)?,
             Plot::Lines(series) => self.lines(canvas, panel, series, frame)?,
         }
         let axis = Stroke::solid(theme::AXIS, 1.0);
@@ -222,7 +222,7 @@ impl Renderer<'_> {
             self.ceiling(canvas, ceiling, frame)?;
         }
         match &panel.plot {
-            Plot::Bars(bars) => self.columns(panel, bars).label_standing(canvas, frame),
+            Plot::Bars(bars) => self.columns(panel, bars).label_vertical(canvas, frame),
             Plot::Lines(_) => Ok(()),
         }
     }
@@ -253,7 +253,7 @@ impl Renderer<'_> {
         canvas.plate((frame.right - font.width(&label), y - 11.0), &label, font)
     }
 
-    /// Entries of the legend, in rows that fit.
+    /// Wraps the legend entries into rows that fit `width`.
     fn legend_rows<'s>(&self, series: &'s [Series], width: f64) -> Vec<Vec<(f64, &'s Series)>> {
         let mut rows: Vec<Vec<(f64, &Series)>> = vec![Vec::new()];
         let mut x = 0.0;
@@ -321,7 +321,7 @@ impl Renderer<'_> {
         canvas.text((middle, y), &self.figure.x.label, font, Align::Middle)
     }
 
-    /// A smaller one if labels would touch; what does not fit even so is left out.
+    /// Returns a smaller font if the tick labels would overlap. Labels that still overlap are omitted.
     fn tick_font(&self, frame: &Frame) -> Font {
         let small = self.page.small();
         let ticks: Vec<(f64, f64)> =
@@ -347,8 +347,8 @@ impl Renderer<'_> {
     }
 }
 
-/// Widths of the panels of a row, `mean` on average. Two panels of bars share it by their number, so that all names have
-/// the same room.
+/// Returns the widths of a row's panels, which average `mean`. Two bar panels share the row in proportion to their
+/// number of bars, so that all labels get the same width.
 fn widths(row: &[Panel], mean: f64) -> Vec<f64> {
     let [Panel { plot: Plot::Bars(left), .. }, Panel { plot: Plot::Bars(right), .. }] = row else {
         return vec![mean; row.len()];

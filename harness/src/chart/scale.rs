@@ -1,6 +1,6 @@
-//! From values to positions, and the ticks that a person would have chosen.
+//! Maps values to axis positions and chooses round tick values.
 
-use crate::results::stats::human;
+use crate::results::units::human;
 
 /// How an axis maps values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,11 +9,11 @@ pub(crate) enum Kind {
     Linear,
     /// Logarithmic.
     Log,
-    /// Percentiles: logarithmic in the share that lies beyond, so that 99 and 99.9 stay apart.
+    /// For percentiles: logarithmic in the remaining tail, so that 99 and 99.9 stay apart.
     Percentile,
 }
 
-/// A domain of values, laid over a stretch of 0 to 1.
+/// A mapping from a range of values to positions between 0 and 1.
 #[derive(Debug, Clone)]
 pub(crate) struct Scale {
     kind: Kind,
@@ -24,8 +24,8 @@ pub(crate) struct Scale {
 }
 
 impl Scale {
-    /// A scale that holds all values. `format` writes tick labels; `fixed` ticks (sizes, counts)
-    /// replace computed ones.
+    /// Creates a scale that covers all values. `format` formats the tick labels, and non-empty `fixed` ticks replace
+    /// the computed ones.
     pub(crate) fn over(
         kind: Kind,
         values: impl Iterator<Item = f64>,
@@ -35,20 +35,20 @@ impl Scale {
         let usable = values.filter(|v| v.is_finite() && (kind == Kind::Linear || *v > 0.0));
         let (min, max) = usable.fold((f64::MAX, f64::MIN), |(lo, hi), v| (lo.min(v), hi.max(v)));
         let (min, max) = if min > max { (1.0, 1.0) } else { (min, max) };
-        let (low, high, marks) = match kind {
+        let (low, high, tick_values) = match kind {
             Kind::Linear if fixed.is_empty() => linear(max),
             Kind::Linear => (0.0, fixed.iter().copied().fold(max, f64::max), fixed.to_vec()),
             Kind::Log if fixed.is_empty() => logarithmic(min, max),
             Kind::Log => (min / 1.25, max * 1.25, fixed.to_vec()),
             Kind::Percentile => percentiles(max),
         };
-        // Nothing has no unit.
+        // Zero needs no unit.
         let label = |v: f64| if v == 0.0 { "0".to_owned() } else { format(v) };
-        let ticks = marks.into_iter().map(|v| (v, label(v))).collect();
+        let ticks = tick_values.into_iter().map(|v| (v, label(v))).collect();
         Self { kind, low, high, ticks }
     }
 
-    /// Position of a value, 0 at the low end and 1 at the high one (not clamped).
+    /// Returns the position of `value`: 0 at the low end and 1 at the high end, not clamped.
     pub(crate) fn position(&self, value: f64) -> f64 {
         let (low, high) = (self.project(self.low), self.project(self.high));
         if high > low { (self.project(value) - low) / (high - low) } else { 0.5 }
@@ -63,7 +63,7 @@ impl Scale {
     }
 }
 
-/// From zero to a round number above `max`, in four to six steps.
+/// Returns a range from zero to a round number above `max`, with four to six steps.
 fn linear(max: f64) -> (f64, f64, Vec<f64>) {
     let max = if max > 0.0 { max } else { 1.0 };
     let rough = max / 5.0;
@@ -74,42 +74,42 @@ fn linear(max: f64) -> (f64, f64, Vec<f64>) {
         .find(|step| *step >= rough * 0.999)
         .unwrap_or(rough);
     let steps = (max / step * 0.999).ceil().max(1.0);
-    let marks = std::iter::successors(Some(0.0), |mark| Some(mark + step))
-        .take_while(|mark| *mark <= (steps + 0.5) * step)
+    let tick_values = std::iter::successors(Some(0.0), |tick| Some(tick + step))
+        .take_while(|tick| *tick <= (steps + 0.5) * step)
         .collect();
-    (0.0, steps * step, marks)
+    (0.0, steps * step, tick_values)
 }
 
-/// Around the values; ticks at powers of ten, with 2 and 5 between them if there are few decades.
+/// Returns a range around the values with ticks at powers of ten, plus 2 and 5 if the range is narrow.
 fn logarithmic(min: f64, max: f64) -> (f64, f64, Vec<f64>) {
     let (low, high) = (min / 1.3, max * 1.3);
     let decades = (low.log10().floor() as i32)..=(high.log10().ceil() as i32);
     let factors: &[f64] = if (high / low).log10() < 3.2 { &[1.0, 2.0, 5.0] } else { &[1.0] };
-    let marks = decades
+    let tick_values = decades
         .flat_map(|decade| factors.iter().map(move |f| f * 10f64.powi(decade)))
-        .filter(|mark| *mark >= low && *mark <= high)
+        .filter(|tick| *tick >= low && *tick <= high)
         .collect();
-    (low, high, marks)
+    (low, high, tick_values)
 }
 
-/// From the median to the outermost nine that was measured.
+/// Returns a range from the median to the highest measured percentile.
 fn percentiles(max: f64) -> (f64, f64, Vec<f64>) {
     let all = [50.0, 90.0, 99.0, 99.9, 99.99, 99.999];
-    let high = all.into_iter().find(|mark| *mark >= max.min(99.999)).unwrap_or(99.999);
-    (50.0, high, all.into_iter().filter(|mark| *mark <= high).collect())
+    let high = all.into_iter().find(|tick| *tick >= max.min(99.999)).unwrap_or(99.999);
+    (50.0, high, all.into_iter().filter(|tick| *tick <= high).collect())
 }
 
-/// `99.9`, never `1e2`.
+/// Formats a percentile, such as `99.9`.
 pub(crate) fn percentile_label(value: f64) -> String {
     format!("{value}")
 }
 
-/// A number as it is.
+/// Formats a number without a prefix.
 pub(crate) fn plain_label(value: f64) -> String {
     format!("{value}")
 }
 
-/// The label of a rate or count.
+/// Formats a rate or a count with an SI prefix.
 pub(crate) fn number_label(value: f64) -> String {
     human(value)
 }
@@ -118,7 +118,7 @@ pub(crate) fn number_label(value: f64) -> String {
 mod tests {
     use super::*;
 
-    fn marks(scale: &Scale) -> Vec<&str> {
+    fn tick_values(scale: &Scale) -> Vec<&str> {
         scale.ticks.iter().map(|(_, label)| label.as_str()).collect()
     }
 
@@ -131,7 +131,7 @@ mod tests {
             assert!((3..=8).contains(&scale.ticks.len()), "{max}: {:?}", scale.ticks);
         }
         let scale = Scale::over(Kind::Linear, [1_623_000.0].into_iter(), human, &[]);
-        assert_eq!(marks(&scale), ["0", "500 k", "1 M", "1.5 M", "2 M"]);
+        assert_eq!(tick_values(&scale), ["0", "500 k", "1 M", "1.5 M", "2 M"]);
     }
 
     #[test]
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn percentiles_are_spread_by_their_nines() {
         let scale = Scale::over(Kind::Percentile, [50.0, 99.9].into_iter(), percentile_label, &[]);
-        assert_eq!(marks(&scale), ["50", "90", "99", "99.9"]);
+        assert_eq!(tick_values(&scale), ["50", "90", "99", "99.9"]);
         let step = scale.position(99.9) - scale.position(99.0);
         assert!((step - (scale.position(99.0) - scale.position(90.0))).abs() < 1e-9);
     }

@@ -1,4 +1,4 @@
-//! What is left of acknowledged records after a power cut: a bar a system, a panel a setting.
+//! Charts of the records that survive a power cut, with one bar per system and one panel per setting.
 
 use super::figure::{Axis, Bar, Figure, Panel, Plot};
 use super::scale::Kind;
@@ -8,7 +8,7 @@ use crate::results::stats::Spread;
 use crate::results::survival::{Event, Outcome, Setting, outcomes};
 use crate::results::{Results, labels};
 
-/// One figure for each moment of the cuts. The first one belongs beside the headline's speeds.
+/// Returns one figure per power-cut time. The earliest is part of the headline.
 pub(crate) fn figures(results: &Results) -> Vec<Figure> {
     let outcomes = outcomes(&results.survival);
     let cuts: Vec<&Outcome<'_>> = outcomes.iter().filter(|outcome| outcome.event() == Event::PowerCut).collect();
@@ -25,59 +25,59 @@ pub(crate) fn figures(results: &Results) -> Vec<Figure> {
 fn figure(cuts: &[&Outcome<'_>], moment_s: u64) -> Option<Figure> {
     let mut panels = Vec::new();
     let mut repeats = 0;
-    for setting in [Setting::Shipped, Setting::Durable] {
+    for setting in [Setting::Defaults, Setting::Durable] {
         let here = cuts.iter().filter(|cut| cut.moment_s() == moment_s && cut.setting() == setting);
         let bars: Vec<Bar> = here.filter_map(|cut| bar(cut)).collect();
         repeats = repeats.max(bars.iter().map(|bar| bar.repeats.len()).max().unwrap_or(0));
         if !bars.is_empty() {
             let title = match setting {
-                Setting::Shipped => "As shipped",
-                Setting::Durable => "Flushed before each acknowledgement",
+                Setting::Defaults => "Default settings",
+                Setting::Durable => "Fsync before each acknowledgement",
             };
             panels.push(Panel { title: title.to_owned(), plot: Plot::Bars(bars), ceiling: None });
         }
     }
     let note = without_durable(cuts, moment_s);
-    let cuts = if repeats == 1 { "one cut".to_owned() } else { format!("{repeats} cuts, a dot each") };
+    let cuts = if repeats == 1 { "one cut".to_owned() } else { format!("{repeats} cuts, one dot each") };
     (!panels.is_empty()).then(|| Figure {
         workload: crate::results::survival::NAME.to_owned(),
         stem: format!("survival-after-{moment_s}s"),
-        title: format!("What survives a power cut {moment_s} s after writing began"),
-        subtitle: format!("10,000 records a second are offered; who is slower acknowledged fewer · {cuts} · higher is better"),
+        title: format!("What survives a power cut {moment_s} s after writing starts"),
+        subtitle: format!("10,000 records/s offered; slower systems acknowledged fewer · {cuts} · higher is better"),
         x: Axis::linear("system", percent),
         y: Axis {
-            label: "acknowledged records that are left".to_owned(),
+            label: "acknowledged records that survived".to_owned(),
             kind: Kind::Linear,
             format: percent,
             fixed: vec![0.0, 25.0, 50.0, 75.0, 100.0],
         },
         panels,
         note,
-        reading:
-            "An acknowledgement is worth what is left of the record when the machine loses its power. Who answers \
-            before the disk has a record is fast, and loses what was written last. Everybody is offered the same pace; not everybody keeps it. \
-            A single node is tried here; Kafka's makers advise copies on other machines instead of flushes."
+        caption:
+            "A system that acknowledges before an fsync is faster, but loses its latest records in a power cut. All \
+             systems are offered the same rate, though not all sustain it. This tests a single node; Kafka's \
+             documentation recommends replication instead of fsync."
                 .to_owned(),
     })
 }
 
-/// Says who has a bar only as shipped.
+/// Returns a note that names the systems shown only with default settings.
 fn without_durable(cuts: &[&Outcome<'_>], moment_s: u64) -> String {
     let shown = |setting: Setting| -> Vec<&str> {
         let here = cuts.iter().filter(|cut| cut.moment_s() == moment_s && cut.setting() == setting);
         here.filter(|cut| bar(cut).is_some()).map(|cut| cut.rows[0].system.as_str()).collect()
     };
     let durable = shown(Setting::Durable);
-    let missing: Vec<&str> = shown(Setting::Shipped)
+    let missing: Vec<&str> = shown(Setting::Defaults)
         .into_iter()
         .filter(|system| !durable.contains(system))
         .map(labels::system_name)
         .collect();
-    // Late cuts are for systems as shipped only.
+    // Late cuts run only with default settings.
     if durable.is_empty() || missing.is_empty() {
         return String::new();
     }
-    format!("Without a durable setting, or without a result in it: {}.", missing.join(", "))
+    format!("No durable settings, or no result with them: {}.", missing.join(", "))
 }
 
 fn bar(cut: &Outcome<'_>) -> Option<Bar> {

@@ -1,9 +1,9 @@
-//! Colours. One hue per system over all charts, from the Okabe–Ito set, which people with any kind
-//! of colour blindness can tell apart; every light colour has a counterpart for dark pages.
+//! The colour palette. Each system has one hue in all charts, based on the colour-blind-safe Okabe–Ito palette. Every
+//! colour has a dark-mode counterpart.
 
 use plotters::style::RGBColor;
 
-/// A colour on light pages, and what takes its place on dark ones.
+/// A colour and its dark-mode counterpart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tone {
     light: (u8, u8, u8),
@@ -15,17 +15,17 @@ impl Tone {
         Self { light: split(light), dark: split(dark) }
     }
 
-    /// What is drawn; the style sheet of [`dark_css`] exchanges it on dark pages.
+    /// Returns the colour to draw with. The rules from [`dark_css`] replace it in dark mode.
     pub(crate) fn rgb(self) -> RGBColor {
         RGBColor(self.light.0, self.light.1, self.light.2)
     }
 
-    /// As in CSS.
+    /// Returns the light colour in CSS notation.
     pub(crate) fn hex(self) -> String {
         hex(self.light)
     }
 
-    /// On dark pages, as in CSS.
+    /// Returns the dark-mode colour in CSS notation.
     pub(crate) fn dark_hex(self) -> String {
         hex(self.dark)
     }
@@ -39,7 +39,7 @@ fn hex((r, g, b): (u8, u8, u8)) -> String {
     format!("#{r:02X}{g:02X}{b:02X}")
 }
 
-/// Behind everything.
+/// The background.
 pub(crate) const PAPER: Tone = Tone::new(0xFF_FF_FF, 0x15_1A_21);
 /// Titles, values, dots.
 pub(crate) const INK: Tone = Tone::new(0x1B_1F_24, 0xE8_EC_F1);
@@ -62,7 +62,7 @@ const NATS: Tone = Tone::new(0x00_80_8A, 0x4F_C9_D2);
 const NISSHI: Tone = Tone::new(0x8A_50_20, 0xD0_9A_6A);
 const OTHER: Tone = Tone::new(0x7F_6A_00, 0xD9_BF_4E);
 
-/// The colour of a system, in every chart.
+/// Returns the colour of a system.
 pub(crate) fn of_system(system: &str) -> Tone {
     match system {
         "walrus" | "walrus-embedded" | "walrus-kafka" => WALRUS,
@@ -78,8 +78,8 @@ pub(crate) fn of_system(system: &str) -> Tone {
     }
 }
 
-/// Rules that give a drawing its dark colours where the reader prefers dark pages. They address
-/// the colours that the drawing uses, so that it stays plain SVG for programs without CSS.
+/// Returns the CSS rules for dark mode. They select elements by their light colour, so that the drawing remains plain
+/// SVG for viewers without CSS support.
 pub(crate) fn dark_css() -> String {
     let systems = [WALRUS, KAFKA, ROCKSDB, UPSTREAM, REDIS, VALKEY, NATS, NISSHI, OTHER];
     let tones = [PAPER, INK, MUTED, GRID, AXIS, CEILING].into_iter().chain(systems);

@@ -1,12 +1,11 @@
-//! The end of `harness run`: the page is drawn, the exit code says whether anything is missing.
+//! Finishes `harness run`: writes the report and chooses the exit code.
 //!
-//! Whatever was measured is drawn, also after Ctrl-C and after an error: hours of work must not end
-//! as a heap of CSV files.
+//! The report is also written after Ctrl-C or an error, so that hours of measurements do not end as bare CSV files.
 
 use std::path::Path;
 
 use crate::report::baseline;
-use crate::report::baseline::{Change, Twins};
+use crate::report::baseline::{BaselinePair, Change};
 use crate::results::ReportError;
 use crate::results::csv::SummaryRow;
 use crate::run::provenance;
@@ -14,22 +13,22 @@ use crate::run::session::SessionError;
 use crate::run::worker_process::RunError;
 use crate::{report, results};
 
-/// Something is missing in the results.
+/// Some results are missing.
 pub(crate) const EXIT_INCOMPLETE: i32 = 1;
 /// This build of the broker is slower than the baseline.
 const EXIT_REGRESSION: i32 = 3;
-/// Interrupted, as shells count it.
+/// Interrupted by a signal (128 + SIGINT, as in shells).
 pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 
-/// Draws, tells, and returns the exit code.
+/// Writes the report, prints a summary and returns the exit code.
 pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path) -> Result<i32, String> {
     results::point_latest_at(out);
-    // It is told on the page, and nothing depends on it.
-    let _ = provenance::note_end(out);
-    let twins = match draw(out) {
-        Ok(twins) => Some(twins),
+    // The end time is only displayed on the page, so a failure to record it is ignored.
+    let _ = provenance::record_end_time(out);
+    let pairs = match draw(out) {
+        Ok(pairs) => Some(pairs),
         Err(error) => {
-            eprintln!("harness: the results are there, but not their page: {error}");
+            eprintln!("harness: the results were saved, but writing the report failed: {error}");
             None
         }
     };
@@ -44,12 +43,13 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
                 println!("{} rows, {} of them failed", rows.len(), failed.len());
             }
             println!("open {}", page.display());
-            let is_complete = failed.is_empty() && twins.is_some();
-            Ok(exit_code(is_complete, &twins.unwrap_or_default()))
+            let is_complete = failed.is_empty() && pairs.is_some();
+            Ok(exit_code(is_complete, &pairs.unwrap_or_default()))
         }
         Err(SessionError::Run(RunError::Interrupted)) => {
             eprintln!(
-                "interrupted; what was measured is in {0}; the same command with OUT={0} (harness: --out {0}) goes on",
+                "interrupted; partial results are in {0}; to resume, repeat the command with OUT={0} \
+                 (harness: --out {0})",
                 out.display()
             );
             Ok(EXIT_INTERRUPTED)
@@ -58,9 +58,9 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
     }
 }
 
-/// A regression is told even if rows are missing: it was found without them.
-fn exit_code(is_complete: bool, twins: &[Twins]) -> i32 {
-    let has = |change: Change| twins.iter().any(|twins| twins.change() == change);
+/// Chooses the exit code. A regression takes precedence over missing rows, because it was found without them.
+fn exit_code(is_complete: bool, pairs: &[BaselinePair]) -> i32 {
+    let has = |change: Change| pairs.iter().any(|pair| pair.change() == change);
     if has(Change::Regression) {
         EXIT_REGRESSION
     } else if is_complete && !has(Change::TooFewPairs) && !has(Change::Unclear) {
@@ -70,17 +70,16 @@ fn exit_code(is_complete: bool, twins: &[Twins]) -> i32 {
     }
 }
 
-/// Charts and page of what the directory holds; prints the result in one sentence, and how this build stands
-/// against the baseline, if there was one.
-fn draw(out: &Path) -> Result<Vec<Twins>, ReportError> {
+/// Writes the charts and the page, then prints the summary sentence and the baseline comparison, if any.
+fn draw(out: &Path) -> Result<Vec<BaselinePair>, ReportError> {
     if !results::has_rows(out) {
         return Ok(Vec::new());
     }
     report::write(out)?;
     println!("{}", report::sentence_of(out)?);
-    let twins = report::twins_of(out)?;
-    if !twins.is_empty() {
-        print!("{}", baseline::text(&twins));
+    let pairs = report::baseline_pairs_of(out)?;
+    if !pairs.is_empty() {
+        print!("{}", baseline::text(&pairs));
     }
-    Ok(twins)
+    Ok(pairs)
 }

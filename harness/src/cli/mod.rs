@@ -1,4 +1,4 @@
-//! The command line.
+//! Parses the command line and dispatches to the subcommands.
 
 mod exit;
 pub mod show;
@@ -19,24 +19,23 @@ use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
 use crate::host::proc::Device;
 use crate::plan::profile::RowName;
-use crate::plan::{Plan, Wishes, profile, resume};
-use crate::results::survival;
+use crate::plan::{Plan, RunOptions, profile, resume};
 use crate::run::preflight::Finding;
-use crate::run::provenance::Earlier;
+use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
 use crate::run::worker_process::{RunError, STOP};
 use crate::run::{Env, estimate, preflight, progress, provenance, tune};
 use crate::{host, worker};
 
-const RUN_EXIT_CODES: &str = "\
-Exit codes: 0 all rows were measured and proved, and none is slower than the baseline; 1 some are missing, or have \
-too few pairs to tell; 2 the command is wrong; 3 a row is slower than the baseline (median ratio below 0.95); 130 interrupted.";
+const RUN_EXIT_CODES: &str = "Exit codes: 0 all rows were measured and verified, with no regression against the \
+    baseline; 1 rows are missing, or the baseline comparison is inconclusive; 2 usage error; 3 a row is slower than \
+    the baseline (median ratio below 0.95); 130 interrupted.";
 
-/// The command itself was wrong.
+/// The command line was invalid.
 const EXIT_USAGE: i32 = 2;
 
 #[allow(clippy::doc_markdown, reason = "the text is the help page")]
-/// Runs the same workload on Walrus, Kafka and RocksDB, proves what was stored, and draws it.
+/// Runs the same workload on Walrus, Kafka and RocksDB, verifies what they stored, and draws charts.
 #[derive(Debug, Parser)]
 #[command(name = "harness", version)]
 struct Cli {
@@ -46,25 +45,25 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure; results go to a directory of CSV files.
+    /// Run benchmarks and write CSV files, charts and a report to a results directory.
     #[command(after_help = RUN_EXIT_CODES)]
     Run {
         #[command(flatten)]
         args: RunArgs,
-        /// Only list the blocks, with the minutes that each will take.
+        /// Print the planned blocks and their estimated duration without running them.
         #[arg(long)]
         plan: bool,
     },
     #[command(flatten)]
     Show(show::Show),
-    /// List the systems that can be measured, and what is missing for the others.
+    /// List the known systems, each with its version or the reason it cannot run.
     Systems(Folders),
-    /// Sweep the grids of the systems' settings; results go beside the settings.
+    /// Search each system's settings grid. Trials are saved as tune.csv in the system's directory.
     Tune(TuneArgs),
-    /// The networked ceiling (started by `run`).
+    /// Run the server of the networked `raw` ceiling (started by `run`).
     #[command(hide = true)]
     RawServer(RawServerArgs),
-    /// A process in which a client runs (started by `run`).
+    /// Run a client in a worker process (started by `run`).
     #[command(hide = true)]
     Worker,
 }
@@ -77,31 +76,31 @@ struct RawServerArgs {
     /// Port on the loopback interface.
     #[arg(long)]
     port: u16,
-    /// Flush each write before it is answered.
+    /// Fsync each write before acknowledging it.
     #[arg(long)]
     synced: bool,
-    /// Bytes that one read takes at most.
+    /// Maximum number of bytes per read.
     #[arg(long, default_value_t = 1 << 20)]
     read_bytes: usize,
 }
 
-// What every command that measures wants to know. (As a doc comment it would become the help text of those commands.)
+// Options shared by `run` and `tune`. Not a doc comment, because clap would use it as the help text of both.
 #[derive(Debug, Args)]
 struct Common {
-    /// Only these systems.
+    /// Run only these systems (comma-separated).
     #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
     systems: Vec<String>,
-    /// Where the systems put their data (a directory of ours is made in it).
+    /// Directory for the systems' data. The harness creates a temporary subdirectory in it.
     #[arg(long, env = "BENCH_DIR", default_value = "/var/tmp")]
     bench_dir: PathBuf,
     #[command(flatten)]
     folders: Folders,
-    /// Do not ask before a long run.
+    /// Do not ask for confirmation before a long run.
     #[arg(long, short)]
     yes: bool,
 }
 
-/// What is tuned if nobody says what.
+/// The rows that `tune` searches by default.
 const TUNED_ROWS: [&str; 6] = [
     "walrus/put-tuned",
     "walrus-embedded/tuned",
@@ -115,48 +114,48 @@ const TUNED_ROWS: [&str; 6] = [
 struct TuneArgs {
     #[command(flatten)]
     common: Common,
-    /// Workloads of which one case each is tried.
+    /// Workloads to tune for. One case of each is run.
     #[arg(long, value_delimiter = ',', default_value = "writes-burst,latency,writes-synced")]
     workload: Vec<String>,
-    /// Longest trial in seconds.
+    /// Maximum duration of a trial in seconds.
     #[arg(long, value_parser = seconds, default_value = "5")]
     seconds: f64,
-    /// Rows to tune, `system/variant`. Default: the tuned row of each of the systems.
+    /// Rows to tune, as `system/variant`. Default: the tuned row of each system.
     #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
-    /// Trials of every row with each workload.
+    /// Number of trials per row and workload.
     #[arg(long, default_value_t = 12)]
     trials: usize,
 }
 
 #[derive(Debug, Args)]
 struct Folders {
-    /// Directory of the systems: what they are, how they are started and set. Those that it lacks are built in.
+    /// Directory of system definitions and settings. Systems not found there use their built-in definition.
     #[arg(long, value_name = "DIR", default_value = "drivers/systems")]
     settings: PathBuf,
 }
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Rows, seconds and repeats: smoke, quick, reference (what `results/reference` shows), full, baseline (the default
-    /// with --baseline), or a file like those in harness/profiles.
+    /// Profile that selects rows, durations and repeats: smoke, quick, reference (used for `results/reference`), full,
+    /// baseline (the default with --baseline), or a TOML file like those in harness/profiles.
     #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
     profile: String,
-    /// Only these workloads (repeatable, or separated by commas).
+    /// Run only these workloads (repeatable or comma-separated).
     #[arg(long, value_delimiter = ',')]
     workload: Vec<String>,
-    /// Another build of the broker, a `walrus` program: each row of `walrus` is run with it, too, in nine pairs, and
-    /// the end says whether this build is slower. Only networked rows can be compared so: the engine of
-    /// walrus-embedded is compiled into the harness. Without --systems, nothing but `walrus` is run.
+    /// Path of another `walrus` binary to compare against. Each `walrus` row runs on both builds in nine pairs, and the
+    /// summary says whether this build is slower. Only networked rows can be compared, because walrus-embedded is
+    /// compiled into the harness. Without --systems, only `walrus` is run.
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
-    /// Repeats of each row, instead of the profile's.
+    /// Number of repeats per row. Overrides the profile.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: Option<u32>,
-    /// Seconds of each timed run, instead of the profile's.
+    /// Duration of each timed run in seconds. Overrides the profile.
     #[arg(long, value_parser = seconds)]
     seconds: Option<f64>,
-    /// Results directory; an existing one is continued, with the same programs, settings and seconds. Default:
+    /// Results directory. An existing run is resumed if its binaries, settings and durations are unchanged. Default:
     /// results/<date>-<profile>.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -164,14 +163,14 @@ struct RunArgs {
     common: Common,
 }
 
-/// A length of time that a run can have.
+/// Parses a run duration in seconds.
 fn seconds(text: &str) -> Result<f64, String> {
     const DAY_S: f64 = 86_400.0;
     let seconds = text.parse::<f64>().ok().filter(|seconds| *seconds > 0.0 && *seconds <= DAY_S);
-    seconds.ok_or_else(|| format!("a run takes more than 0 seconds, and {DAY_S} at most"))
+    seconds.ok_or_else(|| format!("the duration must be more than 0 seconds and at most {DAY_S}"))
 }
 
-/// Parses and runs; the exit code of the process.
+/// Runs the command line and returns the process exit code.
 pub(crate) fn main() -> i32 {
     match Cli::parse().command {
         Command::Worker => worker::main(),
@@ -190,9 +189,9 @@ fn report(result: Result<i32, String>) -> i32 {
     })
 }
 
-/// The broker that is measured lies beside the harness.
+/// Locates the binaries. The broker under test is the `walrus` in the same directory as the harness.
 fn tools(baseline: Option<&Path>, folders: &Folders) -> Tools {
-    // A bare name would be looked for in PATH.
+    // A bare file name would be resolved through PATH.
     let baseline_bin = baseline.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
     let harness_bin = std::env::current_exe().ok();
     let walrus_bin = harness_bin.as_deref().and_then(Path::parent).map(|dir| dir.join("walrus"));
@@ -226,39 +225,39 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     let throttle = Throttle::read();
     let (mut plan, missing) = possible_plan(args, throttle)?;
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.profile));
-    let before = Earlier::of(&out).map_err(|error| error.to_string())?;
+    let before = ResumeState::of(&out).map_err(|error| error.to_string())?;
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
     announce(&plan, &out);
     if before.rows > 0 {
-        println!("{} rows are there already; of these, only repeats that lack a row are run again", before.rows);
+        println!("resuming with {} existing rows; incomplete repeats are run again", before.rows);
     }
     if only_plan {
-        // Its reader may have seen enough, as `head` has after some lines.
+        // Ignore a broken pipe, as in `harness run --plan | head`.
         let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
         return Ok(0);
     }
-    if !args.common.yes && !agreed(estimate::of_plan(&plan).seconds)? {
+    if !args.common.yes && !confirm(estimate::of_plan(&plan).seconds)? {
         return Ok(EXIT_INTERRUPTED);
     }
-    let place = BenchDir::make(&args.common.bench_dir)?;
+    let bench = BenchDir::make(&args.common.bench_dir)?;
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
-    let env = Env { raw_settings: before.raw_settings, ..environment(args.tools(), &place.0) };
-    let found = preflight::look(&plan, &place.0, &env.tools, env.cores);
-    let warnings = judge(missing.into_iter().chain(found).collect())?;
+    let env = Env { raw_settings: before.raw_settings, ..environment(args.tools(), &bench.0) };
+    let found = preflight::check(&plan, &bench.0, &env.tools, env.cores);
+    let warnings = report_findings(missing.into_iter().chain(found).collect())?;
     let described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
     resume::check(&out, &described["fingerprint"])?;
     let prepared = host::warm_memory(&env.bench_dir, plan.profile.warm_memory_bytes, plan.burst_bytes);
     let result = prepared.map_err(SessionError::from).and_then(|()| {
-        provenance::keep(&out, &described).map_err(RunError::from)?;
+        provenance::save(&out, &described).map_err(RunError::from)?;
         Session::open(env, &plan, &out)?.run()
     });
-    drop(place);
+    drop(bench);
     conclude(result, &out)
 }
 
-/// The plan without systems that cannot run here, and why they cannot: who lacks one gets all else.
+/// Builds the plan without the systems that cannot run here, and returns a warning for each of those.
 fn possible_plan(args: &RunArgs, throttle: Throttle) -> Result<(Plan, Vec<Finding>), String> {
-    let (mut plan, tools) = (Plan::make(&args.wishes(), throttle)?, args.tools());
+    let (mut plan, tools) = (Plan::make(&args.options(), throttle)?, args.tools());
     let missing = preflight::missing(&plan, &tools);
     let can_run = |name: &str, deployment, durability| {
         !missing.contains_key(name)
@@ -271,7 +270,7 @@ fn possible_plan(args: &RunArgs, throttle: Throttle) -> Result<(Plan, Vec<Findin
     let findings: Vec<Finding> = missing.into_values().collect();
     if plan.blocks.is_empty() && plan.survival.is_empty() {
         let reasons: Vec<&str> = findings.iter().map(|finding| finding.text.as_str()).collect();
-        return Err(format!("nothing is left to be run\n{}", reasons.join("\n")));
+        return Err(format!("none of the selected systems can run\n{}", reasons.join("\n")));
     }
     Ok((plan, findings))
 }
@@ -281,10 +280,10 @@ impl RunArgs {
         tools(self.baseline.as_deref(), &self.common.folders)
     }
 
-    fn wishes(&self) -> Wishes {
+    fn options(&self) -> RunOptions {
         let has_baseline = self.baseline.is_some();
         let only_ours = has_baseline && self.common.systems.is_empty();
-        Wishes {
+        RunOptions {
             profile: self.profile.clone(),
             workloads: self.workload.clone(),
             systems: if only_ours { vec!["walrus".to_owned()] } else { self.common.systems.clone() },
@@ -308,8 +307,8 @@ fn announce(plan: &Plan, out: &Path) {
     );
 }
 
-/// Asks before more than half an hour, if there is somebody to ask.
-fn agreed(seconds: f64) -> Result<bool, String> {
+/// Asks for confirmation if the run takes more than half an hour and stdin is a terminal.
+fn confirm(seconds: f64) -> Result<bool, String> {
     if seconds < 1800.0 || !std::io::stdin().is_terminal() {
         return Ok(true);
     }
@@ -331,8 +330,8 @@ fn environment(tools: Tools, bench_dir: &Path) -> Env {
     }
 }
 
-/// Prints what the preflight found; the warnings, unless something is fatal.
-fn judge(findings: Vec<Finding>) -> Result<Vec<String>, String> {
+/// Prints and returns the preflight warnings. Fails if any finding is fatal.
+fn report_findings(findings: Vec<Finding>) -> Result<Vec<String>, String> {
     for finding in findings.iter().filter(|finding| !finding.is_fatal) {
         eprintln!("warning: {}", finding.text);
     }
@@ -349,16 +348,16 @@ fn tune(args: &TuneArgs) -> Result<i32, String> {
     let Common { systems: wanted, bench_dir, folders, yes } = &args.common;
     let rows = rows_to_tune(&args.rows, wanted)?;
     if rows.is_empty() {
-        return Err(format!("no row of {} is to be tuned; name some with --rows system/variant", wanted.join(",")));
+        return Err(format!("no rows to tune for {}; name some with --rows system/variant", wanted.join(",")));
     }
     let sweep = tune::Sweep { rows, workloads: args.workload.clone(), trials: args.trials, seconds: args.seconds };
-    if !yes && !agreed(sweep.seconds_max())? {
+    if !yes && !confirm(sweep.seconds_max())? {
         return Ok(EXIT_INTERRUPTED);
     }
-    let place = BenchDir::make(bench_dir)?;
-    let env = environment(tools(None, folders), &place.0);
+    let bench = BenchDir::make(bench_dir)?;
+    let env = environment(tools(None, folders), &bench.0);
     let result = tune::sweep(&env, &sweep, &folders.settings);
-    drop(place);
+    drop(bench);
     match result {
         Ok(()) => Ok(0),
         Err(tune::TuneError::Run(RunError::Interrupted)) => Ok(EXIT_INTERRUPTED),
@@ -366,7 +365,8 @@ fn tune(args: &TuneArgs) -> Result<i32, String> {
     }
 }
 
-/// The rows that were named, of the systems that were. Without any: what is tuned by default, and those that somebody has added.
+/// Returns the `named` rows that belong to `systems`. If none are named, uses the default rows plus the `tuned` row of
+/// each custom system.
 fn rows_to_tune(named: &[String], systems: &[String]) -> Result<Vec<RowName>, String> {
     let defaults = TUNED_ROWS.iter().map(|row| (*row).to_owned());
     let is_known = |system: &String| TUNED_ROWS.iter().any(|row| row.split('/').next() == Some(system.as_str()));
@@ -394,19 +394,19 @@ fn raw_server(args: &RawServerArgs) -> i32 {
 }
 
 fn watch_signals() -> Result<(), String> {
-    // A second signal ends the process at once; its children die with it.
+    // A second signal exits immediately. The kernel then kills the child processes.
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
         signal_hook::flag::register_conditional_shutdown(signal, EXIT_INTERRUPTED, stop.clone())
             .and_then(|_| signal_hook::flag::register(signal, stop))
-            .map_err(|error| format!("signal handler: {error}"))?;
+            .map_err(|error| format!("failed to install the signal handler: {error}"))?;
         // SAFETY: the action only stores to an atomic.
         unsafe {
             signal_hook::low_level::register(signal, || {
                 STOP.store(true, std::sync::atomic::Ordering::Relaxed);
             })
         }
-        .map_err(|error| format!("signal handler: {error}"))?;
+        .map_err(|error| format!("failed to install the signal handler: {error}"))?;
     }
     Ok(())
 }
@@ -420,22 +420,22 @@ fn default_out(profile: &str) -> PathBuf {
 mod tests {
     use super::*;
 
-    fn refused(words: &[&str]) -> String {
+    fn rejected(words: &[&str]) -> String {
         let parsed = Cli::try_parse_from(["harness"].iter().chain(words));
         parsed.map_or_else(|error| error.to_string(), |cli| panic!("{words:?}: {cli:?}"))
     }
 
     #[test]
-    fn a_length_of_time_that_no_run_can_have_is_refused() {
+    fn an_invalid_duration_is_rejected() {
         for wrong in ["-1", "0", "nan", "inf", "1e300", "soon"] {
-            let told = refused(&["run", &format!("--seconds={wrong}")]);
-            assert!(told.contains("more than 0 seconds"), "{told}");
+            let text = rejected(&["run", &format!("--seconds={wrong}")]);
+            assert!(text.contains("more than 0 seconds"), "{text}");
         }
         assert_eq!(seconds("2.5"), Ok(2.5));
     }
 
     #[test]
-    fn a_system_that_somebody_has_added_is_tuned_when_it_is_named() {
+    fn a_custom_system_is_tuned_when_it_is_named() {
         let systems = |named: &[&str], wanted: &[&str]| {
             let owned = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
             let rows = rows_to_tune(&owned(named), &owned(wanted)).unwrap_or_default();
@@ -447,9 +447,9 @@ mod tests {
     }
 
     #[test]
-    fn tuning_takes_no_word_that_it_would_ignore() {
+    fn tune_rejects_options_that_it_would_ignore() {
         for word in ["--profile=full", "--repeats=2", "--out=there", "--baseline=walrus"] {
-            assert!(refused(&["tune", word]).contains("unexpected argument"), "{word}");
+            assert!(rejected(&["tune", word]).contains("unexpected argument"), "{word}");
         }
         let words = ["harness", "tune", "--yes", "--systems=kafka", "--bench-dir=/var/tmp", "--workload=latency"];
         assert!(Cli::try_parse_from(words).is_ok());

@@ -1,4 +1,4 @@
-//! The commands that tell what was measured: `chart`, `report`, `compare`.
+//! The subcommands that present existing results: `chart`, `report`, `publish` and `compare`.
 
 use std::path::{Path, PathBuf};
 
@@ -9,31 +9,32 @@ use crate::report::{compare, published};
 use crate::results::{ReportError, Results};
 use crate::{chart, report};
 
-/// Commands that read results and measure nothing.
+/// Subcommands that only read results.
 #[derive(Debug, Subcommand)]
 pub enum Show {
-    /// Draw the charts of a run again, from its CSV files alone.
+    /// Redraw the charts of a run from its CSV files.
     Chart {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,
     },
-    /// Draw the charts and write index.html, one page that needs nothing but itself.
+    /// Redraw the charts and write a self-contained index.html.
     Report {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,
-        /// Write nothing; print the result and the table of ratios as Markdown.
+        /// Print the summary and the table of ratios as Markdown instead of writing files.
         #[arg(long)]
         markdown: bool,
     },
-    /// Save a run as one file that anyone may add to the project, and draw the page of all machines.
+    /// Save a run as a single file for a pull request, and rebuild the page that compares all machines.
     Publish {
-        /// Directory of the run, such as results/latest. Without it the published runs are checked, and their page drawn.
+        /// Directory of the run, such as results/latest. If omitted, only validate the published runs and rebuild their
+        /// page.
         dir: Option<PathBuf>,
-        /// Where published runs lie, in `machines`, and their page.
+        /// Directory that holds the published runs (in `machines`) and their page.
         #[arg(long, default_value = "results")]
         results: PathBuf,
     },
-    /// Compare two runs row by row; the second is said to be faster or slower than the first.
+    /// Compare two runs row by row, reporting whether the second is faster or slower than the first.
     Compare {
         /// Directory of the first run.
         before: PathBuf,
@@ -45,7 +46,7 @@ pub enum Show {
     },
 }
 
-/// Carries the command out; results go to standard output.
+/// Runs the subcommand and prints its results to standard output.
 pub fn run(command: &Show) -> Result<(), PublishError> {
     match command {
         Show::Chart { dir } => {

@@ -1,14 +1,14 @@
-//! Where the systems under test put their data.
+//! The temporary directory in which the systems under test store their data.
 
 use std::path::{Path, PathBuf};
 
-/// A directory of ours, removed at the end.
+/// A temporary data directory that is removed on drop.
 pub(crate) struct BenchDir(pub(crate) PathBuf);
 
 impl BenchDir {
     const PREFIX: &str = "walrus-bench-";
 
-    /// Makes one below `parent`.
+    /// Creates the directory under `parent`.
     pub(crate) fn make(parent: &Path) -> Result<BenchDir, String> {
         Self::remove_stale(parent);
         let dir = parent.join(format!("{}{}", Self::PREFIX, std::process::id()));
@@ -16,12 +16,12 @@ impl BenchDir {
         Ok(BenchDir(dir))
     }
 
-    /// Removes what a run that was killed hard has left: gigabytes that nobody would look for.
+    /// Removes directories left by killed runs, which would otherwise waste gigabytes unnoticed.
     fn remove_stale(parent: &Path) {
         for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let pid = name.to_str().and_then(|name| name.strip_prefix(Self::PREFIX)?.parse::<u32>().ok());
-            // After a reboot its number may be another program's.
+            // After a reboot the pid may belong to another program.
             let name_of = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
             let is_dead = pid.is_some_and(|pid| !name_of(pid).starts_with("harness"));
             if is_dead && std::fs::remove_dir_all(entry.path()).is_ok() {
@@ -33,7 +33,7 @@ impl BenchDir {
 
 impl Drop for BenchDir {
     fn drop(&mut self) {
-        // What cannot be removed is only space, and its name says whose it is.
+        // A failure only wastes space, and the next run removes the directory.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }

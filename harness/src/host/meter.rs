@@ -1,4 +1,4 @@
-//! Counters around the measured part of a run.
+//! Measures the CPU, memory and I/O used during the timed part of a run.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use crate::host::proc;
 use crate::host::proc::{Device, DeviceUse, MachineCpu, ProcessUse};
 use crate::results::csv::SummaryRow;
 
-/// A thread of the client above this share of a core may hold the system back.
+/// A client thread that uses more than this fraction of a core may be the bottleneck.
 const THREAD_BUSY: f64 = 0.9;
 
-/// Counters as they were when the load began.
+/// A snapshot of the counters at the start of the load.
 #[derive(Debug)]
 pub struct Meter {
     started: Instant,
@@ -47,13 +47,13 @@ impl Meter {
         }
     }
 
-    /// Looks at the client's threads (they are gone at the end).
+    /// Samples the CPU time of the client's threads, which have exited by the end of the run.
     pub fn sample(&mut self) {
         self.threads.extend(proc::thread_cpu(self.worker_pid));
         self.sampled = self.started.elapsed();
     }
 
-    /// Reads all counters again.
+    /// Returns the usage since the start.
     pub fn read(&self) -> Reading {
         let worker = ProcessUse::read(self.worker_pid);
         let server = self.server_pids.as_deref().map(ProcessUse::read_all);
@@ -81,7 +81,7 @@ impl Meter {
     }
 }
 
-/// What was used between start and end.
+/// The resources used during a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Reading {
     elapsed: Duration,
@@ -91,12 +91,12 @@ pub struct Reading {
     rss_peak_bytes: u64,
     device_flushes: Option<u64>,
     steal_pct: f64,
-    /// Share of a core that the client's busiest thread used.
+    /// Fraction of a core used by the client's busiest thread.
     busiest_thread: Option<f64>,
 }
 
 impl Reading {
-    /// Fills the cost columns of a row whose records and bytes are known.
+    /// Fills in the cost columns. The row's record and byte counts must already be set.
     pub fn fill(&self, row: &mut SummaryRow, cores: u32) {
         let millions = row.records_acked as f64 / 1e6;
         if millions > 0.0 {
@@ -109,12 +109,12 @@ impl Reading {
         row.device_flushes = self.device_flushes;
         row.steal_pct = Some(self.steal_pct);
         if self.is_client_bound(cores) {
-            row.add_mark("client-bound");
+            row.add_flag("client-bound");
         }
     }
 
-    /// Rule 10: more than half of the machine, or a thread that has no time left. An embedded
-    /// system is part of its client, so it has no such bound.
+    /// Returns true if the client used more than half of the machine or saturated a thread. Never true for an embedded
+    /// system, which is part of its client.
     fn is_client_bound(&self, cores: u32) -> bool {
         let share = self.client_cpu.as_secs_f64() / self.elapsed.as_secs_f64().max(1e-9);
         let over_half = share > f64::from(cores) / 2.0;

@@ -1,4 +1,4 @@
-//! Keeps the machine in the same state for every run: memory warmed, page cache written out.
+//! Puts the machine in the same state before every run: memory pre-faulted and dirty pages written back.
 
 pub mod bench_dir;
 pub mod meter;
@@ -12,28 +12,28 @@ use std::time::{Duration, Instant};
 
 use crate::run::worker_process::{RunError, check_stop};
 
-/// Below this much unwritten data the device counts as quiet.
+/// The device counts as idle below this many dirty bytes.
 const QUIET_BYTES: u64 = 64 << 20;
-/// So long the device may take to get quiet.
+/// Timeout for the device to become idle.
 const QUIET_TIMEOUT: Duration = Duration::from_mins(1);
-/// A guest looks for free pages to report this often (`PAGE_REPORTING_DELAY`), in seconds.
+/// Interval in seconds at which a guest kernel reports free pages to its host (`PAGE_REPORTING_DELAY`).
 const REPORTING_INTERVAL_S: f64 = 2.0;
-/// Part of the throttling point that a burst uses: systems write more than the payload.
+/// Size of a burst as a percentage of the throttling point. The margin covers write amplification.
 const BURST_SHARE_PCT: u64 = 70;
 
-/// When the kernel starts to slow writers down, from `/proc/sys/vm/dirty_*`.
+/// The thresholds at which the kernel throttles writers, from `/proc/sys/vm/dirty_*`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Throttle {
-    /// `dirty_background_*`, in bytes: from here on the kernel writes in the background.
+    /// `dirty_background_*` in bytes. Above it, the kernel starts background writeback.
     pub background_bytes: u64,
-    /// `dirty_*`, in bytes: from here on writers wait.
+    /// `dirty_*` in bytes. Above it, writers block.
     pub dirty_bytes: u64,
-    /// Half-way between both, where writers begin to be slowed down.
+    /// The midpoint of the two, where the kernel starts to slow writers down.
     pub point_bytes: u64,
 }
 
 impl Throttle {
-    /// Reads the settings; they are never changed.
+    /// Reads the kernel's settings. The harness never changes them.
     pub fn read() -> Throttle {
         let number = |name: &str| -> u64 {
             let text = fs::read_to_string(format!("/proc/sys/vm/{name}")).unwrap_or_default();
@@ -51,15 +51,15 @@ impl Throttle {
         Throttle { background_bytes, dirty_bytes, point_bytes: background_bytes.midpoint(dirty_bytes) }
     }
 
-    /// Payload of a burst: safely below the throttling point, at most `max` bytes, whole 16 MiB.
+    /// Returns the payload size of a burst: safely below the throttling point, at most `max`, and a multiple of 16 MiB.
     pub fn burst_bytes(self, max: u64) -> u64 {
         let safe = self.point_bytes / 100 * BURST_SHARE_PCT;
         (safe.min(max) >> 24 << 24).max(16 << 20)
     }
 }
 
-/// Touches `bytes` of memory, and then the page cache that files of `file_bytes` will use: on a virtual
-/// machine the first use of each page costs a fault in the host, which no system should pay for another.
+/// Touches `bytes` of memory, then enough page cache for `file_bytes` of files. On a virtual machine the first use of a
+/// page costs a fault in the host, which would penalize the system that runs first.
 pub fn warm_memory(dir: &Path, bytes: u64, file_bytes: u64) -> Result<(), RunError> {
     const STEP: usize = 64 << 20;
     let available = proc::meminfo_bytes("MemAvailable") * 7 / 10;
@@ -73,18 +73,16 @@ pub fn warm_memory(dir: &Path, bytes: u64, file_bytes: u64) -> Result<(), RunErr
     quiesce()
 }
 
-/// Lets the page cache find memory for `bytes` of files that was used a moment ago: reads a sparse
-/// file, whose pages the kernel fills with zeros. Nothing gets dirty and nothing goes to the device.
+/// Pre-faults page-cache memory for `bytes` of files by reading a sparse file. This dirties no pages and causes no
+/// device I/O. Touching anonymous memory would not work, because the page cache allocates different pages.
 ///
-/// To be done right before a run: a guest that reports its free pages (`page_reporting`) gives the
-/// host back within seconds what the run before has freed, and each page of it then costs a fault
-/// again. Every two seconds it takes a sixteenth of what is free, the pages last used first: so
-/// more is warmed for a run of `seconds`. Memory of a process does not do in place of a file:
-/// the page cache takes other pages.
+/// Call this right before a run. A guest with `page_reporting` returns freed pages to its host within seconds, and each
+/// of them then faults again. It reports a sixteenth of the free pages every two seconds, most recently used first, so
+/// a run of `seconds` needs correspondingly more warmed memory.
 ///
-/// A run that goes on until it has used a good part of what is free meets a page cache that is full,
-/// as on a server that has been up for long: the file stays until the returned value is dropped, and
-/// the kernel takes its pages, which are in use until then and so cannot be given back to the host.
+/// A long run that will use much of the free memory starts with a full page cache instead, like a server that has been
+/// up for a while. In that case the file is returned and must be kept during the run: its pages count as used, so the
+/// host cannot take them, and the kernel evicts them as needed.
 pub fn warm_page_cache(dir: &Path, bytes: u64, seconds: f64) -> Result<Option<WarmFile>, RunError> {
     let free_bytes = proc::meminfo_bytes("MemFree");
     let fills = seconds > 0.0 && bytes > free_bytes / 3;
@@ -107,12 +105,12 @@ pub struct WarmFile(PathBuf);
 
 impl Drop for WarmFile {
     fn drop(&mut self) {
-        // What is left behind is empty, and goes with the run's directory.
+        // A leftover file is sparse and is removed with the run's directory.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// Writes everything out and waits until the device is quiet.
+/// Syncs all file systems and waits until the device is idle.
 pub fn quiesce() -> Result<(), RunError> {
     // SAFETY: takes no arguments and cannot fail.
     unsafe { libc::sync() };
@@ -124,8 +122,8 @@ pub fn quiesce() -> Result<(), RunError> {
     Ok(())
 }
 
-/// Writes everything out, drops all files below `dir` from the page cache, and returns how many
-/// percent of their bytes are there all the same.
+/// Syncs, then evicts all files under `dir` from the page cache. Returns the percentage of their bytes that is still
+/// cached.
 pub fn drop_cache(dir: &Path) -> Result<f64, RunError> {
     quiesce()?;
     let (mut cached, mut all) = (0, 0);
@@ -140,7 +138,7 @@ pub fn drop_cache(dir: &Path) -> Result<f64, RunError> {
     Ok(cached as f64 * 100.0 / all.max(1) as f64)
 }
 
-/// Bytes of the file that are in the page cache, from `mincore`.
+/// Returns how many bytes of the file are in the page cache, using `mincore`.
 fn cached_bytes(file: &File, bytes: u64) -> Result<u64, std::io::Error> {
     const PAGE_BYTES: usize = 4096;
     if bytes == 0 {
@@ -194,15 +192,15 @@ mod tests {
     }
 
     #[test]
-    fn warming_leaves_nothing_behind() {
+    fn warming_leaves_no_file_behind() {
         let dir = tempfile::tempdir().unwrap();
         let kept = warm_page_cache(dir.path(), 8 << 20, 1.0).unwrap();
-        assert!(kept.is_none(), "a small part of what is free");
+        assert!(kept.is_none(), "the size is a small fraction of free memory");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_page_cache_that_is_kept_full_is_given_back() {
+    fn the_warm_file_is_deleted_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("warm-up");
         File::create(&path).unwrap();
@@ -213,14 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn dropped_files_are_seen_to_be_gone() {
+    fn drop_cache_evicts_files() {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         let path = dir.path().join("data");
         let file = File::create(&path).unwrap();
         (&file).write_all(&vec![1; 1 << 20]).unwrap();
         file.sync_all().unwrap();
         assert_eq!(cached_bytes(&File::open(&path).unwrap(), 1 << 20).unwrap(), 1 << 20);
-        // On a filesystem in memory nothing can be dropped; there is no cold read there.
+        // Pages of an in-memory file system cannot be evicted.
         if crate::run::provenance::Mount::of(dir.path()).is_some_and(|mount| mount.kind != "tmpfs") {
             assert!(drop_cache(dir.path()).unwrap() < 50.0);
         }

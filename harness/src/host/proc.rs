@@ -1,4 +1,4 @@
-//! What the kernel tells about processes, the device and the machine (`/proc`).
+//! Reads process, block device and machine counters from `/proc` and `/sys`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -6,20 +6,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// CPU, memory and writes of one process. All zero once it is gone.
+/// CPU, memory and write counters of a process. All are zero after it exits.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessUse {
     /// User and system time of all its threads.
     pub cpu: Duration,
-    /// Bytes that it made the kernel write, now or later (page cache pages count when they get
-    /// dirty).
+    /// Bytes that the process caused to be written. Page-cache pages count when they become dirty.
     pub write_bytes: u64,
     /// Peak resident memory.
     pub rss_peak_bytes: u64,
 }
 
 impl ProcessUse {
-    /// Reads the figures of `pid`.
+    /// Reads the counters of `pid`.
     pub fn read(pid: u32) -> ProcessUse {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
@@ -32,7 +31,7 @@ impl ProcessUse {
 }
 
 impl ProcessUse {
-    /// The sum over several processes.
+    /// Sums the counters of several processes.
     pub fn read_all(pids: &[u32]) -> ProcessUse {
         pids.iter().map(|pid| ProcessUse::read(*pid)).fold(ProcessUse::default(), |sum, one| ProcessUse {
             cpu: sum.cpu + one.cpu,
@@ -42,13 +41,13 @@ impl ProcessUse {
     }
 }
 
-/// Lets the peak of `pid` begin anew (a server may have had other runs before).
+/// Resets the peak resident memory of `pid`, because a server may have served earlier runs.
 pub fn reset_rss_peak(pid: u32) {
-    // Where the kernel does not allow it, the peak is that of the process's whole life.
+    // If the kernel does not allow this, the peak covers the lifetime of the process.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
-/// CPU time of each thread of `pid`, by thread id.
+/// Returns the CPU time of each thread of `pid`, by thread id.
 pub fn thread_cpu(pid: u32) -> HashMap<u32, Duration> {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return HashMap::new() };
     tasks
@@ -60,8 +59,8 @@ pub fn thread_cpu(pid: u32) -> HashMap<u32, Duration> {
         .collect()
 }
 
-/// CPU time of a process, threads that have ended included. `/proc/<pid>/stat` has it in steps of 10 ms, which is what a
-/// broker needs for a second of everyday load.
+/// Returns the CPU time of a process, including exited threads. `/proc/<pid>/stat` is too coarse: its 10 ms tick is
+/// about what a broker uses per second under light load.
 fn cpu_clock(pid: u32) -> Option<Duration> {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both calls write only what their last argument points to.
@@ -72,31 +71,31 @@ fn cpu_clock(pid: u32) -> Option<Duration> {
     is_read.then(|| Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32))
 }
 
-/// `utime + stime` of a `stat` file.
+/// Returns `utime + stime` from a `stat` file.
 fn cpu_of(path: &str) -> Option<Duration> {
     let text = fs::read_to_string(path).ok()?;
     // The command name may hold spaces and parentheses; the numbers follow the last one.
     let numbers = &text[text.rfind(')')? + 1..];
     let mut fields = numbers.split_whitespace().skip(11);
     let ticks: u64 = fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?;
-    // SAFETY: plain query of a constant of the system.
+    // SAFETY: `sysconf` only queries a system constant.
     let ticks_per_s = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
     Some(Duration::from_secs_f64(ticks as f64 / u64::try_from(ticks_per_s).ok()? as f64))
 }
 
-/// The number that follows `name` in a text of lines.
+/// Parses the number after `name` on the first line that starts with it.
 fn field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find(|line| line.starts_with(name))?;
     line[name.len()..].split_whitespace().next()?.parse().ok()
 }
 
-/// A field of `/proc/meminfo` in bytes.
+/// Returns a field of `/proc/meminfo` in bytes.
 pub fn meminfo_bytes(name: &str) -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     field(&text, &format!("{name}:")).unwrap_or(0) * 1024
 }
 
-/// Bytes in the page cache that are not on the device yet.
+/// Returns the bytes in the page cache that have not reached the device yet.
 pub fn dirty_bytes() -> u64 {
     meminfo_bytes("Dirty") + meminfo_bytes("Writeback")
 }
@@ -120,20 +119,20 @@ impl MachineCpu {
         MachineCpu { total: ticks.iter().take(8).sum(), stolen: tick(7), idle: tick(3) + tick(4) }
     }
 
-    /// Percent of all CPU time since `before` that the hypervisor gave to others.
+    /// Returns the percentage of CPU time since `before` that the hypervisor gave to other guests.
     pub fn steal_pct_since(self, before: MachineCpu) -> f64 {
         let total = self.total.saturating_sub(before.total).max(1);
         self.stolen.saturating_sub(before.stolen) as f64 * 100.0 / total as f64
     }
 
-    /// Percent of all CPU time since `before` in which somebody worked, or the hypervisor gave it to others.
+    /// Returns the percentage of CPU time since `before` that was not idle, including stolen time.
     pub fn busy_pct_since(self, before: MachineCpu) -> f64 {
         let total = self.total.saturating_sub(before.total).max(1);
         100.0 - self.idle.saturating_sub(before.idle) as f64 * 100.0 / total as f64
     }
 }
 
-/// The block device below a directory.
+/// The block device that backs a directory.
 #[derive(Debug, Clone)]
 pub struct Device {
     /// Kernel name, as in `/proc/diskstats`.
@@ -143,14 +142,13 @@ pub struct Device {
 /// Counters of a device since boot.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeviceUse {
-    /// Bytes written.
     pub written_bytes: u64,
-    /// Flush requests completed; `None` if the kernel does not count them here.
+    /// Completed flush requests, or `None` if the kernel does not count them.
     pub flushes: Option<u64>,
 }
 
 impl Device {
-    /// The whole disk that holds `dir`, if it is on one.
+    /// Returns the whole disk (not the partition) that holds `dir`, if there is one.
     pub fn of(dir: &Path) -> Option<Device> {
         let dev = fs::metadata(dir).ok()?.dev();
         let (major, minor) = (libc::major(dev), libc::minor(dev));
@@ -160,7 +158,7 @@ impl Device {
         Some(Device { name: disk.file_name()?.to_str()?.to_owned() })
     }
 
-    /// Its counters now.
+    /// Reads the current counters.
     pub fn read(&self) -> DeviceUse {
         let text = fs::read_to_string("/proc/diskstats").unwrap_or_default();
         let Some(numbers) = text.lines().find_map(|line| {
@@ -173,15 +171,15 @@ impl Device {
         DeviceUse { written_bytes: numbers.get(6).copied().unwrap_or(0) * 512, flushes: numbers.get(15).copied() }
     }
 
-    /// Do these counters show each flush? Not where none is needed (the device has no volatile cache), where single writes go
-    /// past the cache (FUA), nor where flushes are counted further below (LVM, LUKS, RAID).
+    /// Returns true if every fsync shows up in the flush counter. That is not the case if the device has no volatile
+    /// cache, supports writes that bypass it (FUA), or is stacked on other devices (LVM, LUKS, RAID).
     pub fn counts_every_flush(&self) -> bool {
         let dir = PathBuf::from("/sys/block").join(&self.name);
         let is = |file: &str, wanted: &str| fs::read_to_string(dir.join(file)).is_ok_and(|text| text.trim() == wanted);
         dir.join("mq").exists() && is("queue/write_cache", "write back") && is("queue/fua", "0")
     }
 
-    /// `write back` or `write through`: does the device hold written data in a volatile cache?
+    /// Returns `write back` if the device has a volatile write cache, and `write through` if not.
     pub fn cache_mode(&self) -> String {
         let path = PathBuf::from("/sys/block").join(&self.name).join("queue/write_cache");
         fs::read_to_string(path).map_or_else(|_| "unknown".into(), |text| text.trim().to_owned())
@@ -193,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_process_is_seen_to_work() {
+    fn the_counters_of_this_process_advance() {
         let before = ProcessUse::read(std::process::id());
         while ProcessUse::read(std::process::id()).cpu < before.cpu + Duration::from_millis(20) {}
         assert!(before.rss_peak_bytes > 1 << 20);
@@ -203,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_gone_used_nothing() {
+    fn a_missing_process_has_zero_counters() {
         assert_eq!(ProcessUse::read(u32::MAX - 1).cpu, Duration::ZERO);
     }
 }

@@ -1,4 +1,8 @@
-//! From a profile and the user's wishes to the list of blocks, with what they cost.
+//! Turns a profile and the command-line options into a plan: the list of blocks to run.
+//!
+//! A *case* is one combination of a workload's parameters. A *row* is a system in one variant. A *block* is a case with
+//! all the rows that are compared in it. The *ceilings* are pseudo-systems that bound the results: `raw` is the bare
+//! hardware and `null` is the load generator alone.
 
 pub mod profile;
 pub mod resume;
@@ -13,38 +17,38 @@ use self::profile::{BlockTable, Profile, RowName};
 use self::workload::{Case, Kind};
 use crate::host::Throttle;
 use crate::results::stats::PAIRS;
-use crate::results::survival;
+use crate::results::survival::NAME as SURVIVAL;
 use crate::worker::protocol::Load;
 
-/// Length of a failover run in seconds: long enough for a broker whose session lasts 9 s.
+/// Duration of a failover run in seconds. It must outlast Kafka's default broker session timeout of 9 s.
 pub const FAILOVER_S: f64 = 30.0;
-/// When its leader is killed, in seconds.
+/// Seconds into a failover run at which the leader is killed.
 pub const KILL_AT_S: f64 = 10.0;
 
-/// Copies of a record, at most.
-const COPIES_MAX: u32 = 3;
-/// What the fastest system writes on a fast device in the long run.
+/// Maximum replication factor.
+const REPLICAS_MAX: u32 = 3;
+/// Sustained write rate of the fastest system on a fast device.
 const SUSTAINED_BYTES_PER_S: f64 = 1.5e9;
 
-/// Disk that a closed loop may fill which ends by time, for each of its seconds and at most. A system that is faster ends
-/// earlier: what is promised before the start must hold on any machine.
+/// Disk budget of a timed closed loop, per second and in total. A faster system stops early, so that the disk estimate
+/// printed before the run holds on any machine.
 const TIMED_BYTES_PER_S: f64 = 3e9;
 const TIMED_BYTES_MAX: f64 = 48e9;
 
-/// What the user asked for on the command line.
+/// The command-line options that shape the plan.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct RunOptions {
     /// Name of the profile.
     pub profile: String,
-    /// Only these workloads; empty: those of the profile.
+    /// Workloads to run. Empty means those of the profile.
     pub workloads: Vec<String>,
-    /// Only these systems (and the ceilings); empty: all.
+    /// Systems to run in addition to the ceilings. Empty means all.
     pub systems: Vec<String>,
-    /// Repeats instead of the profile's.
+    /// Overrides the profile's number of repeats.
     pub repeats: Option<u32>,
-    /// Seconds of timed runs instead of the profile's.
+    /// Overrides the profile's durations.
     pub seconds: Option<f64>,
-    /// Run each row of `walrus` with another build of the broker, too.
+    /// Whether each `walrus` row also runs on a baseline build.
     pub has_baseline: bool,
 }
 
@@ -53,63 +57,60 @@ pub struct Wishes {
 pub struct Block {
     /// Name of the workload.
     pub workload: String,
-    /// Its point.
     pub case: Case,
-    /// Systems, without the embedded `raw`.
+    /// The rows to compare, excluding the embedded `raw`.
     pub rows: Vec<RowName>,
-    /// How often.
     pub repeats: u32,
-    /// Is the embedded `raw` run before and after?
+    /// Whether the embedded `raw` runs before and after each repeat.
     pub has_ceilings: bool,
-    /// Blocks before it that do the same work with other rows, at another time, and so with other ceilings.
+    /// Number of earlier blocks with the same workload and case. Each measures its own ceilings, which need distinct
+    /// run ids.
     pub earlier: usize,
 }
 
-/// Everything that will be run.
+/// Everything that a run will execute.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Seconds and volumes.
     pub profile: Profile,
     /// Volume of a burst on this machine.
     pub burst_bytes: u64,
-    /// In order.
+    /// The blocks, in execution order.
     pub blocks: Vec<Block>,
-    /// Who is killed, and loses its power.
+    /// The crash tests.
     pub survival: Vec<survival::Subject>,
 }
 
-/// Longest time in which what is to be read is written.
+/// Time limit in seconds for writing the records that a read case reads.
 const FIXTURE_S_MAX: f64 = 120.0;
 
 impl Plan {
-    /// Picks blocks and rows.
-    pub fn make(wishes: &Wishes, throttle: Throttle) -> Result<Plan, String> {
-        let mut profile = profile::find(&wishes.profile)?;
-        if let Some(seconds) = wishes.seconds {
+    /// Selects the blocks and rows for the given options.
+    pub fn make(options: &RunOptions, throttle: Throttle) -> Result<Plan, String> {
+        let mut profile = profile::find(&options.profile)?;
+        if let Some(seconds) = options.seconds {
             profile.sustained_s = seconds;
             profile.timed_s = seconds;
             profile.open_s = seconds;
             profile.open_warmup_s = profile.open_warmup_s.min(seconds / 4.0);
         }
         let mut blocks = Vec::new();
-        for table in tables(&profile, &wishes.workloads)? {
-            add_blocks(&table, &profile, wishes, &mut blocks)?;
+        for table in tables(&profile, &options.workloads)? {
+            add_blocks(&table, &profile, options, &mut blocks)?;
         }
-        let survival = survival_subjects(&profile, wishes)?;
+        let survival = survival_subjects(&profile, options)?;
         if blocks.is_empty() && survival.is_empty() {
-            return Err("no row is left; `harness systems` lists the systems".into());
+            return Err("no rows match the selection; `harness systems` lists the systems".into());
         }
-        if wishes.has_baseline && !blocks.iter().flat_map(|block| &block.rows).any(|row| row.system == BASELINE) {
-            return Err("no row is left for the baseline: it takes the place of the broker, which only rows of \
-                        `walrus` have (the engine of walrus-embedded is compiled into the harness); \
-                        ask for --systems walrus"
+        if options.has_baseline && !blocks.iter().flat_map(|block| &block.rows).any(|row| row.system == BASELINE) {
+            return Err("no rows can be compared with the baseline: only `walrus` rows use the broker binary \
+                        (walrus-embedded is compiled into the harness); add --systems walrus"
                 .into());
         }
         let burst_bytes = throttle.burst_bytes(profile.burst_bytes_max);
         Ok(Plan { profile, burst_bytes, blocks, survival })
     }
 
-    /// Leaves rows out, and blocks that have nothing but ceilings then.
+    /// Removes the rows that `keep` rejects, and any block that is then left with only ceilings.
     pub fn retain(&mut self, keep: impl Fn(&RowName, &Case) -> bool) {
         self.blocks.retain_mut(|block| {
             let count = block.rows.len();
@@ -122,17 +123,17 @@ impl Plan {
         });
     }
 
-    /// How a row is loaded.
+    /// Returns the load to apply to `row` in `case`.
     pub fn load(&self, case: &Case, row: &RowName) -> Load {
         let profile = &self.profile;
         let (seconds, payload_bytes) = match case.kind {
-            // A cluster on one machine writes every byte once a replica.
-            Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(COPIES_MAX)))),
-            // What is read is the same in every system, however long it takes to write it.
+            // A cluster on one machine writes every byte once per replica.
+            Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(REPLICAS_MAX)))),
+            // Every system must read the same volume, however long it takes to write.
             Kind::ReadCold | Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes)),
             Kind::Volume => (profile.closed_s_max, Some(profile.volume_bytes.min(self.burst_bytes))),
-            Kind::Sustained => (profile.sustained_s, room_bytes(profile.sustained_s, row)),
-            Kind::Timed => (profile.timed_s, room_bytes(profile.timed_s, row)),
+            Kind::Sustained => (profile.sustained_s, payload_budget_bytes(profile.sustained_s, row)),
+            Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
             Kind::Open | Kind::Steady | Kind::Tail => (profile.open_s, None),
             Kind::Failover => (FAILOVER_S, None),
         };
@@ -144,48 +145,47 @@ impl Plan {
             warmup_s: if case.rate_per_s.is_some() { profile.open_warmup_s } else { 0.0 },
             tail: case.kind == Kind::Tail,
             kill_at_s: (case.kind == Kind::Failover).then_some(KILL_AT_S),
-            ledger: None,
+            ack_log: None,
         }
     }
 }
 
-/// Payload for which there is room on the disk in a loop of so many seconds.
-fn room_bytes(seconds: f64, row: &RowName) -> Option<u64> {
-    let copies = match row.system.as_str() {
+/// Returns the payload limit that keeps a run of `seconds` within its disk budget.
+fn payload_budget_bytes(seconds: f64, row: &RowName) -> Option<u64> {
+    let amplification = match row.system.as_str() {
         "null" => return None,
-        // In its log and in a table.
+        // RocksDB stores each record in its WAL and in an SST file.
         "rocksdb" => 2.0,
         _ => 1.0,
     };
-    Some(((seconds * TIMED_BYTES_PER_S).min(TIMED_BYTES_MAX) / copies) as u64)
+    Some(((seconds * TIMED_BYTES_PER_S).min(TIMED_BYTES_MAX) / amplification) as u64)
 }
 
-/// Bytes of page cache that a closed loop may fill, also on its way to the device; an open one, and one
-/// record in flight, are slower than what the first use of memory costs.
+/// Returns how many bytes of page cache to pre-fault for a run. Open loops and runs with one record in flight need
+/// none, because they are too slow for page faults to matter.
 pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
     match case.kind {
-        Kind::Burst | Kind::Volume => load.payload_bytes.unwrap_or(0) * u64::from(case.nodes.clamp(1, COPIES_MAX)),
+        Kind::Burst | Kind::Volume => load.payload_bytes.unwrap_or(0) * u64::from(case.nodes.clamp(1, REPLICAS_MAX)),
         Kind::Timed if case.window_bytes.is_none() => 0,
         Kind::Sustained | Kind::Timed => (load.seconds.unwrap_or(0.0) * SUSTAINED_BYTES_PER_S) as u64,
         _ => 0,
     }
 }
 
-/// Closed loops that write have ceilings to be compared with.
+/// Returns true if the case is compared with a ceiling, which applies to closed-loop writes on one node.
 fn has_ceilings(case: &Case) -> bool {
-    // Three copies on one device are no match for a ceiling that writes once.
+    // Three replicas on one device cannot be compared with a ceiling that writes once.
     case.nodes == 1 && matches!(case.kind, Kind::Burst | Kind::Sustained | Kind::Timed | Kind::Volume)
 }
 
-/// The profile's tables for the workloads asked for. A workload that the profile does not have
-/// takes its rows from `full`.
+/// Returns the profile's tables for the requested workloads. A workload that the profile lacks uses the rows of `full`.
 fn tables(profile: &Profile, workloads: &[String]) -> Result<Vec<BlockTable>, String> {
     if workloads.is_empty() {
         return Ok(profile.block.clone());
     }
     let full = profile::find("full")?;
     let mut tables = Vec::new();
-    for name in workloads.iter().filter(|name| *name != survival::NAME) {
+    for name in workloads.iter().filter(|name| *name != SURVIVAL) {
         workload::find(name, &[]).map_err(|error| error.to_string())?;
         let of = |profile: &Profile| -> Vec<BlockTable> {
             profile.block.iter().filter(|table| table.workload == *name).cloned().collect()
@@ -199,38 +199,43 @@ fn tables(profile: &Profile, workloads: &[String]) -> Result<Vec<BlockTable>, St
     Ok(tables)
 }
 
-/// Who is crashed: if the profile says so, or if it was asked for.
-fn survival_subjects(profile: &Profile, wishes: &Wishes) -> Result<Vec<survival::Subject>, String> {
-    let is_asked = wishes.workloads.iter().any(|name| name == survival::NAME);
-    if wishes.has_baseline || !(is_asked || wishes.workloads.is_empty()) {
+/// Returns the crash tests that the profile or the command line asks for.
+fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<survival::Subject>, String> {
+    let is_asked = options.workloads.iter().any(|name| name == SURVIVAL);
+    if options.has_baseline || !(is_asked || options.workloads.is_empty()) {
         return Ok(Vec::new());
     }
     let table = match &profile.survival {
         None if is_asked => profile::find("full")?.survival,
         table => table.clone(),
     };
-    Ok(table.map(|table| survival::subjects(&table, &wishes.systems)).unwrap_or_default())
+    Ok(table.map(|table| survival::subjects(&table, &options.systems)).unwrap_or_default())
 }
 
-fn add_blocks(table: &BlockTable, profile: &Profile, wishes: &Wishes, blocks: &mut Vec<Block>) -> Result<(), String> {
+fn add_blocks(
+    table: &BlockTable,
+    profile: &Profile,
+    options: &RunOptions,
+    blocks: &mut Vec<Block>,
+) -> Result<(), String> {
     let workload = workload::find(&table.workload, &table.rates_per_s).map_err(|e| e.to_string())?;
     let mut rows: Vec<RowName> = table.rows.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
-    add_newcomers(&mut rows, profile, &wishes.systems);
+    add_custom_systems(&mut rows, profile, &options.systems);
     for case in workload.cases.into_iter().filter(|case| table.wants(case)) {
         let mut chosen: Vec<RowName> = rows.clone();
-        chosen.retain(|row| is_wanted(row, &case, &wishes.systems));
-        let pairs = wishes.has_baseline.then_some(PAIRS);
-        let repeats = wishes.repeats.or(pairs).or(table.repeats).unwrap_or(profile.repeats);
+        chosen.retain(|row| is_wanted(row, &case, &options.systems));
+        let pairs = options.has_baseline.then_some(PAIRS);
+        let repeats = options.repeats.or(pairs).or(table.repeats).unwrap_or(profile.repeats);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
         if has_ceilings {
             keep_needed_ceilings(&mut chosen);
         } else {
             chosen.retain(|row| !matches!(row.system.as_str(), "raw" | "null"));
         }
-        if wishes.has_baseline {
+        if options.has_baseline {
             add_baseline(&mut chosen);
         }
-        let only_raw = wishes.systems.iter().any(|name| name == "raw") && has_ceilings;
+        let only_raw = options.systems.iter().any(|name| name == "raw") && has_ceilings;
         if !chosen.is_empty() || only_raw {
             let workload = workload.name.clone();
             let is_same = |block: &&Block| block.workload == workload && block.case.key() == case.key();
@@ -241,15 +246,15 @@ fn add_blocks(table: &BlockTable, profile: &Profile, wishes: &Wishes, blocks: &m
     Ok(())
 }
 
-/// A system that was asked for and is not in the profile, since somebody has just added its folder, runs beside Kafka.
-fn add_newcomers(rows: &mut Vec<RowName>, profile: &Profile, systems: &[String]) {
+/// Adds requested systems that the profile does not list, such as a newly added one, to every block that has Kafka.
+fn add_custom_systems(rows: &mut Vec<RowName>, profile: &Profile, systems: &[String]) {
     let kafka = rows.iter().find(|row| row.system == "kafka" && row.variant == "tuned").cloned();
-    let newcomers = systems.iter().filter(|system| !profile.has(system));
+    let custom = systems.iter().filter(|system| !profile.has(system));
     let row = |system: &String| Some(RowName { system: system.clone(), ..kafka.clone()? });
-    rows.extend(newcomers.filter_map(row).collect::<Vec<_>>());
+    rows.extend(custom.filter_map(row).collect::<Vec<_>>());
 }
 
-/// Systems that can run as a cluster: only drivers in Rust know how to start one.
+/// The systems that can run as a cluster. Only drivers written in Rust can start one.
 const CLUSTERED: [&str; 4] = ["walrus", "walrus-kafka", "kafka", "kafka-java"];
 
 fn is_wanted(row: &RowName, case: &Case, systems: &[String]) -> bool {
@@ -258,8 +263,8 @@ fn is_wanted(row: &RowName, case: &Case, systems: &[String]) -> bool {
     is_asked && is_possible && (case.systems.is_empty() || case.systems.contains(&row.system))
 }
 
-/// The embedded `raw` is run before and after the block anyway; the networked one only makes sense
-/// beside networked rows.
+/// Removes `raw` rows that are not needed. The embedded one runs before and after the block anyway, and the networked
+/// one is only useful next to networked rows.
 fn keep_needed_ceilings(rows: &mut Vec<RowName>) {
     let is_raw = |row: &RowName| row.system == "raw";
     let networked = |row: &RowName| row.deployment == Deployment::Networked;
@@ -267,12 +272,12 @@ fn keep_needed_ceilings(rows: &mut Vec<RowName>) {
     rows.retain(|row| !is_raw(row) || (networked(row) && has_networked));
 }
 
-/// A twin for each row of the broker. All twins come last: as rows are rotated, and if nothing else is run, each row
-/// is ahead of its twin every other time, and both come after the same row.
+/// Appends a baseline row for each `walrus` row. Because the order rotates between repeats, each row then runs before
+/// its baseline in half of the repeats, and both follow the same row (if no other system runs).
 fn add_baseline(rows: &mut Vec<RowName>) {
     let of_broker = rows.iter().filter(|row| row.system == "walrus");
-    let twins: Vec<RowName> = of_broker.map(|row| RowName { system: BASELINE.into(), ..row.clone() }).collect();
-    rows.extend(twins);
+    let baseline_rows: Vec<RowName> = of_broker.map(|row| RowName { system: BASELINE.into(), ..row.clone() }).collect();
+    rows.extend(baseline_rows);
 }
 
 #[cfg(test)]
@@ -286,13 +291,13 @@ mod tests {
 
     fn plan(profile: &str, workloads: &[&str], systems: &[&str]) -> Plan {
         let words = |list: &[&str]| list.iter().map(|&word| word.to_owned()).collect();
-        let wishes = Wishes {
+        let options = RunOptions {
             profile: profile.into(),
             workloads: words(workloads),
             systems: words(systems),
-            ..Wishes::default()
+            ..RunOptions::default()
         };
-        Plan::make(&wishes, THROTTLE).unwrap()
+        Plan::make(&options, THROTTLE).unwrap()
     }
 
     #[test]
@@ -304,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_cache_is_warmed_for_what_all_copies_fill() {
+    fn the_page_cache_is_warmed_for_all_replicas() {
         let filled = |workload: &str| {
             let plan = plan("reference", &[workload], &["walrus"]);
             let Block { case, rows, .. } = plan.blocks.last().unwrap();
@@ -312,8 +317,8 @@ mod tests {
         };
         let burst = plan("reference", &["writes-burst"], &["walrus"]).burst_bytes >> 20;
         assert_eq!((filled("writes-burst"), filled("cluster")), (burst, burst));
-        assert!(filled("writes") > burst, "a long run goes on where a burst ends");
-        assert!(filled("writes-synced") > 0, "what is flushed at once goes through the page cache as well");
+        assert!(filled("writes") > burst, "a sustained run writes more than a burst");
+        assert!(filled("writes-synced") > 0, "synced writes also go through the page cache");
         assert_eq!(filled("latency"), 0);
     }
 
@@ -349,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_system_that_no_profile_knows_runs_where_kafka_does() {
+    fn a_custom_system_runs_where_kafka_does() {
         let plan = plan("quick", &[], &["mine"]);
         let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
         assert_eq!(names, ["writes-burst", "writes-synced", "writes-synced", "latency", "latency"]);
@@ -357,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_goes_with_its_last_system() {
+    fn a_block_is_removed_with_its_last_system() {
         let mut plan = plan("reference", &["writes-burst", "writes-synced"], &["walrus", "nats"]);
         plan.retain(|row, case| {
             row.system != "walrus" && (row.system != "nats" || case.durability != Durability::Synced)
@@ -375,18 +380,18 @@ mod tests {
 
     fn with_baseline(profile: &str, systems: &[&str]) -> Result<Plan, String> {
         let systems = systems.iter().map(|&name| name.to_owned()).collect();
-        let wishes = Wishes { profile: profile.into(), systems, has_baseline: true, ..Wishes::default() };
-        Plan::make(&wishes, THROTTLE)
+        let options = RunOptions { profile: profile.into(), systems, has_baseline: true, ..RunOptions::default() };
+        Plan::make(&options, THROTTLE)
     }
 
     #[test]
-    fn each_row_of_the_broker_has_a_twin_and_is_first_every_other_time() {
+    fn each_broker_row_runs_before_its_baseline_in_half_of_the_repeats() {
         for block in with_baseline("baseline", &["walrus"]).unwrap().blocks {
             assert_eq!(block.repeats, PAIRS);
             let count = block.rows.len();
             for (new, row) in block.rows.iter().enumerate().filter(|(_, row)| row.system == "walrus") {
-                let twin = RowName { system: BASELINE.into(), ..row.clone() };
-                let old = block.rows.iter().position(|row| *row == twin).unwrap();
+                let baseline_row = RowName { system: BASELINE.into(), ..row.clone() };
+                let old = block.rows.iter().position(|row| *row == baseline_row).unwrap();
                 // `Session` begins each repeat with the next row.
                 let turn = |place: usize, first: usize| (place + count - first) % count;
                 let ahead = (0..count).filter(|&first| turn(new, first) < turn(old, first)).count();
@@ -396,20 +401,20 @@ mod tests {
     }
 
     #[test]
-    fn other_systems_run_beside_the_twins_and_have_none() {
+    fn other_systems_get_no_baseline_row() {
         let plan = with_baseline("quick", &["walrus", "kafka"]).unwrap();
         let count = |name: &str| plan.blocks[0].rows.iter().filter(|row| row.system == name).count();
         assert_eq!((count("walrus"), count(BASELINE), count("kafka")), (1, 1, 1));
     }
 
     #[test]
-    fn the_embedded_engine_has_no_baseline_and_that_is_said() {
+    fn a_baseline_for_the_embedded_engine_is_rejected() {
         let error = with_baseline("quick", &["walrus-embedded"]).unwrap_err();
         assert!(error.contains("compiled into the harness"), "{error}");
     }
 
     #[test]
-    fn the_profile_of_baselines_runs_no_ceilings() {
+    fn the_baseline_profile_runs_no_ceilings() {
         let plan = with_baseline("baseline", &["walrus"]).unwrap();
         assert!(plan.blocks.iter().all(|block| !block.has_ceilings && block.rows.iter().all(|r| r.system != "raw")));
         let seconds = crate::run::estimate::of_plan(&plan).seconds;

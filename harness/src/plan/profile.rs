@@ -1,4 +1,4 @@
-//! Profiles: which rows, how long, how often. They are data, `harness/profiles/*.toml`.
+//! Profiles select which rows run, for how long and how often. They are defined in `harness/profiles/*.toml`.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -7,7 +7,6 @@ use serde::Deserialize;
 use walrus_drivers::Deployment;
 
 use crate::plan::workload::Case;
-use crate::results::survival;
 
 const TEXTS: [(&str, &str); 5] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
@@ -23,46 +22,47 @@ fn default_sustained_s() -> f64 {
     60.0
 }
 
-/// A table of exact rows, seconds and repeats.
+/// The contents of a profile file.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// One sentence.
+    /// A one-line description.
     pub about: String,
     /// Repeats of every row.
     pub repeats: u32,
-    /// How often a noisy block is run again, at most.
+    /// Maximum number of reruns of a noisy block.
     pub block_reruns_max: u32,
-    /// Largest volume of a burst in bytes (smaller if the page cache asks for it).
+    /// Maximum volume of a burst in bytes. Reduced if it would reach the kernel's throttling point.
     pub burst_bytes_max: u64,
     /// Volume of a `volume` case in bytes.
     pub volume_bytes: u64,
-    /// No closed loop runs longer, in seconds: a bound for systems that take minutes for a burst.
+    /// Time limit in seconds for fixed-volume runs, since some systems need minutes for a burst.
     pub closed_s_max: f64,
-    /// Seconds of a `sustained` case.
+    /// Duration of a `sustained` case in seconds.
     #[serde(default = "default_sustained_s")]
     pub sustained_s: f64,
-    /// Seconds of a `timed` case.
+    /// Duration of a `timed` case in seconds.
     pub timed_s: f64,
-    /// Seconds of an open loop, warm-up included.
+    /// Duration of an open loop in seconds, including its warm-up.
     pub open_s: f64,
-    /// Seconds of it that are not timed.
+    /// Initial seconds of an open loop whose latencies are discarded.
     pub open_warmup_s: f64,
-    /// Seconds of a window of the warm-up of a server that needs one; three must agree. 0: none.
+    /// Length in seconds of a server warm-up window. Warm-up ends when three windows agree; 0 disables it.
     pub warmup_window_s: f64,
-    /// Longest such warm-up in seconds.
+    /// Maximum duration of a server warm-up in seconds.
     pub warmup_s_max: f64,
-    /// Memory touched before the first run, in bytes, as far as it is free.
+    /// Bytes of memory to pre-fault before the first run, if that much is free.
     pub warm_memory_bytes: u64,
-    /// Measure the bare hardware before and after each repeat?
+    /// Whether to measure the bare hardware before and after each repeat.
     pub ceilings: bool,
-    /// Seconds of each trial that looks for the best `raw`. 0: the first one is taken.
+    /// Duration in seconds of each trial in the search for the best `raw` settings. With 0, the first settings are
+    /// used.
     pub raw_trial_s: f64,
-    /// Most trials of that kind for a tier.
+    /// Maximum number of such trials per durability level.
     pub raw_trials_max: usize,
-    /// What is run.
+    /// The workloads and rows to run.
     pub block: Vec<BlockTable>,
-    /// Who is killed, and loses its power.
+    /// The crash tests to run.
     pub survival: Option<crate::plan::survival::Table>,
 }
 
@@ -70,28 +70,28 @@ pub struct Profile {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BlockTable {
-    /// Its name.
+    /// Name of the workload.
     pub workload: String,
-    /// Take the place of the workload's own rates.
+    /// Overrides the workload's rates.
     #[serde(default)]
     pub rates_per_s: Vec<f64>,
-    /// Only the workload's cases with so many producers; empty: all.
+    /// Selects the cases with these producer counts. Empty means all.
     #[serde(default)]
     pub producers: Vec<u32>,
-    /// Only the workload's cases with so many topics; empty: all.
+    /// Selects the cases with these topic counts. Empty means all.
     #[serde(default)]
     pub topics: Vec<u32>,
-    /// Only the workload's cases with records of so many bytes at most; empty: all.
+    /// Selects the cases with these maximum record sizes. Empty means all.
     #[serde(default)]
     pub record_bytes: Vec<usize>,
-    /// Repeats of these rows, if not those of the profile.
+    /// Overrides the profile's number of repeats.
     pub repeats: Option<u32>,
     /// `system/variant` or `system@deployment/variant`.
     pub rows: Vec<String>,
 }
 
 impl BlockTable {
-    /// Is this case of the workload among those wanted?
+    /// Returns true if the table's filters select `case`.
     pub fn wants(&self, case: &Case) -> bool {
         among(&self.producers, &case.producers)
             && among(&self.topics, &case.topics)
@@ -100,7 +100,7 @@ impl BlockTable {
 }
 
 impl Profile {
-    /// Has it a row of this system?
+    /// Returns true if the profile has a row for `system`.
     pub fn has(&self, system: &str) -> bool {
         let mut rows = self.block.iter().flat_map(|block| &block.rows);
         rows.any(|row| RowName::parse(row).is_ok_and(|row| row.system == system))
@@ -111,32 +111,30 @@ fn among<T: PartialEq>(list: &[T], value: &T) -> bool {
     list.is_empty() || list.contains(value)
 }
 
-/// A system and how it is used.
+/// Identifies a row: a system and the way it is used.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RowName {
-    /// Name of the system.
     pub system: String,
-    /// Where it runs.
     pub deployment: Deployment,
-    /// Words joined by `-`.
+    /// Keywords joined by `-`, such as `put-tuned`.
     pub variant: String,
 }
 
 impl RowName {
-    /// Reads `system/variant` or `system@networked/variant`.
+    /// Parses `system/variant` or `system@networked/variant`.
     pub fn parse(text: &str) -> Result<RowName, String> {
         let (place, variant) = text.split_once('/').unwrap_or((text, ""));
         let (system, deployment) = match place.split_once('@') {
             None => (place, natural_deployment(place)),
             Some((system, "embedded")) => (system, Deployment::Embedded),
             Some((system, "networked")) => (system, Deployment::Networked),
-            Some(_) => return Err(format!("row `{text}`: @embedded or @networked")),
+            Some(_) => return Err(format!("row `{text}` has an unknown deployment; use @embedded or @networked")),
         };
         Ok(RowName { system: system.into(), deployment, variant: variant.into() })
     }
 }
 
-/// Where a system runs if the row does not say it.
+/// Returns the deployment of a system whose row does not name one.
 pub(crate) fn natural_deployment(system: &str) -> Deployment {
     match system {
         "null" | "raw" | "rocksdb" | "upstream" | "walrus-embedded" => Deployment::Embedded,
@@ -144,20 +142,20 @@ pub(crate) fn natural_deployment(system: &str) -> Deployment {
     }
 }
 
-/// The built-in profile of this name, or the one in this file (`*.toml`).
+/// Loads the built-in profile `name`, or the file `name` if it ends in `.toml`.
 pub fn find(name: &str) -> Result<Profile, String> {
     let text = if is_file(name) {
         std::fs::read_to_string(name).map_err(|error| format!("profile {name}: {error}"))?
     } else {
         let names = || TEXTS.map(|(name, _)| name).join(", ");
         let built_in = TEXTS.iter().find(|(known, _)| *known == name);
-        let unknown = || format!("no profile is called `{name}`; there are {}, and files that end in .toml", names());
+        let unknown = || format!("unknown profile `{name}`; choose one of {}, or a .toml file", names());
         built_in.ok_or_else(unknown)?.1.to_owned()
     };
     toml::from_str(&text).map_err(|error| format!("profile {name}: {error}"))
 }
 
-/// What results of this profile are called.
+/// Returns the profile's name as used in results: the file stem for a file.
 pub fn short_name(name: &str) -> &str {
     let stem = Path::new(name).file_stem().and_then(OsStr::to_str);
     stem.filter(|_| is_file(name)).unwrap_or(name)
@@ -194,7 +192,7 @@ mod tests {
         assert_eq!(find(path).unwrap().block.len(), find("smoke").unwrap().block.len());
         assert_eq!([path, "smoke"].map(short_name), ["mine", "smoke"]);
         assert!(find("nosuch.toml").unwrap_err().contains("nosuch.toml"));
-        assert!(find("nosuch").unwrap_err().contains("there are smoke, quick"));
+        assert!(find("nosuch").unwrap_err().contains("choose one of smoke, quick"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! What all rows of a results directory must have in common: programs, settings, seconds.
+//! Checks that a run can be resumed.
 //!
-//! A run that goes on keeps the rows that are there. They may only stand beside new ones if these are measured in
-//! the same way.
+//! A resumed run keeps its existing rows, so new rows must be measured with the same binaries, settings and durations.
+//! A fingerprint of these is stored in `env.json`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,11 +14,11 @@ use crate::plan::profile::Profile;
 use crate::results;
 use crate::results::ENV_FILE;
 
-/// A value for each thing that figures depend on, by its name. `settings` are those of each system.
+/// Computes the fingerprint: one named value for each input that affects the results. `settings` is keyed by system.
 pub fn of(tools: &Tools, profile: &Profile, settings: &BTreeMap<String, Value>) -> Value {
-    // Not the harness: it differs with the systems that it was compiled for, and its engine is that of the broker beside it.
+    // The harness binary is excluded: it varies with its cargo features, and its embedded engine matches the broker's.
     let programs = [("walrus", &tools.walrus_bin), ("the baseline", &tools.baseline_bin)];
-    // A program that cannot be read cannot be run either, and is told as missing elsewhere.
+    // An unreadable binary cannot run either, and the preflight check reports it.
     let of_file = |path: &Path| fs::read(path).ok().map(|bytes| checksum(&bytes));
     let programs = programs.into_iter().filter_map(|(name, path)| Some((name.to_owned(), of_file(path.as_deref()?)?)));
     let of_table =
@@ -31,7 +31,7 @@ fn checksum(bytes: &[u8]) -> Value {
     json!(format!("{:016x}", crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes)))
 }
 
-/// What the profile and `--seconds` say about time and volume.
+/// Describes the durations and volumes. The text is part of stored fingerprints, so it must not change.
 fn seconds(profile: &Profile) -> String {
     let Profile { closed_s_max, sustained_s, timed_s, open_s, open_warmup_s, .. } = profile;
     let Profile { warmup_window_s, warmup_s_max, volume_bytes, burst_bytes_max, .. } = profile;
@@ -42,13 +42,13 @@ fn seconds(profile: &Profile) -> String {
     )
 }
 
-/// Refuses to go on in a directory whose rows were measured in another way.
+/// Fails if `out` holds rows that were measured with a different fingerprint.
 pub fn check(out: &Path, now: &Value) -> Result<(), String> {
     if !results::has_rows(out) {
         return Ok(());
     }
     let env = results::read_env(&out.join(ENV_FILE)).map_err(|error| error.to_string())?;
-    // Each part of a run that went on has its own.
+    // Each resumption stores its own fingerprint.
     let parts = std::iter::once(&env).chain(env["continued"].as_array().into_iter().flatten());
     let mut changed: Vec<&str> = parts
         .flat_map(|part| part["fingerprint"].as_object().map_or(vec!["programs"], |before| changes(before, now)))
@@ -59,14 +59,14 @@ pub fn check(out: &Path, now: &Value) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} holds rows that were measured with something else ({}), and new ones could not be compared with them; \
-         choose another directory with --out",
+        "cannot resume {}: its rows were measured with a different configuration ({}); choose another directory with \
+         --out",
         out.display(),
         changed.join(", ")
     ))
 }
 
-/// Names of what is there in both, and differs. What only one of them has is in no row of the other.
+/// Returns the keys whose values differ. A key that only one side has cannot affect the other side's rows.
 fn changes<'b>(before: &'b Map<String, Value>, now: &Value) -> Vec<&'b str> {
     let differs = |name: &str, value: &Value| now.get(name).is_some_and(|now| now != value);
     before.iter().filter(|(name, value)| differs(name, value)).map(|(name, _)| name.as_str()).collect()
@@ -79,7 +79,7 @@ mod tests {
     use crate::plan::profile;
     use crate::results::csv;
 
-    /// The fingerprint of a run with these contents of the broker and this setting of Kafka.
+    /// Returns the fingerprint for the given broker binary contents, Kafka setting and duration.
     fn fingerprint(broker: &str, setting: u32, sustained_s: f64) -> Value {
         let dir = tempfile::tempdir().unwrap();
         let walrus_bin = dir.path().join("walrus");
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_goes_on_with_what_it_began_with_and_else_says_what_changed() {
+    fn resuming_requires_the_same_fingerprint_and_reports_what_changed() {
         let out = tempfile::tempdir().unwrap();
         let before = fingerprint("a build", 5, 2.0);
         fs::write(out.path().join(ENV_FILE), json!({ "fingerprint": before }).to_string()).unwrap();
@@ -99,8 +99,8 @@ mod tests {
 
         fs::write(out.path().join(csv::SUMMARY_FILE), "").unwrap();
         assert_eq!(check(out.path(), &before), Ok(()));
-        let gone_on = json!({ "fingerprint": before, "continued": [{ "fingerprint": { "settings of mine": 1 } }] });
-        fs::write(out.path().join(ENV_FILE), gone_on.to_string()).unwrap();
+        let resumed = json!({ "fingerprint": before, "continued": [{ "fingerprint": { "settings of mine": 1 } }] });
+        fs::write(out.path().join(ENV_FILE), resumed.to_string()).unwrap();
         assert_eq!(check(out.path(), &before), Ok(()));
         assert!(check(out.path(), &json!({ "settings of mine": 2 })).is_err(), "a system that was added later");
         for (now, changed) in [
@@ -108,13 +108,13 @@ mod tests {
             (fingerprint("a build", 6, 2.0), "(settings of kafka)"),
             (fingerprint("a build", 5, 3.0), "(seconds)"),
         ] {
-            let refused = check(out.path(), &now).unwrap_err();
-            assert!(refused.contains(changed) && refused.contains("another directory with --out"), "{refused}");
+            let rejected = check(out.path(), &now).unwrap_err();
+            assert!(rejected.contains(changed) && rejected.contains("another directory with --out"), "{rejected}");
         }
     }
 
     #[test]
-    fn rows_of_which_nobody_knows_the_programs_are_left_alone() {
+    fn a_run_without_a_fingerprint_is_not_resumed() {
         let out = tempfile::tempdir().unwrap();
         fs::write(out.path().join(csv::SUMMARY_FILE), "").unwrap();
         assert!(check(out.path(), &fingerprint("a build", 5, 2.0)).is_err());

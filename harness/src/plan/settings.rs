@@ -1,18 +1,18 @@
-//! Settings of the systems: the tables of `drivers/systems/<name>/system.toml`.
+//! Resolves a row's settings from `drivers/systems/<name>/system.toml`.
 //!
-//! A row uses `[vanilla]` if its variant says so, else `[latency]` in an open loop, `[synced]` in
-//! the synced tier, and `[tuned]` otherwise. A table inside it that is named after another word of
-//! the variant (`[tuned.batch]`) is laid over it; `[tuned.cluster]` on a cluster, `[tuned.read]` where reads are measured.
+//! A row uses `[vanilla]` if its variant contains that keyword. Otherwise it uses `[latency]` in an open loop,
+//! `[synced]` with synced durability, and `[tuned]` for the rest. A subtable named after a keyword of the variant, such
+//! as `[tuned.batch]`, overrides its parent. `[tuned.cluster]` does so in a cluster and `[tuned.read]` in read cases.
 
 use std::path::Path;
 
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{DriverError, Durability, folder};
 
-/// Names of the tables that are profiles.
+/// Names of the tables that hold settings.
 const TABLES: [&str; 4] = ["vanilla", "tuned", "latency", "synced"];
 
-/// The table for one row; empty if the system has no file or no such table.
+/// Returns the settings of a row, or an empty table if the system has no file or no matching table.
 pub fn for_row(
     dir: Option<&Path>,
     system: &str,
@@ -23,10 +23,10 @@ pub fn for_row(
     let file = read(dir, system)?;
     let name = table_name(&file, variant, durability, is_latency);
     let Some(toml::Value::Table(table)) = file.get(name) else { return Ok(toml::Table::new()) };
-    Ok(lay_over(table.clone(), variant))
+    Ok(apply_overrides(table.clone(), variant))
 }
 
-/// Which of the tables in `file` a row uses.
+/// Returns the name of the table in `file` that a row uses.
 pub fn table_name(file: &toml::Table, variant: &[String], durability: Durability, is_latency: bool) -> &'static str {
     if variant.iter().any(|word| word == "vanilla") {
         "vanilla"
@@ -39,14 +39,14 @@ pub fn table_name(file: &toml::Table, variant: &[String], durability: Durability
     }
 }
 
-/// Takes the tables named after words of the variant into the table itself.
-fn lay_over(mut table: toml::Table, variant: &[String]) -> toml::Table {
+/// Merges the subtables named by the variant's keywords into `table`.
+fn apply_overrides(mut table: toml::Table, variant: &[String]) -> toml::Table {
     for word in variant {
         if let Some(toml::Value::Table(special)) = table.remove(word) {
             table.extend(special);
         }
     }
-    // Tables for words that this variant does not have.
+    // Drop the subtables for other variants.
     for word in ["put", "append", "batch", "idempotent", "fd", "mmap", "cluster", "read", "session", "survival"] {
         if table.get(word).is_some_and(toml::Value::is_table) {
             table.remove(word);
@@ -55,17 +55,17 @@ fn lay_over(mut table: toml::Table, variant: &[String]) -> toml::Table {
     table
 }
 
-/// The whole file of a system. Two builds of the broker are compared with the same one.
+/// Reads a system's whole file. The baseline build uses the file of `walrus`.
 pub fn read(dir: Option<&Path>, system: &str) -> Result<toml::Table, DriverError> {
     folder::table(dir, if system == BASELINE { "walrus" } else { system })
 }
 
-/// `host:port` of a server of this system that runs already, if its file names one.
+/// Returns the `host:port` of an externally managed server, if the system's file names one.
 pub fn external(dir: Option<&Path>, system: &str) -> Result<Option<String>, DriverError> {
     Ok(read(dir, system)?.get("external").and_then(|endpoint| endpoint.as_str()).map(str::to_owned))
 }
 
-/// Is this the name of a profile's table (and not `grid`, `machine` …)?
+/// Returns true if `name` is a settings table, as opposed to `grid`, `machine` and so on.
 pub fn is_profile(name: &str) -> bool {
     TABLES.contains(&name)
 }
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_variant_tier_and_load_choose_the_table() {
+    fn the_variant_durability_and_load_choose_the_table() {
         assert_eq!(settings(&["vanilla"], Durability::Synced, true)["a"].as_integer(), Some(0));
         assert_eq!(settings(&["tuned"], Durability::PageCache, true)["a"].as_integer(), Some(3));
         assert_eq!(settings(&["tuned"], Durability::Synced, false)["a"].as_integer(), Some(4));

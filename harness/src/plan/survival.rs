@@ -1,4 +1,4 @@
-//! Who is crashed, how often, and how long it takes.
+//! Plans the crash tests of the `survival` workload: which systems crash, in which way and when.
 
 use serde::Deserialize;
 use walrus_drivers::Deployment;
@@ -8,48 +8,45 @@ use crate::plan::profile::natural_deployment;
 use crate::results::survival::{Crash, Event, Setting, Trial};
 use crate::worker::record::RecordBytes;
 
-/// Producers, each with a topic of its own.
+/// Number of producers. Each has its own topic.
 pub const PRODUCERS: u32 = 10;
-/// Records a second over all producers: what every system keeps up with in every setting.
+/// Total records per second. Low enough for most systems to sustain even with an fsync per acknowledgement.
 pub const RATE_PER_S: f64 = 10_000.0;
-/// Sizes of the records.
 pub const RECORD_BYTES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 
-/// Not asked: the ceilings store nothing, and the others have the server of somebody else on this list.
+/// Systems that are never crashed: the ceilings store nothing, and the others use a server that is already tested.
 const LEFT_OUT: [&str; 4] = ["null", "raw", "kafka-java", BASELINE];
 
-/// Part of a profile.
+/// The `[survival]` table of a profile.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Table {
     /// Names of the systems.
     pub systems: Vec<String>,
-    /// When processes are killed, in seconds after writing began.
+    /// Times of the SIGKILLs, in seconds after writing starts.
     pub kills_s: Vec<f64>,
-    /// When the power is cut.
+    /// Times of the power cuts, in seconds after writing starts.
     pub power_cuts_s: Vec<f64>,
-    /// The same, for systems as shipped only: later on, little changes for the others.
+    /// Times of additional power cuts with default settings only. With durable settings the time makes little
+    /// difference.
     #[serde(default)]
     pub late_power_cuts_s: Vec<f64>,
 }
 
-/// A system, and what it goes through.
+/// A system and the crashes it is put through.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Subject {
-    /// Name of the system.
     pub system: String,
-    /// Where it runs.
     pub deployment: Deployment,
-    /// Setting and crashes.
     pub trial: Trial,
 }
 
-/// Each system in both settings. `wanted` takes the place of the table's systems, if it names any.
+/// Returns each system with default and with durable settings. A non-empty `wanted` overrides the table's systems.
 pub fn subjects(table: &Table, wanted: &[String]) -> Vec<Subject> {
     let names = if wanted.is_empty() { &table.systems } else { wanted };
     let mut subjects = Vec::new();
     for system in names.iter().filter(|name| !LEFT_OUT.contains(&name.as_str())) {
-        for setting in [Setting::Shipped, Setting::Durable] {
+        for setting in [Setting::Defaults, Setting::Durable] {
             let trial = Trial { setting, crashes: crashes(table, setting) };
             subjects.push(Subject { system: system.clone(), deployment: natural_deployment(system), trial });
         }
@@ -57,10 +54,11 @@ pub fn subjects(table: &Table, wanted: &[String]) -> Vec<Subject> {
     subjects
 }
 
-/// Leaves out who cannot run here. The disk of the first durable one that stays will lie, too: the control.
+/// Removes the subjects that cannot run here, and adds the control experiment to the first remaining durable one: a
+/// power cut on a disk that ignores flushes.
 pub fn choose(subjects: &mut Vec<Subject>, can_run: impl Fn(&Subject) -> bool) {
     subjects.retain(can_run);
-    // One is enough to show that the cuts would notice.
+    // One control is enough to show that the power cuts can detect data loss.
     if let Some(control) = subjects.iter_mut().find(|subject| subject.trial.setting == Setting::Durable) {
         let crashes = &mut control.trial.crashes;
         let cut = crashes.iter().find(|crash| crash.event == Event::PowerCut).copied();
@@ -72,13 +70,13 @@ fn crashes(table: &Table, setting: Setting) -> Vec<Crash> {
     let all = |event, times: &[f64]| -> Vec<Crash> { times.iter().map(|&after_s| Crash { event, after_s }).collect() };
     let mut crashes = all(Event::Kill, &table.kills_s);
     crashes.extend(all(Event::PowerCut, &table.power_cuts_s));
-    if setting == Setting::Shipped {
+    if setting == Setting::Defaults {
         crashes.extend(all(Event::PowerCut, &table.late_power_cuts_s));
     }
     crashes
 }
 
-/// Seconds that they take together.
+/// Estimates the total duration in seconds.
 pub fn seconds(subjects: &[Subject]) -> f64 {
     let of = |subject: &Subject| {
         let (start_s, restart_s) = if subject.system.starts_with("kafka") { (7.0, 8.0) } else { (1.0, 1.5) };
@@ -93,7 +91,8 @@ mod tests {
     use super::*;
 
     fn table() -> Table {
-        let text = "systems = ['walrus', 'kafka', 'rocksdb']\nkills_s = [2.0]\npower_cuts_s = [2.8, 3.0]\nlate_power_cuts_s = [45.0]";
+        let text = "systems = ['walrus', 'kafka', 'rocksdb']\nkills_s = [2.0]\n\
+                    power_cuts_s = [2.8, 3.0]\nlate_power_cuts_s = [45.0]";
         toml::from_str(text).unwrap()
     }
 
@@ -110,14 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn ceilings_second_clients_and_what_is_missing_are_left_out_and_late_cuts_hit_what_is_shipped() {
+    fn only_available_servers_are_crashed_and_late_cuts_use_default_settings() {
         let names = ["kafka", "kafka-java", "raw", "redis"].map(str::to_owned);
         let mut subjects = subjects(&table(), &names);
         choose(&mut subjects, |subject| subject.system != "redis");
         assert!(subjects.len() == 2 && subjects.iter().all(|subject| subject.system == "kafka"));
         for subject in &subjects {
             let is_late = subject.trial.crashes.iter().any(|crash| crash.after_s > 40.0);
-            assert_eq!(is_late, subject.trial.setting == Setting::Shipped);
+            assert_eq!(is_late, subject.trial.setting == Setting::Defaults);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Workloads: what is done to every system alike. They are data, `harness/workloads/*.toml`.
+//! Workloads describe the load that is applied to every system. They are defined in `harness/workloads/*.toml`.
 //!
 //! ```toml
 //! about = "…"
-//! [[case]]                  # lists make a case of each combination
+//! [[case]]                  # expands to one case per combination of the lists
 //! kind = "burst"            # burst, sustained, timed, volume, open, steady, tail, read-cold, read-warm
 //! producers = [10]
 //! topics = [10]
@@ -21,7 +21,7 @@ use crate::results::csv::LoadMode;
 use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::RecordBytes;
 
-/// Every workload that is built in.
+/// The built-in workloads.
 const TEXTS: [(&str, &str); 11] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("writes", include_str!("../../workloads/writes.toml")),
@@ -36,11 +36,11 @@ const TEXTS: [(&str, &str); 11] = [
     ("failover-1000", include_str!("../../workloads/failover-1000.toml")),
 ];
 
-/// What a case measures, and so when it ends.
+/// What a case measures and when it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// Closed loop over one volume below the kernel's throttling point.
+    /// Closed loop that writes a fixed volume below the kernel's throttling point.
     Burst,
     /// Closed loop over the profile's `sustained_s`.
     Sustained,
@@ -50,20 +50,20 @@ pub enum Kind {
     Volume,
     /// Open loop over the profile's `open_s`.
     Open,
-    /// The same, after the broker has run at that rate until its CPU time a record has settled.
+    /// Like `Open`, after the broker has run at that rate until its CPU time per record is stable.
     Steady,
     /// Open loop over 30 s, in which the leader of the first topic is killed after 10 s.
     Failover,
-    /// Open loop, timed at readers that follow the tail.
+    /// Open loop, with latency measured at consumers that follow the end of the log.
     Tail,
-    /// Read what was written, after its files were dropped from the page cache.
+    /// Reads the records back after evicting their files from the page cache.
     ReadCold,
-    /// Read what was written, from the page cache.
+    /// Reads the records back from the page cache.
     ReadWarm,
 }
 
 impl Kind {
-    /// The word in the CSV's column `load_mode`.
+    /// Returns the value of the CSV column `load_mode`.
     pub fn load_mode(self) -> LoadMode {
         match self {
             Kind::Burst | Kind::Sustained | Kind::Timed | Kind::Volume => LoadMode::Closed,
@@ -73,37 +73,33 @@ impl Kind {
         }
     }
 
-    /// Does it write as fast as it can until its time is over?
+    /// Returns true for closed loops that end after a fixed time instead of a fixed volume.
     pub fn is_closed_by_time(self) -> bool {
         matches!(self, Kind::Sustained | Kind::Timed)
     }
 }
 
-/// One point of a workload.
+/// One combination of a workload's parameters.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Case {
-    /// What is measured.
     pub kind: Kind,
-    /// Producers at the same time.
+    /// Number of concurrent producers.
     pub producers: u32,
-    /// Topics they write to.
     pub topics: u32,
-    /// Sizes of the records.
     pub record_bytes: RecordBytes,
-    /// Tier asked for.
     pub durability: Durability,
-    /// Bound on unacknowledged bytes of each producer; `None`: one record.
+    /// Maximum unacknowledged bytes per producer. `None` means one record.
     pub window_bytes: Option<u64>,
     /// Offered rate over all producers.
     pub rate_per_s: Option<f64>,
-    /// Only these systems; empty: all.
+    /// Restricts the case to these systems. Empty means all.
     pub systems: Vec<String>,
-    /// Server processes; more than one: a cluster.
+    /// Number of server processes.
     pub nodes: u32,
 }
 
 impl Case {
-    /// Short and unique within its workload; part of the run id.
+    /// Returns a short key that is unique within the workload. It is part of the run id.
     pub fn key(&self) -> String {
         let kind = match self.kind {
             Kind::ReadCold => "cold".to_owned(),
@@ -118,47 +114,46 @@ impl Case {
         [size, nodes, kind, load].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-")
     }
 
-    /// Cases with the same key share their best `raw`: tier, and whether it is one in flight.
+    /// Returns the durability and whether only one record is in flight. Cases with equal keys share their `raw`
+    /// settings.
     pub fn ceiling_key(&self) -> (Durability, bool) {
         (self.durability, self.window_bytes.is_none())
     }
 
-    /// The CSV's column `in_flight`.
+    /// Returns the value of the CSV column `in_flight`.
     pub fn in_flight(&self) -> String {
-        // What is offered at a rate is not held back by a window, only by a bound on memory.
+        // An open loop has no window, only a memory limit.
         let bound = self.rate_per_s.map(|_| OPEN_LOOP_BYTES_MAX).or(self.window_bytes);
-        bound.map_or_else(|| "1".to_owned(), words_of_bytes)
+        bound.map_or_else(|| "1".to_owned(), format_in_flight)
     }
 }
 
-/// A workload of the benchmark.
+/// A named list of cases.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Workload {
     /// Name as in the CSV.
     pub name: String,
-    /// One sentence.
+    /// A one-line description.
     pub about: String,
-    /// Its points.
     pub cases: Vec<Case>,
 }
 
-/// Why a workload is not to be had.
+/// An error while loading a workload.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkloadError {
-    /// There is none of this name.
-    #[error("no workload is called `{0}`; there are {1}")]
+    #[error("unknown workload `{0}`; choose one of {1}")]
     Unknown(String, String),
-    /// The file is wrong.
+    /// The workload's definition is invalid.
     #[error("workload {0}: {1}")]
     Bad(String, String),
 }
 
-/// Names of all workloads.
+/// Returns the names of all workloads.
 pub fn names() -> impl Iterator<Item = &'static str> {
     TEXTS.iter().map(|(name, _)| *name)
 }
 
-/// The workload of this name; `rates_per_s`, if any, take the place of its own.
+/// Loads the workload `name`. A non-empty `rates_per_s` overrides its rates.
 pub fn find(name: &str, rates_per_s: &[f64]) -> Result<Workload, WorkloadError> {
     let (_, text) = TEXTS
         .iter()
@@ -224,7 +219,7 @@ impl Cases {
                                 topics,
                                 record_bytes,
                                 durability: self.durability,
-                                window_bytes: bytes_of_words(in_flight)?,
+                                window_bytes: parse_in_flight(in_flight)?,
                                 rate_per_s,
                                 systems: self.systems.clone(),
                                 nodes: self.nodes,
@@ -240,18 +235,18 @@ impl Cases {
 
 const UNITS: [(&str, u64); 2] = [("MiB", 1 << 20), ("KiB", 1 << 10)];
 
-/// `4MiB` → bytes, `1` → `None`.
-fn bytes_of_words(text: &str) -> Result<Option<u64>, String> {
+/// Parses an `in_flight` value: a size such as `4MiB`, or `1` (one record), which yields `None`.
+fn parse_in_flight(text: &str) -> Result<Option<u64>, String> {
     if text == "1" {
         return Ok(None);
     }
     UNITS
         .iter()
         .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok().map(|n| Some(n * bytes)))
-        .ok_or_else(|| format!("in_flight `{text}`: `1`, `<n>KiB` or `<n>MiB`"))
+        .ok_or_else(|| format!("invalid in_flight `{text}`; use `1`, `<n>KiB` or `<n>MiB`"))
 }
 
-fn words_of_bytes(bytes: u64) -> String {
+fn format_in_flight(bytes: u64) -> String {
     UNITS
         .iter()
         .find(|(_, unit)| bytes.is_multiple_of(*unit))
@@ -277,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_workload_is_the_seed_workload() {
+    fn the_writes_workload_keeps_its_parameters() {
         let workload = find("writes", &[]).unwrap();
         let case = &workload.cases[0];
         assert_eq!((case.producers, case.topics), (10, 10));

@@ -1,7 +1,7 @@
-//! Two builds of the broker, side by side in one run: did this one get slower than the baseline?
+//! Detects regressions by comparing this build of the broker with a baseline build in the same run.
 //!
-//! A pair is a row and its twin in the same repeat. Their ratio says how fast the row is, also where less is
-//! better: below 1 this build is the slower one.
+//! A pair is a row and its baseline row in the same repeat. Ratios are oriented so that a value below 1 always means
+//! that this build is slower, even for measures where lower is better.
 
 use serde::Serialize;
 use walrus_drivers::walrus::BASELINE;
@@ -10,53 +10,53 @@ use super::html::{Cell, table};
 use super::tables::{ratio, value};
 use crate::report::compare::{aligned, work};
 use crate::results::comparisons::Measure;
-use crate::results::stats::{Better, PAIRS, Spread, paired_ratios, three_digits};
-use crate::results::{Group, RowKey, labels, stats};
+use crate::results::stats::{Better, PAIRS, Spread, paired_ratios};
+use crate::results::units::three_digits;
+use crate::results::{RowGroup, RowKey, labels, stats};
 
-/// A median below this is a regression.
-pub const BAR: f64 = 0.95;
+/// A median ratio below this may be a regression.
+pub const REGRESSION_THRESHOLD: f64 = 0.95;
 
-const HEADS: [&str; 6] = ["work", "row", "this build", "baseline", "ratio: median (min–max)", "verdict"];
+const HEADS: [&str; 6] = ["case", "row", "this build", "baseline", "ratio: median (min–max)", "verdict"];
 
-/// A row of this build and the same one of the baseline.
+/// A row measured on both this build and the baseline.
 #[derive(Debug, Clone, Serialize)]
-pub struct Twins {
-    /// The load.
+pub struct BaselinePair {
+    /// Describes the case.
     pub work: String,
-    /// The row.
+    /// Label of the row's variant.
     pub row: String,
-    /// Compared quantity.
     pub measure: Measure,
     /// Median of this build.
     pub new_median: f64,
     /// Median of the baseline.
     pub old_median: f64,
-    /// Speed of this build ÷ that of the baseline, pair by pair.
+    /// Speed of this build ÷ speed of the baseline, computed per pair.
     pub speed: Spread,
-    /// Pairs in which this build was the slower one.
+    /// Number of pairs in which this build was slower.
     pub slower: usize,
 }
 
-/// What the pairs show.
+/// The verdict on a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Enough pairs, and their median reaches the bar.
+    /// The median is at least [`REGRESSION_THRESHOLD`].
     NoRegression,
-    /// Their median is below the bar, and so many of them agree that it is no chance.
+    /// The median is below the threshold, and the sign test finds the difference significant.
     Regression,
-    /// Their median is below the bar, but one build against itself might look like this, too.
+    /// The median is below the threshold, but the difference is not significant.
     Unclear,
-    /// Fewer than [`PAIRS`] show nothing.
+    /// There are fewer than [`PAIRS`] pairs.
     TooFewPairs,
 }
 
-impl Twins {
-    /// The rule, in one place.
+impl BaselinePair {
+    /// Returns the verdict.
     pub fn change(&self) -> Change {
         match self.speed {
             speed if speed.count < PAIRS as usize => Change::TooFewPairs,
-            speed if speed.median >= BAR => Change::NoRegression,
-            speed if stats::is_no_chance(self.slower, speed.count) => Change::Regression,
+            speed if speed.median >= REGRESSION_THRESHOLD => Change::NoRegression,
+            speed if stats::is_significant(self.slower, speed.count) => Change::Regression,
             _ => Change::Unclear,
         }
     }
@@ -64,8 +64,10 @@ impl Twins {
     fn verdict(&self) -> String {
         match self.change() {
             Change::NoRegression => "no regression".to_owned(),
-            Change::Regression => format!("REGRESSION: below {BAR}"),
-            Change::Unclear => format!("slower in {} of {}: unclear, take more pairs", self.slower, self.speed.count),
+            Change::Regression => format!("REGRESSION: below {REGRESSION_THRESHOLD}"),
+            Change::Unclear => {
+                format!("slower in {} of {}: inconclusive, run more pairs", self.slower, self.speed.count)
+            }
             Change::TooFewPairs => format!("{} of {PAIRS} pairs: too few to tell", self.speed.count),
         }
     }
@@ -82,9 +84,9 @@ impl Twins {
     }
 }
 
-/// Every row that both builds have.
-pub fn twins(groups: &[Group<'_>]) -> Vec<Twins> {
-    let old_of = |new: &Group<'_>| {
+/// Compares every row that ran on both builds.
+pub fn pairs(groups: &[RowGroup<'_>]) -> Vec<BaselinePair> {
+    let old_of = |new: &RowGroup<'_>| {
         let key = RowKey { system: BASELINE.to_owned(), ..new.key.clone() };
         groups.iter().find(|old| old.key == key)
     };
@@ -92,14 +94,14 @@ pub fn twins(groups: &[Group<'_>]) -> Vec<Twins> {
     new.filter_map(|new| compare(new, old_of(new)?)).collect()
 }
 
-fn compare(new: &Group<'_>, old: &Group<'_>) -> Option<Twins> {
+fn compare(new: &RowGroup<'_>, old: &RowGroup<'_>) -> Option<BaselinePair> {
     let measure = Measure::of_work(&new.key.workload, new.key.load_mode);
     let (new_values, old_values) = (new.repeats(|row| measure.of(row)), old.repeats(|row| measure.of(row)));
     let speeds = match measure.better() {
         Better::Higher => paired_ratios(&new_values, &old_values),
         Better::Lower => paired_ratios(&old_values, &new_values),
     };
-    Some(Twins {
+    Some(BaselinePair {
         work: work(&new.key),
         row: labels::variant_name(&new.key),
         measure,
@@ -110,51 +112,52 @@ fn compare(new: &Group<'_>, old: &Group<'_>) -> Option<Twins> {
     })
 }
 
-/// The result in one sentence; `None` if there was no baseline.
-pub fn sentence(twins: &[Twins]) -> Option<String> {
-    let medians: Vec<f64> = twins.iter().map(|twins| twins.speed.median).collect();
+/// Summarizes the comparison in one sentence. Returns `None` if there was no baseline.
+pub fn sentence(pairs: &[BaselinePair]) -> Option<String> {
+    let medians: Vec<f64> = pairs.iter().map(|pair| pair.speed.median).collect();
     let Spread { min, max, count, .. } = Spread::of(&medians)?;
-    let with = |change: Change| twins.iter().filter(|twins| twins.change() == change).count();
+    let with = |change: Change| pairs.iter().filter(|pair| pair.change() == change).count();
     let found = match (with(Change::Regression), with(Change::TooFewPairs) + with(Change::Unclear)) {
         (0, 0) => "no regression".to_owned(),
-        (0, few) => format!("too few pairs to tell of {few}"),
+        (0, few) => format!("{few} inconclusive"),
         (slower, _) => format!("a regression in {slower}"),
     };
     let range = format!("{}–{}", three_digits(min), three_digits(max));
-    Some(format!("Against the baseline, of {count} rows: {found} (medians {range})"))
+    Some(format!("{count} rows compared with the baseline: {found} (median ratios {range})"))
 }
 
-/// For a terminal.
-pub fn text(twins: &[Twins]) -> String {
-    let rows: Vec<[String; 6]> = twins.iter().map(Twins::cells).collect();
+/// Formats the table for a terminal.
+pub fn text(pairs: &[BaselinePair]) -> String {
+    let rows: Vec<[String; 6]> = pairs.iter().map(BaselinePair::cells).collect();
     aligned(HEADS, &rows)
 }
 
-/// For a README.
-pub fn markdown(twins: &[Twins]) -> String {
+/// Formats the table as Markdown.
+pub fn markdown(pairs: &[BaselinePair]) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let head = format!("{}|{}\n", line(&HEADS.map(str::to_owned)), "---|".repeat(HEADS.len()));
-    twins.iter().fold(head, |text, twins| text + &line(&twins.cells()))
+    pairs.iter().fold(head, |text, pair| text + &line(&pair.cells()))
 }
 
-/// For the page.
-pub fn html(twins: &[Twins]) -> String {
-    let row = |twins: &Twins| {
-        let class = match twins.change() {
+/// Formats the table as HTML.
+pub fn html(pairs: &[BaselinePair]) -> String {
+    let row = |pair: &BaselinePair| {
+        let class = match pair.change() {
             Change::NoRegression => "faster",
             Change::Regression => "slower",
             Change::Unclear | Change::TooFewPairs => "none",
         };
-        let [work, row, new, old, ratio, verdict] = twins.cells();
+        let [work, row, new, old, ratio, verdict] = pair.cells();
         let numbers = [new, old, ratio].map(Cell::number);
         [Cell::text(work), Cell::text(row)].into_iter().chain(numbers).chain([Cell::classed(verdict, class)]).collect()
     };
     let caption = format!(
-        "This build of the broker ÷ the baseline, taken in each pair; below 1 this build is slower, also in latency. \
-         A median below {BAR} over {PAIRS} pairs is a regression, if so many of them agree that it is no chance."
+        "Speed of this build ÷ speed of the baseline, computed per pair. Below 1, this build is slower; that also \
+         holds for latency. A median below {REGRESSION_THRESHOLD} over {PAIRS} pairs is a regression if a sign test \
+         finds it significant."
     );
-    let rows: Vec<Vec<Cell>> = twins.iter().map(row).collect();
-    table("", &caption, &["Work", "Row", "#This build", "#Baseline", "#Ratio", "Verdict"], &rows)
+    let rows: Vec<Vec<Cell>> = pairs.iter().map(row).collect();
+    table("", &caption, &["Case", "Row", "#This build", "#Baseline", "#Ratio", "Verdict"], &rows)
 }
 
 #[cfg(test)]
@@ -164,7 +167,7 @@ mod tests {
     use crate::results::csv::{LoadMode, SummaryRow};
     use crate::results::fixture::plain_row;
 
-    /// The rows of one system, one a value.
+    /// Returns one repeat of `system` per value.
     fn rows(system: &str, values: &[f64]) -> Vec<SummaryRow> {
         let row = |(repeat, value): (u32, &f64)| SummaryRow {
             repeat,
@@ -174,16 +177,16 @@ mod tests {
         (1..).zip(values).map(row).collect()
     }
 
-    fn compared(new: &[SummaryRow], old: &[SummaryRow]) -> Vec<Twins> {
+    fn compared(new: &[SummaryRow], old: &[SummaryRow]) -> Vec<BaselinePair> {
         let group = |rows: &[SummaryRow]| RowKey::of(&rows[0]);
-        let groups = [new, old].map(|rows| Group { key: group(rows), rows: rows.iter().collect() });
-        twins(&groups)
+        let groups = [new, old].map(|rows| RowGroup { key: group(rows), rows: rows.iter().collect() });
+        pairs(&groups)
     }
 
     #[test]
-    fn nine_pairs_with_a_median_below_the_bar_are_a_regression() {
+    fn nine_pairs_with_a_median_below_the_threshold_are_a_regression() {
         let old = rows(BASELINE, &[1e6; 9]);
-        // A bad and a good moment change nothing.
+        // One low and one high outlier do not affect the verdict.
         let of = |usual: f64| {
             let new = rows("walrus", &[1e5, usual, usual, usual, usual, usual, usual, usual, 9e6]);
             compared(&new, &old)[0].change()
@@ -195,26 +198,26 @@ mod tests {
     #[test]
     fn pairs_that_disagree_show_no_regression() {
         let old = rows(BASELINE, &[1e6; 9]);
-        // One build against itself, on a machine with good and bad moments.
+        // The same build on both sides, on a noisy machine.
         let new = rows("walrus", &[0.7e6, 0.8e6, 0.8e6, 0.9e6, 0.93e6, 0.94e6, 1.1e6, 1.2e6, 1.3e6]);
-        let twins = compared(&new, &old);
-        assert_eq!(twins[0].change(), Change::Unclear);
-        assert!(text(&twins).contains("slower in 6 of 9"), "{}", text(&twins));
+        let pairs = compared(&new, &old);
+        assert_eq!(pairs[0].change(), Change::Unclear);
+        assert!(text(&pairs).contains("slower in 6 of 9"), "{}", text(&pairs));
     }
 
     #[test]
     fn the_ratio_is_taken_within_each_pair() {
-        // The machine got slower and slower, for both.
+        // The machine slows down steadily, which affects both builds.
         let values: Vec<f64> = (1..=9).map(|repeat| 1e6 / f64::from(repeat)).collect();
-        let twins = compared(&rows("walrus", &values), &rows(BASELINE, &values));
-        assert_eq!((twins[0].speed.min.to_bits(), twins[0].speed.max.to_bits()), (1f64.to_bits(), 1f64.to_bits()));
+        let pairs = compared(&rows("walrus", &values), &rows(BASELINE, &values));
+        assert_eq!((pairs[0].speed.min.to_bits(), pairs[0].speed.max.to_bits()), (1f64.to_bits(), 1f64.to_bits()));
     }
 
     #[test]
-    fn fewer_pairs_tell_nothing_however_slow() {
-        let twins = compared(&rows("walrus", &[1e5; 8]), &rows(BASELINE, &[1e6; 9]));
-        assert_eq!(twins[0].change(), Change::TooFewPairs);
-        assert!(text(&twins).contains("8 of 9 pairs"), "{}", text(&twins));
+    fn too_few_pairs_give_no_verdict() {
+        let pairs = compared(&rows("walrus", &[1e5; 8]), &rows(BASELINE, &[1e6; 9]));
+        assert_eq!(pairs[0].change(), Change::TooFewPairs);
+        assert!(text(&pairs).contains("8 of 9 pairs"), "{}", text(&pairs));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-// Shows what was chosen, and keeps the choice in the address: #system=walrus,kafka&tier=synced
+// Applies the reader's filters and keeps them in the URL fragment: #system=walrus,kafka&tier=synced
 (() => {
   const form = document.getElementById("choice");
   const boxes = [...form.querySelectorAll("input")];
@@ -22,8 +22,8 @@
       section.hidden ||= bars.length === 0;
       shown += section.hidden ? 0 : 1;
     }
-    form.querySelector("output").textContent = shown ? "" : "There are no bars for this choice.";
-    // Drawings keep their places; what was not chosen turns pale.
+    form.querySelector("output").textContent = shown ? "" : "No results match these filters.";
+    // Charts keep their layout, so deselected systems are faded instead of removed.
     const pale = boxes.filter((box) => box.dataset.tone && !box.checked).map((box) => box.dataset.tone);
     faded.textContent = pale.map((tone) => `figure [fill="${tone}"],figure [stroke="${tone}"]{opacity:.08}`).join("");
   };
@@ -51,7 +51,7 @@
   form.addEventListener("change", write);
   form.addEventListener("reset", () => setTimeout(write));
   addEventListener("hashchange", read);
-  // Links within the page must not take the place of the choice.
+  // In-page links must not overwrite the filters in the URL.
   document.querySelector("nav").addEventListener("click", (event) => {
     const target = event.target.hash && document.querySelector(event.target.hash);
     if (!target) return;

@@ -1,40 +1,39 @@
-//! What the reader compares: systems, tiers and workloads of their choice, as bars that fit any window.
+//! The interactive part of the page: filters for systems, durability and workloads, and responsive bar lists.
 //!
-//! Everything is on the page from the start; `choice.js` only hides what was not chosen, and keeps the choice in the
-//! page's address. Without scripts there is no form, and all of it is shown.
+//! The page contains all results. `choice.js` only hides the ones that are filtered out and keeps the filters in the
+//! URL. Without JavaScript the form is hidden and everything is shown.
 
 use std::collections::BTreeSet;
 
-use super::html::{Facts, escape, push};
+use super::html::{FilterTags, escape, push};
 use crate::chart::theme;
 use crate::results::comparisons::caveats;
 use crate::results::csv::SummaryRow;
-use crate::results::stats::{human, human_us, three_digits};
-use crate::results::{Group, RowKey, labels};
+use crate::results::units::{human, human_us, three_digits};
+use crate::results::{RowGroup, RowKey, labels};
 
-/// What the form does.
+/// The script that applies the filters.
 pub const SCRIPT: &str = include_str!("choice.js");
 
-/// Workloads with many points each: they are drawn as curves.
+/// Workloads with many cases, which are drawn as curves instead of bar lists.
 const CURVES: [&str; 4] = ["everyday", "latency", "scaling", "sizes"];
 
-/// Rows that can be compared, and where they were measured.
-pub struct Measured<'r> {
-    /// The machine as links and as people name it; empty where there is only one.
+/// A measurement and the machine that it ran on.
+pub struct MachineGroup<'r> {
+    /// The machine's slug and label. Both are empty on the page of a single run.
     pub machine: (String, String),
-    /// The rows.
-    pub group: Group<'r>,
+    pub group: RowGroup<'r>,
 }
 
-impl<'r> Measured<'r> {
-    /// On the machine of the page.
-    pub fn here(group: &Group<'r>) -> Self {
-        Measured { machine: Default::default(), group: group.clone() }
+impl<'r> MachineGroup<'r> {
+    /// Wraps a measurement for the page of a single run.
+    pub fn here(group: &RowGroup<'r>) -> Self {
+        MachineGroup { machine: Default::default(), group: group.clone() }
     }
 }
 
-/// The form: a box for each system, tier and workload that there is, and for each machine.
-pub fn form(measured: &[Measured<'_>]) -> String {
+/// Renders the filter form, with a checkbox for each machine, system, durability level and workload.
+pub fn form(measured: &[MachineGroup<'_>]) -> String {
     let machines = measured.iter().filter(|row| !row.machine.0.is_empty());
     let machines = distinct(machines.map(|row| (row.machine.0.clone(), row.machine.1.clone(), String::new())));
     let groups = || measured.iter().map(|row| &row.group);
@@ -42,8 +41,8 @@ pub fn form(measured: &[Measured<'_>]) -> String {
         let name = labels::system_name(&group.key.system);
         (labels::slug(name), name.to_owned(), theme::of_system(&group.key.system).hex())
     }));
-    let tiers = distinct(groups().map(|group| {
-        let name = labels::tier_name(group.key.durability);
+    let durabilities = distinct(groups().map(|group| {
+        let name = labels::durability_name(group.key.durability);
         (name.to_owned(), name.to_owned(), String::new())
     }));
     let workloads = distinct(groups().map(|group| {
@@ -54,7 +53,7 @@ pub fn form(measured: &[Measured<'_>]) -> String {
     for (legend, name, boxes) in [
         ("Machines", "machine", machines),
         ("Systems", "system", systems),
-        ("Tiers", "tier", tiers),
+        ("Durability", "tier", durabilities),
         ("Workloads", "workload", workloads),
     ] {
         if !boxes.is_empty() {
@@ -62,8 +61,8 @@ pub fn form(measured: &[Measured<'_>]) -> String {
         }
     }
     html.push_str(
-        "<p><button type=\"reset\">Show everything</button> <output></output> The address of this page keeps the \
-         choice.</p>\n</form>\n",
+        "<p><button type=\"reset\">Show everything</button> <output></output> The URL of this page includes your \
+         filters.</p>\n</form>\n",
     );
     html
 }
@@ -89,25 +88,25 @@ fn distinct(boxes: impl Iterator<Item = (String, String, String)>) -> Vec<(Strin
 }
 
 /// The quantity by which the systems of a case are compared.
-struct Measure {
+struct BarMetric {
     unit: &'static str,
     more_is_better: bool,
     value: fn(&SummaryRow) -> Option<f64>,
     text: fn(f64) -> String,
 }
 
-const RATE: Measure =
-    Measure { unit: "records/s", more_is_better: true, value: |row| Some(row.records_per_s), text: human };
-const LATENCY: Measure =
-    Measure { unit: "p99 latency", more_is_better: false, value: |row| row.p99_us, text: human_us };
-const GAP: Measure = Measure {
+const RATE: BarMetric =
+    BarMetric { unit: "records/s", more_is_better: true, value: |row| Some(row.records_per_s), text: human };
+const LATENCY: BarMetric =
+    BarMetric { unit: "p99 latency", more_is_better: false, value: |row| row.p99_us, text: human_us };
+const GAP: BarMetric = BarMetric {
     unit: "seconds without writes",
     more_is_better: false,
-    value: |row| Some(row.mark_value("gap_ms")? / 1e3),
+    value: |row| Some(row.flag_value("gap_ms")? / 1e3),
     text: three_digits,
 };
 
-fn measure_of(key: &RowKey) -> Measure {
+fn measure_of(key: &RowKey) -> BarMetric {
     match (key.workload.starts_with("failover"), key.offered_per_s) {
         (true, _) => GAP,
         (false, 0) => RATE,
@@ -115,58 +114,62 @@ fn measure_of(key: &RowKey) -> Measure {
     }
 }
 
-/// Is the first one the better one, in the quantity that counts for its work?
-pub fn is_better(one: &Group<'_>, other: &Group<'_>) -> bool {
+/// Returns true if `one` beats `other` in the measure that applies to their case.
+pub fn is_better(one: &RowGroup<'_>, other: &RowGroup<'_>) -> bool {
     let measure = measure_of(&one.key);
-    let median = |group: &Group<'_>| group.spread(measure.value).map(|spread| spread.median);
+    let median = |group: &RowGroup<'_>| group.spread(measure.value).map(|spread| spread.median);
     let (Some(one), Some(other)) = (median(one), median(other)) else { return false };
     if measure.more_is_better { one > other } else { one < other }
 }
 
-/// The same work for everyone: all but the system and its settings.
+/// Returns the key of a row's case: everything except the system and its variant.
 pub fn case_of(key: &RowKey) -> RowKey {
     RowKey { system: String::new(), variant: String::new(), ..key.clone() }
 }
 
-/// A box of bars for each piece of work that at least two systems did.
-pub fn cases(measured: &[Measured<'_>]) -> String {
+/// Renders a bar list for each case that at least two systems ran.
+pub fn cases(measured: &[MachineGroup<'_>]) -> String {
     let compared = measured
         .iter()
         .filter(|row| labels::is_system(&row.group) && !CURVES.contains(&row.group.key.workload.as_str()));
-    let mut cases: Vec<(RowKey, Vec<&Measured<'_>>)> = Vec::new();
+    let mut cases: Vec<(RowKey, Vec<&MachineGroup<'_>>)> = Vec::new();
     for row in compared {
         let key = case_of(&row.group.key);
         match cases.iter_mut().find(|(case, _)| *case == key) {
-            Some((_, rivals)) => rivals.push(row),
+            Some((_, entries)) => entries.push(row),
             None => cases.push((key, vec![row])),
         }
     }
-    cases.retain(|(_, rivals)| {
-        let names: BTreeSet<&str> = rivals.iter().map(|row| labels::system_name(&row.group.key.system)).collect();
+    cases.retain(|(_, entries)| {
+        let names: BTreeSet<&str> = entries.iter().map(|row| labels::system_name(&row.group.key.system)).collect();
         names.len() > 1
     });
-    let boxes: String = cases.iter().map(|(key, rivals)| case(key, rivals)).collect();
+    let boxes: String = cases.iter().map(|(key, entries)| case(key, entries)).collect();
     if boxes.is_empty() { boxes } else { format!("<div class=\"cases\">\n{boxes}</div>\n") }
 }
 
-fn case(key: &RowKey, rivals: &[&Measured<'_>]) -> String {
+fn case(key: &RowKey, entries: &[&MachineGroup<'_>]) -> String {
     let measure = measure_of(key);
-    let mut bars: Vec<(&Measured<'_>, f64)> =
-        rivals.iter().filter_map(|row| Some((*row, row.group.spread(measure.value)?.median))).collect();
+    let mut bars: Vec<(&MachineGroup<'_>, f64)> =
+        entries.iter().filter_map(|row| Some((*row, row.group.spread(measure.value)?.median))).collect();
     let most = bars.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
-    // The best one stands first.
+    // Sort the best first.
     bars.sort_by(|(_, a), (_, b)| if measure.more_is_better { b.total_cmp(a) } else { a.total_cmp(b) });
-    let facts =
-        Facts { durability: labels::tier_name(key.durability), workload: key.workload.clone(), ..Facts::default() };
+    let tags = FilterTags {
+        durability: labels::durability_name(key.durability),
+        workload: key.workload.clone(),
+        ..FilterTags::default()
+    };
     let mut html = format!(
-        "<section class=\"case\"{}><h3>{}</h3><p class=\"small\">{}, {}<br>{}<br>{}, {} is better</p><ol class=\"bars\">\n",
-        facts.attributes(),
+        "<section class=\"case\"{}><h3>{}</h3><p class=\"small\">{}, {}<br>{}<br>{}, {} is better</p>\
+         <ol class=\"bars\">\n",
+        tags.attributes(),
         escape(&title(key)),
-        labels::tier_name(key.durability),
+        labels::durability_name(key.durability),
         labels::deployment_name(key.deployment),
         escape(&labels::full_load(key)),
         measure.unit,
-        if measure.more_is_better { "more" } else { "less" },
+        if measure.more_is_better { "higher" } else { "lower" },
     );
     for (row, value) in bars {
         html.push_str(&bar(row, value, value / most, &(measure.text)(value)));
@@ -181,11 +184,11 @@ fn title(key: &RowKey) -> String {
     format!("{}{}", labels::workload_name(&key.workload), extra.collect::<String>())
 }
 
-fn bar(row: &Measured<'_>, value: f64, share: f64, text: &str) -> String {
+fn bar(row: &MachineGroup<'_>, value: f64, share: f64, text: &str) -> String {
     let key = &row.group.key;
     let tone = theme::of_system(&key.system);
     let system = labels::slug(labels::system_name(&key.system));
-    let facts = Facts { system, machine: row.machine.0.clone(), ..Facts::default() };
+    let tags = FilterTags { system, machine: row.machine.0.clone(), ..FilterTags::default() };
     let machine = match row.machine.1.as_str() {
         "" => String::new(),
         name => format!("<br><small>{}</small>", escape(name)),
@@ -197,9 +200,9 @@ fn bar(row: &Measured<'_>, value: f64, share: f64, text: &str) -> String {
     let known =
         if known.is_empty() { known.concat() } else { format!("<br><small>{}</small>", escape(&known.join(", "))) };
     format!(
-        "<li{} data-value=\"{value}\" style=\"--light:{};--dark:{};--share:{share:.4}\"><span>{}{machine}{known}</span> \
-         <b>{}</b></li>\n",
-        facts.attributes(),
+        "<li{} data-value=\"{value}\" style=\"--light:{};--dark:{};--share:{share:.4}\">\
+         <span>{}{machine}{known}</span> <b>{}</b></li>\n",
+        tags.attributes(),
         tone.hex(),
         tone.dark_hex(),
         escape(&labels::full_name(key)),

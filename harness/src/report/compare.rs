@@ -1,7 +1,7 @@
-//! `harness compare A B`: did a change, or another machine, make a difference?
+//! Implements `harness compare A B`, which compares two separate runs.
 //!
-//! The two runs were not made side by side, so their repeats cannot be paired: a difference is
-//! shown only if the worst of one run beats the best of the other.
+//! The repeats of separate runs cannot be paired, so a difference is reported only if the worst repeat of one run beats
+//! the best of the other.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -10,17 +10,17 @@ use serde::Serialize;
 
 use crate::report::provenance;
 use crate::results::comparisons::Measure;
-use crate::results::stats::{Spread, Verdict, human, human_us, three_digits, unpaired_ratio};
-use crate::results::{Group, Results, RowKey, labels};
+use crate::results::stats::{Spread, Verdict, unpaired_ratio};
+use crate::results::units::{human, human_us, three_digits};
+use crate::results::{Results, RowGroup, RowKey, labels};
 
-/// One measurement that both runs have.
+/// A measurement that both runs contain.
 #[derive(Debug, Clone, Serialize)]
 pub struct Difference {
-    /// Workload with the load that it had.
+    /// Describes the case.
     pub work: String,
     /// System and variant.
     pub system: String,
-    /// What is compared.
     pub measure: Measure,
     /// Median of the first run.
     pub before: f64,
@@ -28,31 +28,31 @@ pub struct Difference {
     pub after: f64,
     /// Second ÷ first, over all pairs of repeats.
     pub ratio: Spread,
-    /// What that shows of the second run.
+    /// The verdict on the second run.
     pub verdict: Verdict,
-    /// Did the hardware move while either of them was measured?
+    /// Whether either measurement is flagged as noisy.
     pub is_noisy: bool,
 }
 
-/// Two runs side by side.
+/// The comparison of two runs.
 #[derive(Debug, Clone, Serialize)]
 pub struct Comparison {
-    /// What makes them hard to compare.
+    /// Differences in setup that make the runs hard to compare.
     pub warnings: Vec<String>,
-    /// Measurements of both.
+    /// Measurements in both runs.
     pub rows: Vec<Difference>,
-    /// Measurements that only the first has.
+    /// Measurements only in the first run.
     pub only_before: Vec<String>,
-    /// Measurements that only the second has.
+    /// Measurements only in the second run.
     pub only_after: Vec<String>,
 }
 
 /// Compares the second run with the first.
 pub fn compare(before: &Results, after: &Results) -> Comparison {
     let (old, new) = (before.groups(), after.groups());
-    let by_key: HashMap<&RowKey, &Group<'_>> = new.iter().map(|g| (&g.key, g)).collect();
-    let is_new = |g: &Group<'_>| by_key.contains_key(&g.key);
-    let name = |g: &Group<'_>| format!("{}: {}", work(&g.key), labels::full_name(&g.key));
+    let by_key: HashMap<&RowKey, &RowGroup<'_>> = new.iter().map(|g| (&g.key, g)).collect();
+    let is_new = |g: &RowGroup<'_>| by_key.contains_key(&g.key);
+    let name = |g: &RowGroup<'_>| format!("{}: {}", work(&g.key), labels::full_name(&g.key));
     Comparison {
         warnings: warnings(before, after),
         rows: old.iter().filter_map(|g| difference(g, by_key.get(&g.key).copied()?)).collect(),
@@ -61,9 +61,9 @@ pub fn compare(before: &Results, after: &Results) -> Comparison {
     }
 }
 
-fn difference(before: &Group<'_>, after: &Group<'_>) -> Option<Difference> {
+fn difference(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Option<Difference> {
     let measure = Measure::of_work(&before.key.workload, before.key.load_mode);
-    let values = |g: &Group<'_>| -> Vec<f64> { g.rows.iter().filter_map(|r| measure.of(r)).collect() };
+    let values = |g: &RowGroup<'_>| -> Vec<f64> { g.rows.iter().filter_map(|r| measure.of(r)).collect() };
     let (old, new) = (values(before), values(after));
     let ratio = unpaired_ratio(&new, &old)?;
     Some(Difference {
@@ -74,18 +74,18 @@ fn difference(before: &Group<'_>, after: &Group<'_>) -> Option<Difference> {
         after: Spread::of(&new)?.median,
         verdict: Verdict::of(&ratio, measure.better()),
         ratio,
-        is_noisy: before.rows.iter().chain(&after.rows).any(|row| row.has_mark("noisy")),
+        is_noisy: before.rows.iter().chain(&after.rows).any(|row| row.has_flag("noisy")),
     })
 }
 
-/// The load of a row, short: `scaling networked page-cache 64p 10t`.
+/// Describes a case briefly: `scaling networked page-cache 64p 10t`.
 pub(crate) fn work(key: &RowKey) -> String {
     let mut text = format!(
         "{}{} {} {} {}p {}t {}B",
         key.workload,
         if key.phase.is_empty() { String::new() } else { format!("-{}", key.phase) },
         labels::deployment_name(key.deployment),
-        labels::tier_name(key.durability),
+        labels::durability_name(key.durability),
         key.producers,
         key.topics,
         key.record_bytes,
@@ -99,7 +99,7 @@ pub(crate) fn work(key: &RowKey) -> String {
     text
 }
 
-/// Values in `env.json` whose difference makes two runs hard to compare, with their names.
+/// Labels and `env.json` paths of the machine properties that should match between two runs.
 const MACHINE: [(&str, &str); 6] = [
     ("CPU", "/machine/cpu"),
     ("cores", "/machine/cores"),
@@ -109,43 +109,43 @@ const MACHINE: [(&str, &str); 6] = [
     ("device cache", "/filesystem/device_cache"),
 ];
 
-/// The same for what was done there.
+/// Labels and `env.json` paths of the load parameters that should match between two runs.
 const WORK: [(&str, &str); 3] =
-    [("profile", "/profile"), ("volume of a burst", "/page_cache/burst_bytes"), ("seconds", "/fingerprint/seconds")];
+    [("profile", "/profile"), ("burst volume", "/page_cache/burst_bytes"), ("seconds", "/fingerprint/seconds")];
 
 fn warnings(before: &Results, after: &Results) -> Vec<String> {
     let mut all = Vec::new();
     let machine = MACHINE.map(|value| ("machine", value));
-    for (what, (name, path)) in machine.into_iter().chain(WORK.map(|value| ("work", value))) {
-        // As people read it: a few kilobytes more of memory are no other machine.
-        let say = |results: &Results| {
+    for (what, (name, path)) in machine.into_iter().chain(WORK.map(|value| ("load", value))) {
+        // Compare the rounded values, so that a few kilobytes of memory do not count as a different machine.
+        let describe = |results: &Results| {
             let value = results.env.pointer(path);
             value.map_or("unknown".to_owned(), |v| provenance::readable(path, v))
         };
-        let (old, new) = (say(before), say(after));
+        let (old, new) = (describe(before), describe(after));
         if old != new {
-            all.push(format!("other {what}: {name} was {old}, is {new}"));
+            all.push(format!("different {what}: {name} changed from {old} to {new}"));
         }
     }
     all.extend(other_settings(before, after));
     for results in [before, after] {
         let failed = results.failed().count();
         if failed > 0 {
-            all.push(format!("{}: rows that failed and are left out: {failed}", results.dir.display()));
+            all.push(format!("{}: {failed} failed rows are excluded", results.dir.display()));
         }
     }
     all
 }
 
-/// Systems that both runs know, with different settings.
+/// Returns a warning that names the systems whose settings differ between the runs.
 fn other_settings(before: &Results, after: &Results) -> Option<String> {
     let (old, new) = (before.env["settings"].as_object()?, after.env["settings"].as_object()?);
     let changed = old.iter().filter(|(system, settings)| new.get(*system).is_some_and(|now| now != *settings));
     let names: Vec<&str> = changed.map(|(system, _)| system.as_str()).collect();
-    (!names.is_empty()).then(|| format!("other settings of {}", names.join(", ")))
+    (!names.is_empty()).then(|| format!("different settings for {}", names.join(", ")))
 }
 
-/// The comparison as a table for a terminal.
+/// Formats the comparison as a table for a terminal.
 pub fn table(comparison: &Comparison) -> String {
     let mut text = String::new();
     for warning in &comparison.warnings {
@@ -157,7 +157,7 @@ pub fn table(comparison: &Comparison) -> String {
         Measure::ServerCores => format!("{} cores", three_digits(v)),
         Measure::GapMs => format!("{v:.0} ms without writes"),
     };
-    let heads = ["work", "system", "before", "after", "ratio (min–max)", "verdict"];
+    let heads = ["case", "system", "before", "after", "ratio (min–max)", "verdict"];
     let mut rows = Vec::new();
     for d in &comparison.rows {
         let r = &d.ratio;
@@ -180,7 +180,7 @@ pub fn table(comparison: &Comparison) -> String {
     text
 }
 
-/// Columns as wide as their widest cell.
+/// Formats a table, padding each column to its widest cell.
 pub(crate) fn aligned<const N: usize>(heads: [&str; N], rows: &[[String; N]]) -> String {
     let heads = heads.map(str::to_owned);
     let all = || std::iter::once(&heads).chain(rows);

@@ -1,4 +1,4 @@
-//! Small pieces of HTML: everything that enters them as text leaves them escaped.
+//! HTML building blocks. All text passed to them is escaped.
 
 use std::fmt::Write as _;
 
@@ -12,61 +12,59 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// Text, aligned to the left.
+    /// Creates a left-aligned cell.
     pub fn text(text: impl Into<String>) -> Self {
         Self { text: text.into(), class: "" }
     }
 
-    /// A number, aligned to the right.
+    /// Creates a right-aligned cell.
     pub fn number(text: impl Into<String>) -> Self {
         Self { text: text.into(), class: "n" }
     }
 
-    /// Text with a class of the style sheet.
+    /// Creates a cell with a CSS class.
     pub fn classed(text: impl Into<String>, class: &'static str) -> Self {
         Self { text: text.into(), class }
     }
 }
 
-/// What a part of the page is about, so that the reader can choose by it. What is empty is about all.
+/// The values by which the reader can filter an element. An empty value matches every filter.
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
-    /// Its name as a slug.
+pub struct FilterTags {
+    /// The system's slug.
     pub system: String,
-    /// Its name.
     pub durability: &'static str,
-    /// Its name.
     pub workload: String,
-    /// Name of its file, where there are several.
+    /// The file stem of the published run, on the page of all machines.
     pub machine: String,
 }
 
-impl Facts {
-    /// As attributes of an element, with a space before each.
+impl FilterTags {
+    /// Renders the values as `data-*` attributes, each with a leading space.
     pub fn attributes(&self) -> String {
-        let facts = [
+        let tags = [
             ("system", self.system.as_str()),
             ("tier", self.durability),
             ("workload", &self.workload),
             ("machine", &self.machine),
         ];
-        let known = facts.iter().filter(|(_, value)| !value.is_empty());
+        let known = tags.iter().filter(|(_, value)| !value.is_empty());
         known.map(|(name, value)| format!(" data-{name}=\"{}\"", escape(value))).collect()
     }
 }
 
-/// A table in a box that scrolls sideways where the page is narrow, below its caption. The first column names the
-/// row; a head that begins with `#` stands over numbers.
+/// Renders a caption and a table that scrolls horizontally on narrow pages. The first column is the row header. A
+/// heading that starts with `#` marks a numeric column.
 pub fn table(class: &str, caption: &str, heads: &[&str], rows: &[Vec<Cell>]) -> String {
-    table_of(class, caption, heads, rows.iter().map(|row| (Facts::default(), row.as_slice())))
+    table_of(class, caption, heads, rows.iter().map(|row| (FilterTags::default(), row.as_slice())))
 }
 
-/// The same with rows from which the reader can choose.
+/// Like [`table`], with rows that the reader can filter.
 pub fn table_of<'c>(
     class: &str,
     caption: &str,
     heads: &[&str],
-    rows: impl Iterator<Item = (Facts, &'c [Cell])>,
+    rows: impl Iterator<Item = (FilterTags, &'c [Cell])>,
 ) -> String {
     let mut html = format!(
         "<p class=\"small\">{0}</p>\n<div class=\"scroll\" tabindex=\"0\" role=\"region\" \
@@ -78,8 +76,8 @@ pub fn table_of<'c>(
         push(&mut html, format_args!("<th scope=\"col\" class=\"{class}\">{}</th>", escape(text)));
     }
     html.push_str("</tr></thead><tbody>\n");
-    for (facts, row) in rows {
-        push(&mut html, format_args!("<tr{}>", facts.attributes()));
+    for (tags, row) in rows {
+        push(&mut html, format_args!("<tr{}>", tags.attributes()));
         for (i, cell) in row.iter().enumerate() {
             let (class, text) = (cell.class, escape(&cell.text));
             if i == 0 {
@@ -94,7 +92,7 @@ pub fn table_of<'c>(
     html
 }
 
-/// A list of names and values.
+/// Renders a definition list.
 pub fn definitions(pairs: &[(String, String)]) -> String {
     let mut html = String::from("<dl>");
     for (name, value) in pairs {

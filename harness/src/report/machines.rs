@@ -1,25 +1,25 @@
-//! `results/index.html`: all published runs, one machine beside the other.
+//! Generates `results/index.html`, which compares the published runs of all machines.
 
-use super::choice::Measured;
-use super::html::{Cell, Facts, escape, push, table_of};
+use super::choice::MachineGroup;
+use super::html::{Cell, FilterTags, escape, push, table_of};
 use super::{STYLE, choice, provenance, sentence, survival};
-use crate::results::{Group, Results, labels};
+use crate::results::{Results, RowGroup, labels};
 
-/// The page as one string; the newest run comes first.
+/// Renders the page. `runs` must be sorted newest first.
 pub fn page(runs: &[Results]) -> String {
-    let measured: Vec<Measured<'_>> = runs.iter().flat_map(best).collect();
+    let measured: Vec<MachineGroup<'_>> = runs.iter().flat_map(best).collect();
     let mut html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">\n\
          <meta name=\"color-scheme\" content=\"light dark\">\n\
-         <title>Logs, machine by machine</title>\n<style>\n{STYLE}</style></head>\n<body><main>\n\
-         <h1>Walrus benchmark results</h1>\n<p class=\"result\">The same work on every log, machine by machine.</p>\n\
-         <p>Each record that counts was acknowledged and read back. Speeds of two machines say more about the machines than \
-         about the systems; how systems compare on one of them is what to look at.</p>\n\
-         <nav aria-label=\"Sections\"><ul><li><a href=\"#survival\">What survives</a></li>\
+         <title>Walrus benchmark results</title>\n<style>\n{STYLE}</style></head>\n<body><main>\n\
+         <h1>Walrus benchmark results</h1>\n<p class=\"result\">The same workloads on every system, by machine.</p>\n\
+         <p>Only records that were acknowledged and read back are counted. Compare systems on the same machine: \
+         differences between machines mostly reflect the hardware.</p>\n\
+         <nav aria-label=\"Sections\"><ul><li><a href=\"#survival\">Crash tests</a></li>\
          <li><a href=\"#compare\">Compare</a></li><li><a href=\"#runs\">Runs</a></li>\
          <li><a href=\"#add\">Add your machine</a></li></ul></nav>\n\
-         {}<h2 id=\"compare\">Compare what matters to you</h2>\n",
+         {}<h2 id=\"compare\">Compare systems</h2>\n",
         crashes(runs)
     );
     html.push_str(&choice::form(&measured));
@@ -30,7 +30,7 @@ pub fn page(runs: &[Results]) -> String {
             &mut html,
             format_args!(
                 "<details{}><summary>Versions and licences: {}</summary>{}</details>\n",
-                facts(run).attributes(),
+                tags(run).attributes(),
                 escape(&name(run).1),
                 provenance::systems(&run.env),
             ),
@@ -38,29 +38,29 @@ pub fn page(runs: &[Results]) -> String {
     }
     html.push_str(
         "<h2 id=\"add\">Add your machine</h2>\n<pre><code>make bench-all\nmake publish</code></pre>\n\
-         <p>The second command saves the run as one file in <code>results/machines</code> and draws this page again; a pull \
-         request with both is all.</p>\n",
+         <p>The second command saves the run as one file in <code>results/machines</code> and rebuilds this page. \
+         Open a pull request with both files.</p>\n",
     );
     push(&mut html, format_args!("</main>\n<script>\n{}</script></body></html>\n", choice::SCRIPT));
     html
 }
 
-/// The best row of each system in each kind of work.
-fn best(run: &Results) -> Vec<Measured<'_>> {
+/// Returns the best row of each system in each case.
+fn best(run: &Results) -> Vec<MachineGroup<'_>> {
     let groups = run.groups();
-    let is_beaten = |group: &Group<'_>| {
-        groups.iter().any(|rival| {
-            choice::case_of(&rival.key) == choice::case_of(&group.key)
-                && rival.key.system == group.key.system
-                && choice::is_better(rival, group)
+    let is_beaten = |group: &RowGroup<'_>| {
+        groups.iter().any(|other| {
+            choice::case_of(&other.key) == choice::case_of(&group.key)
+                && other.key.system == group.key.system
+                && choice::is_better(other, group)
         })
     };
     let best: Vec<bool> = groups.iter().map(|group| !is_beaten(group)).collect();
     let best = groups.into_iter().zip(best).filter(|(group, is_best)| *is_best && labels::is_system(group));
-    best.map(|(group, _)| Measured { machine: name(run), group }).collect()
+    best.map(|(group, _)| MachineGroup { machine: name(run), group }).collect()
 }
 
-/// Its file's name, and `AMD EPYC, 2 cores, 2026-12-18`.
+/// Returns the run's file stem and a label such as `AMD EPYC, 2 cores, 2026-12-18`.
 fn name(run: &Results) -> (String, String) {
     let slug = run.dir.file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let machine = &run.env["machine"];
@@ -72,34 +72,34 @@ fn date(run: &Results) -> &str {
     run.env["started_utc"].as_str().and_then(|time| time.split('T').next()).unwrap_or("?")
 }
 
-/// What crashes took on each machine where they were tried.
+/// Renders the crash test results of each machine.
 fn crashes(runs: &[Results]) -> String {
     let of_run = |run: &Results| {
-        let found =
-            survival::sentence(&run.survival).map_or("Power cuts were not tried.".into(), |s| sentence::alone(&s));
+        let found = survival::sentence(&run.survival)
+            .map_or("Power cuts were not tested.".into(), |s| sentence::as_sentence(&s));
         let mut html =
-            format!("<div{}><h3>{}</h3>\n<p>{}</p>\n", facts(run).attributes(), escape(&name(run).1), escape(&found));
+            format!("<div{}><h3>{}</h3>\n<p>{}</p>\n", tags(run).attributes(), escape(&name(run).1), escape(&found));
         if !run.survival.is_empty() {
             let table = survival::table(&run.survival);
             push(&mut html, format_args!("<details><summary>All crashes</summary>{table}</details>"));
         }
         html + "</div>\n"
     };
-    format!("<h2 id=\"survival\">What survives</h2>\n{}", runs.iter().map(of_run).collect::<String>())
+    format!("<h2 id=\"survival\">Crash tests</h2>\n{}", runs.iter().map(of_run).collect::<String>())
 }
 
 fn table(runs: &[Results]) -> String {
-    let cells: Vec<(Facts, Vec<Cell>)> = runs.iter().map(|run| (facts(run), row(run))).collect();
+    let cells: Vec<(FilterTags, Vec<Cell>)> = runs.iter().map(|run| (tags(run), row(run))).collect();
     table_of(
         "",
-        "Published runs, the newest first.",
+        "Published runs, newest first.",
         &["Machine", "Memory", "System", "File system", "Profile", "Revision", "#Rows", "#Failed"],
-        cells.iter().map(|(facts, row)| (facts.clone(), row.as_slice())),
+        cells.iter().map(|(tags, row)| (tags.clone(), row.as_slice())),
     )
 }
 
-fn facts(run: &Results) -> Facts {
-    Facts { machine: name(run).0, ..Facts::default() }
+fn tags(run: &Results) -> FilterTags {
+    FilterTags { machine: name(run).0, ..FilterTags::default() }
 }
 
 fn row(run: &Results) -> Vec<Cell> {

@@ -1,7 +1,7 @@
-//! `index.html`: one file that tells the whole run, and needs nothing but itself.
+//! Generates `index.html`, the self-contained report of a run.
 //!
-//! Order: the result in one sentence, the headline with its table, how to reproduce it, what the
-//! original published, every other chart, every row, what failed, the machine.
+//! Its sections are: the summary sentence, the headline charts, comparisons, how to reproduce the run, the original
+//! project's published numbers, the other charts, all rows, failures, and the machine.
 
 pub mod baseline;
 pub mod choice;
@@ -18,20 +18,20 @@ pub mod terminal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use self::baseline::Twins;
-use self::choice::Measured;
-use self::html::{Facts, definitions, escape, push};
+use self::baseline::BaselinePair;
+use self::choice::MachineGroup;
+use self::html::{FilterTags, definitions, escape, push};
 use crate::chart;
 use crate::chart::Chart;
 use crate::results::comparisons::Comparison;
-use crate::results::{Group, ReportError, Results};
+use crate::results::{ReportError, Results, RowGroup};
 
-/// Name of the page.
+/// File name of the page.
 pub const PAGE_FILE: &str = "index.html";
 
 const STYLE: &str = include_str!("style.css");
 
-/// Draws the charts of a results directory again, and writes its page; returns the files.
+/// Redraws the charts of a results directory and writes its page. Returns the files written.
 pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     let results = Results::load(dir)?;
     let charts = chart::draw(&results)?;
@@ -42,58 +42,58 @@ pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     Ok(files)
 }
 
-/// The result of a run in one sentence.
+/// Returns the summary sentence of a run.
 pub fn sentence_of(dir: &Path) -> Result<String, ReportError> {
     let results = Results::load(dir)?;
     let groups = results.groups();
-    Ok(result(&results, &crate::results::comparisons::of_run(&results, &groups), &baseline::twins(&groups)))
+    Ok(result(&results, &crate::results::comparisons::of_run(&results, &groups), &baseline::pairs(&groups)))
 }
 
-/// Rows that this build of the broker and the baseline have.
-pub fn twins_of(dir: &Path) -> Result<Vec<Twins>, ReportError> {
-    Ok(baseline::twins(&Results::load(dir)?.groups()))
+/// Returns the run's comparisons with the baseline build.
+pub fn baseline_pairs_of(dir: &Path) -> Result<Vec<BaselinePair>, ReportError> {
+    Ok(baseline::pairs(&Results::load(dir)?.groups()))
 }
 
-/// How fast, and what survives.
-fn result(results: &Results, comparisons: &[Comparison], twins: &[Twins]) -> String {
+/// Builds the summary sentence from the speed comparisons and the crash tests.
+fn result(results: &Results, comparisons: &[Comparison], pairs: &[BaselinePair]) -> String {
     match survival::sentence(&results.survival) {
-        None => speed(comparisons, twins),
-        Some(found) if comparisons.is_empty() && twins.is_empty() => sentence::alone(&found),
-        Some(found) => format!("{}; {found}.", speed(comparisons, twins).trim_end_matches('.')),
+        None => speed(comparisons, pairs),
+        Some(found) if comparisons.is_empty() && pairs.is_empty() => sentence::as_sentence(&found),
+        Some(found) => format!("{}; {found}.", speed(comparisons, pairs).trim_end_matches('.')),
     }
 }
 
-/// What was found against the baseline, if there was one, and against others.
-fn speed(comparisons: &[Comparison], twins: &[Twins]) -> String {
+/// Summarizes the comparisons with the baseline, if any, and with the competitors.
+fn speed(comparisons: &[Comparison], pairs: &[BaselinePair]) -> String {
     let others = || sentence::headline(comparisons);
-    match baseline::sentence(twins) {
+    match baseline::sentence(pairs) {
         None => others(),
-        Some(found) if comparisons.is_empty() => sentence::alone(&found),
+        Some(found) if comparisons.is_empty() => sentence::as_sentence(&found),
         Some(found) => format!("{found}; {}", others()),
     }
 }
 
-/// The headline tables as Markdown, for a README.
+/// Returns the summary and the comparison tables as Markdown.
 pub fn markdown(dir: &Path) -> Result<String, ReportError> {
     let results = Results::load(dir)?;
     let groups = results.groups();
     let comparisons = crate::results::comparisons::of_run(&results, &groups);
-    let twins = baseline::twins(&groups);
-    let mut text = result(&results, &comparisons, &twins);
+    let pairs = baseline::pairs(&groups);
+    let mut text = result(&results, &comparisons, &pairs);
     text.push_str("\n\n");
-    if !twins.is_empty() {
-        text.push_str(&baseline::markdown(&twins));
+    if !pairs.is_empty() {
+        text.push_str(&baseline::markdown(&pairs));
         text.push('\n');
     }
-    text.push_str(&tables::markdown(&comparisons, &crate::results::comparisons::kept(&groups)));
+    text.push_str(&tables::markdown(&comparisons, &crate::results::comparisons::topic_scaling(&groups)));
     Ok(text)
 }
 
-/// The page as one string.
+/// Renders the page.
 pub fn page(results: &Results, charts: &[Chart]) -> String {
     let groups = results.groups();
     let comparisons = crate::results::comparisons::of_run(results, &groups);
-    let sentence = result(results, &comparisons, &baseline::twins(&groups));
+    let sentence = result(results, &comparisons, &baseline::pairs(&groups));
     let mut body = headline(results, charts);
     // A run of `survival` alone has nothing to compare.
     if !results.rows.is_empty() {
@@ -117,7 +117,7 @@ pub fn page(results: &Results, charts: &[Chart]) -> String {
     html.push_str(&navigation(&body));
     html.push_str(&body);
     html.push_str("</main>\n");
-    // Without the form there is nothing to be chosen.
+    // The script only drives the filter form, which needs rows.
     if !results.rows.is_empty() {
         push(&mut html, format_args!("<script>\n{}</script>", choice::SCRIPT));
     }
@@ -128,35 +128,36 @@ fn opening(results: &Results, sentence: &str) -> String {
     let name = results.dir.file_name().map(|n| n.to_string_lossy().into_owned());
     let mut html =
         format!("<h1>Walrus benchmark report{}</h1>\n", name.map(|n| format!(": {}", escape(&n))).unwrap_or_default());
-    // The first statement is the headline; the others stand below it.
+    // The first statement is the headline, and the others follow as separate paragraphs.
     for (i, words) in sentence.split("; ").enumerate() {
         let class = if i == 0 { "result" } else { "also" };
-        push(&mut html, format_args!("<p class=\"{class}\">{}</p>\n", escape(&sentence::alone(words))));
+        push(&mut html, format_args!("<p class=\"{class}\">{}</p>\n", escape(&sentence::as_sentence(words))));
     }
     html.push_str(
-        "<p class=\"muted\">Ratios are taken within each repeat and shown as median with minimum \
-         and maximum. A difference is called one only if every repeat, of at least three, agrees. Only acknowledged records \
-         count, and each was read back afterwards.</p>\n",
+        "<p class=\"muted\">Ratios are computed within each repeat and shown as median (minimum–maximum). A \
+         difference is reported only if there are at least three repeats and all of them agree. Only acknowledged \
+         records count, and each one was read back afterwards.</p>\n",
     );
     let failed = results.failed().count();
     if failed > 0 {
         push(
             &mut html,
             format_args!(
-                "<p class=\"warning\">Rows that failed count nowhere: {failed} of {}, \
-             <a href=\"#failed\">see which and why</a>.</p>\n",
+                "<p class=\"warning\">{failed} of {} rows failed and are excluded. <a href=\"#failed\">See which and \
+                 why</a>.</p>\n",
                 results.rows.len()
             ),
         );
     }
-    let noisy = results.rows.iter().filter(|row| row.has_mark("noisy") && !row.has_mark("superseded")).count();
+    let noisy = results.rows.iter().filter(|row| row.has_flag("noisy") && !row.has_flag("superseded")).count();
     if noisy > 0 {
         push(
             &mut html,
             format_args!(
-                "<p class=\"warning\">The machine was not steady: {noisy} of {} rows are marked <code>noisy</code>. While \
-                 their block ran, bare hardware moved by more than 10 %, or more than 2 % of the processors' time was stolen. \
-                 Trust ratios within a repeat, not single speeds.</p>\n",
+                "<p class=\"warning\">The machine was noisy: {noisy} of {} rows are flagged <code>noisy</code>. While \
+                 their block ran, the throughput of the bare hardware changed by more than 10 %, or the hypervisor \
+                 stole more than 2 % of the CPU time. Rely on the ratios within a repeat, not on absolute \
+                 speeds.</p>\n",
                 results.rows.len()
             ),
         );
@@ -167,11 +168,11 @@ fn opening(results: &Results, sentence: &str) -> String {
     html
 }
 
-/// Links to the sections that are there.
+/// Renders links to the sections that `body` contains.
 fn navigation(body: &str) -> String {
     let sections = [
         ("headline", "Headline"),
-        ("survival", "What survives"),
+        ("survival", "Crash tests"),
         ("compare", "Compare"),
         ("ratios", "Ratios"),
         ("reproduce", "Reproduce it"),
@@ -196,78 +197,76 @@ fn headline(results: &Results, charts: &[Chart]) -> String {
     format!("<h2 id=\"headline\">Headline</h2>\n{}{survival}", figures.collect::<String>())
 }
 
-fn ratios(results: &Results, comparisons: &[Comparison], groups: &[Group<'_>]) -> String {
-    let mut html = String::from("<h2 id=\"ratios\">How many times as fast?</h2>\n");
-    let twins = baseline::twins(groups);
-    if !twins.is_empty() {
+fn ratios(results: &Results, comparisons: &[Comparison], groups: &[RowGroup<'_>]) -> String {
+    let mut html = String::from("<h2 id=\"ratios\">Ratios</h2>\n");
+    let pairs = baseline::pairs(groups);
+    if !pairs.is_empty() {
         html.push_str("<h3>Against the baseline</h3>\n");
-        html.push_str(&baseline::html(&twins));
+        html.push_str(&baseline::html(&pairs));
     }
     if !comparisons.is_empty() {
         html.push_str(&tables::ratios(comparisons));
     }
     html.push_str(&tables::steady(results, groups).unwrap_or_default());
-    html.push_str(&tables::topics(&crate::results::comparisons::kept(groups)).unwrap_or_default());
+    html.push_str(&tables::topics(&crate::results::comparisons::topic_scaling(groups)).unwrap_or_default());
     if tables::has_rocksdb(groups) {
         html.push_str(
-            "<p>RocksDB keeps a searchable index of its keys; Walrus, like any log, does not. \
-             Whoever needs to look records up by key gets from RocksDB something that these \
-             numbers do not show.</p>\n",
+            "<p>RocksDB maintains a searchable index of its keys. Walrus, like any log, does not. These numbers do \
+             not reflect the value of lookups by key.</p>\n",
         );
     }
     html
 }
 
-/// Where the reader chooses: the form rules over the whole page.
-fn chosen(groups: &[Group<'_>]) -> String {
-    let measured: Vec<Measured<'_>> = groups.iter().map(Measured::here).collect();
-    format!(
-        "<h2 id=\"compare\">Compare what matters to you</h2>\n{}{}",
-        choice::form(&measured),
-        choice::cases(&measured)
-    )
+/// Renders the filter form, which applies to the whole page, and the bar lists.
+fn chosen(groups: &[RowGroup<'_>]) -> String {
+    let measured: Vec<MachineGroup<'_>> = groups.iter().map(MachineGroup::here).collect();
+    format!("<h2 id=\"compare\">Compare systems</h2>\n{}{}", choice::form(&measured), choice::cases(&measured))
 }
 
 fn figure(chart: &Chart) -> String {
     let durability = ["synced", "page-cache", "memory"].into_iter().find(|durability| chart.stem.contains(durability));
-    let facts =
-        Facts { durability: durability.unwrap_or_default(), workload: chart.workload.clone(), ..Facts::default() };
+    let tags = FilterTags {
+        durability: durability.unwrap_or_default(),
+        workload: chart.workload.clone(),
+        ..FilterTags::default()
+    };
     format!(
         "<figure{}><div class=\"wide\">{}</div><div class=\"narrow\">{}</div>\
          <figcaption>{}</figcaption></figure>\n",
-        facts.attributes(),
+        tags.attributes(),
         chart.wide_svg,
         chart.narrow_svg,
-        escape(&chart.reading)
+        escape(&chart.caption)
     )
 }
 
 fn reproduce(results: &Results) -> String {
     let mut html = String::from("<h2 id=\"reproduce\">Reproduce it</h2>\n");
     if let Some(command) = provenance::command_line(&results.env) {
-        push(&mut html, format_args!("<p>This run was made with</p>\n<pre><code>{}</code></pre>\n", escape(&command)));
+        push(
+            &mut html,
+            format_args!("<p>This run used the command</p>\n<pre><code>{}</code></pre>\n", escape(&command)),
+        );
     }
     html.push_str(
-        "<p>On a fresh machine <code>make bench-all</code> builds everything, runs every system \
-         and writes this page; <code>harness chart DIR</code> redraws the charts from the CSV \
-         files, and <code>harness compare DIR DIR</code> sets two runs side by side. The numbers \
-         are in <code>summary.csv</code>, <code>throughput.csv</code>, <code>latency.csv</code> and <code>survival.csv</code> \
-         beside this page.</p>\n",
+        "<p>On a fresh machine, <code>make bench-all</code> builds everything, runs every system and writes this \
+         page. <code>harness chart DIR</code> redraws the charts from the CSV files, and <code>harness compare DIR \
+         DIR</code> compares two runs. The data is in <code>summary.csv</code>, <code>throughput.csv</code>, \
+         <code>latency.csv</code> and <code>survival.csv</code>, next to this page.</p>\n",
     );
     html
 }
 
-fn published(groups: &[Group<'_>]) -> String {
+fn published(groups: &[RowGroup<'_>]) -> String {
     tables::published(groups).map_or(String::new(), |table| {
         format!(
-            "<h2 id=\"published\">Published by the original, measured here</h2>\n{table}\
-             <p>Why they differ: the published numbers come from another machine; they count \
-             writes that were sent, here only those that the system acknowledged and that were \
-             read back count; a short run measures memory, a long one the device, which is why \
-             burst and sustained are apart here; and each system had another workload there, \
-             while here all get the same records, the same number of them in flight, and their \
-             best settings. An average over a run also hides its best half second: the published \
-             maximum is to be compared with the best 500 ms.</p>\n"
+            "<h2 id=\"published\">The original project's numbers, remeasured</h2>\n{table}<p>The numbers differ for \
+             several reasons. The published ones come from another machine. They count writes that were sent, whereas \
+             this run counts writes that were acknowledged and read back. A short run measures memory and a long one \
+             measures the device, so this run separates burst from sustained writes. Each system had a different \
+             workload there, whereas here all get the same records, the same amount in flight, and their best \
+             settings. Compare the published best with the best 500 ms, not with the average.</p>\n"
         )
     })
 }
@@ -278,9 +277,9 @@ fn other_charts(charts: &[Chart]) -> String {
         return String::new();
     }
     let mut html = String::from(
-        "<h2 id=\"charts\">More charts</h2>\n<p>A colour is one system in every chart. Dots are \
-         single repeats. A dashed grey line is what the hardware does when nothing but the \
-         writing is done.</p>\n",
+        "<h2 id=\"charts\">More charts</h2>\n<p>Each system has the same colour in every chart. Dots are individual \
+         repeats. A dashed grey line is the hardware ceiling: the speed of a program that only writes the \
+         bytes.</p>\n",
     );
     for chart in others {
         html.push_str(&figure(chart));
@@ -288,16 +287,15 @@ fn other_charts(charts: &[Chart]) -> String {
     html
 }
 
-fn rows(groups: &[Group<'_>]) -> String {
+fn rows(groups: &[RowGroup<'_>]) -> String {
     format!(
-        "<h2 id=\"rows\">All rows</h2>\n{}\
-         <p>The ceiling is the median of the bare-hardware rows of the same repeat. A row and its ceiling run minutes \
-         apart: a percentage above 100 says that the device was faster in the minute of the row, not that a system \
-         outdid its hardware.</p>\n\
-         <p>Marks, with the largest value of the repeats: <code>killed</code>: proved after SIGKILL; <code>noisy</code>: the \
-         machine was not steady; <code>client-bound</code>: the client took over half of the machine, or a whole core with one \
-         thread; <code>warm-up-cut</code>: the warm-up ended before the speed had settled; <code>time-limit</code>: ended by \
-         time, not by volume; <code>late_p99_us</code>: how late the load generator itself was. docs/measuring.md has the \
+        "<h2 id=\"rows\">All rows</h2>\n{}<p>The ceiling is the median of the bare-hardware rows in the same repeat. \
+         A row and its ceiling run minutes apart, so a percentage above 100 only means that the device was faster \
+         while the row ran.</p>\n<p>Flags show their largest value over the repeats. <code>killed</code>: verified \
+         after SIGKILL; <code>noisy</code>: the machine's speed varied; <code>client-bound</code>: the client used \
+         over half of the machine, or one of its threads used a whole core; <code>warm-up-cut</code>: the warm-up \
+         ended before performance was stable; <code>time-limit</code>: the run timed out before writing its volume; \
+         <code>late_p99_us</code>: how late the load generator sent records. See docs/benchmarks.md for the \
          others.</p>\n",
         tables::all_rows(groups)
     )
@@ -307,7 +305,7 @@ fn failures(results: &Results) -> String {
     let missing = provenance::warnings(&results.env).into_iter().filter(|words| words.contains(" is missing: "));
     let missing: String = missing.map(|words| format!("<p>Not run: {}</p>\n", escape(&words))).collect();
     let table =
-        tables::failures(results).unwrap_or_else(|| "<p>Every row that was run passed its proof.</p>\n".to_owned());
+        tables::failures(results).unwrap_or_else(|| "<p>Every row that was run passed verification.</p>\n".to_owned());
     format!("<h2 id=\"failed\">Failed and missing</h2>\n{missing}{table}")
 }
 
@@ -323,7 +321,7 @@ fn machine(results: &Results) -> String {
     let (short, rest): (Vec<_>, Vec<_>) = pairs.into_iter().partition(first);
     format!(
         "<h2 id=\"machine\">Machine, versions and settings</h2>\n{}{}\
-         <details><summary>Settings of every system, and all else in env.json</summary>{}</details>\n",
+         <details><summary>System settings and the rest of env.json</summary>{}</details>\n",
         definitions(&short),
         provenance::systems(&results.env),
         definitions(&rest)

@@ -1,14 +1,14 @@
-//! What `env.json` tells about the run: machine, versions, command line, warnings.
+//! Presents `env.json` in the report: machine, versions, command line and warnings.
 //!
-//! The page shows the file as it is, so that a new field appears without a change here; only the
-//! command line, the warnings and the systems are looked for by name.
+//! The page lists the whole file, so new fields appear without a change here. Only the command line, the warnings and
+//! the systems are looked up by name.
 
 use serde_json::Value;
 
 use super::html::{Cell, table};
-use crate::results::stats::human_bytes;
+use crate::results::units::human_bytes;
 
-/// The command that made this run, as it was typed.
+/// Returns the command line of the run.
 pub fn command_line(env: &Value) -> Option<String> {
     match find(env, "command_line").or_else(|| find(env, "command"))? {
         Value::String(text) => Some(text.clone()),
@@ -17,7 +17,7 @@ pub fn command_line(env: &Value) -> Option<String> {
     }
 }
 
-/// Warnings that the harness wrote down, such as a profile from another machine: those of all parts, each of them once.
+/// Returns the distinct warnings of the run and all its resumptions.
 pub fn warnings(env: &Value) -> Vec<String> {
     let parts = std::iter::once(env).chain(env["continued"].as_array().into_iter().flatten());
     let mut all: Vec<String> = Vec::new();
@@ -29,7 +29,7 @@ pub fn warnings(env: &Value) -> Vec<String> {
     all
 }
 
-/// A table with version and licence of each system.
+/// Renders a table of each system's version and licence.
 pub fn systems(env: &Value) -> String {
     let warnings = warnings(env);
     let is_missing = |system: &str| warnings.iter().any(|words| words.starts_with(&format!("{system} is missing")));
@@ -38,17 +38,17 @@ pub fn systems(env: &Value) -> String {
         vec![Cell::text(system), Cell::text(version), Cell::text(env["licences"][system].as_str().unwrap_or("unknown"))]
     };
     let rows: Vec<Vec<Cell>> = env["versions"].as_object().into_iter().flatten().map(row).collect();
-    table("", "The systems, by the names of their folders.", &["System", "Version", "Licence"], &rows)
+    table("", "The systems, named after their directories.", &["System", "Version", "Licence"], &rows)
 }
 
-/// `env.json` as names and values, nested names joined by dots.
+/// Flattens `env.json` into name-value pairs, joining nested names with dots.
 pub fn flatten(env: &Value) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     collect("", env, &mut pairs);
     pairs
 }
 
-/// The first value under this name, at any depth, outer levels first.
+/// Returns the first value with this name at any depth, preferring outer levels.
 pub fn find<'v>(value: &'v Value, name: &str) -> Option<&'v Value> {
     let Value::Object(map) = value else { return None };
     map.get(name).or_else(|| map.values().find_map(|inner| find(inner, name)))
@@ -69,7 +69,7 @@ fn collect(name: &str, value: &Value, pairs: &mut Vec<(String, String)>) {
     }
 }
 
-/// A value as people read it: names that end in `_bytes` tell a size.
+/// Formats a value for display. Values whose name ends in `_bytes` are formatted as sizes.
 pub fn readable(name: &str, value: &Value) -> String {
     let bytes = value.as_f64().filter(|_| name.ends_with("_bytes"));
     bytes.map_or_else(|| plain(value), human_bytes)
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_warnings_of_all_parts_are_told_once() {
+    fn warnings_are_deduplicated_across_resumptions() {
         let env = serde_json::json!({"warnings": ["a"], "continued": [{"warnings": ["b", "a"]}, {}]});
         assert_eq!(warnings(&env), ["a", "b"]);
     }

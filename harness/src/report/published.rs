@@ -1,9 +1,8 @@
-//! Runs that anyone may add: `results/machines/<date>-<machine>.json`, one file each, and the page that sets all
-//! machines side by side.
+//! Publishes a run as `results/machines/<date>-<machine>.json` and builds the page that compares all machines.
 //!
 //! ```text
 //! results/<run>/ ──publish──▶ machines/<date>-<machine>.json ──check──▶ results/index.html
-//!   summary.csv, env.json,      the same, in one file           proofs and marks must be there
+//!   summary.csv, env.json,      the same, in one file           only complete, verified runs
 //!   survival.csv
 //! ```
 
@@ -19,36 +18,31 @@ use crate::results::survival::{Event, SurvivalRow};
 use crate::results::{ReportError, Results};
 use crate::run::noise;
 
-/// Where published runs lie, below the directory of all results.
+/// The subdirectory of the results directory that holds the published runs.
 const MACHINES: &str = "machines";
-/// Version of the files.
+/// Version of the file format.
 const FORMAT: u64 = 1;
-/// What `env.json` must tell before a stranger can judge a run.
+/// The keys of `env.json` that a reader needs to judge a run.
 const WANTED: [&str; 6] = ["started_utc", "command_line", "machine", "filesystem", "versions", "settings"];
-/// Options whose value is a path on somebody's machine.
+/// Command-line options whose value is a local path.
 const PATHS: [&str; 4] = ["--out", "--bench-dir", "--settings", "--baseline"];
 
-/// Why a run cannot be published, or a published one does not count.
+/// An error while publishing a run or validating a published one.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    /// It cannot be read, or not be drawn.
+    /// Reading the run or writing the page failed.
     #[error(transparent)]
     Report(#[from] ReportError),
-    /// It is not whole.
+    /// The run failed validation.
     #[error("{file}: {}", .problems.join("\n    "))]
-    NotWhole {
-        /// The run.
-        file: PathBuf,
-        /// What is missing, or does not fit.
-        problems: Vec<String>,
-    },
+    Invalid { file: PathBuf, problems: Vec<String> },
 }
 
-/// Saves a run as one file, and draws the page of all machines again. Returns both files.
+/// Saves a run as one file and rebuilds the page of all machines. Returns both paths.
 pub fn publish(run: &Path, results_dir: &Path) -> Result<[PathBuf; 2], PublishError> {
     let run = Results::load(run)?;
     let env = without_paths(run.env.clone());
-    whole(&run.dir, &env, &run.rows, &run.survival)?;
+    validate(&run.dir, &env, &run.rows, &run.survival)?;
     let dir = results_dir.join(MACHINES);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     let file = dir.join(format!("{}.json", name(&env)));
@@ -56,13 +50,13 @@ pub fn publish(run: &Path, results_dir: &Path) -> Result<[PathBuf; 2], PublishEr
     Ok([file, draw(results_dir)?])
 }
 
-/// Checks all published runs, and draws their page.
+/// Validates all published runs and writes their page.
 pub fn draw(results_dir: &Path) -> Result<PathBuf, PublishError> {
     let dir = results_dir.join(MACHINES);
     let entries = fs::read_dir(&dir).map_err(ReportError::io(&dir))?;
     let files = entries.flatten().map(|entry| entry.path());
     let mut files: Vec<PathBuf> = files.filter(|path| path.extension().is_some_and(|end| end == "json")).collect();
-    // Names begin with the date: the newest comes first.
+    // File names start with the date, so this puts the newest first.
     files.sort_by(|a, b| b.cmp(a));
     let runs = files.iter().map(|file| read(file)).collect::<Result<Vec<Results>, _>>()?;
     let page = results_dir.join("index.html");
@@ -70,7 +64,7 @@ pub fn draw(results_dir: &Path) -> Result<PathBuf, PublishError> {
     Ok(page)
 }
 
-/// `2026-12-18-amd-epyc-2-cores`.
+/// Returns the file name of a run, such as `2026-12-18-amd-epyc-2-cores`.
 fn name(env: &Value) -> String {
     let date = env["started_utc"].as_str().and_then(|time| time.split('T').next()).unwrap_or_default();
     let cpu = env["machine"]["cpu"].as_str().unwrap_or("unknown").to_lowercase();
@@ -79,13 +73,13 @@ fn name(env: &Value) -> String {
     format!("{date}-{cpu}-{}-cores", env["machine"]["cores"])
 }
 
-/// Where somebody keeps their files is nobody's business.
+/// Removes local paths, which are private to the user.
 fn without_paths(mut env: Value) -> Value {
     let Some(words) = env["command_line"].as_array().cloned() else { return env };
     let is_path = |place: usize| place > 0 && words[place - 1].as_str().is_some_and(|word| PATHS.contains(&word));
     let kept = words.iter().enumerate().map(|(place, word)| if is_path(place) { json!("…") } else { word.clone() });
     env["command_line"] = kept.collect();
-    // Those of all parts.
+    // Merge the warnings of all resumptions before dropping those entries.
     env["warnings"] = json!(provenance::warnings(&env));
     if let Some(env) = env.as_object_mut() {
         env.remove("continued");
@@ -93,7 +87,7 @@ fn without_paths(mut env: Value) -> Value {
     env
 }
 
-/// One line a row, so that two versions can be compared line by line.
+/// Serializes a run with one row per line, which keeps diffs readable.
 fn text(env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> String {
     let rows: Vec<Map<String, Value>> = rows.iter().filter_map(|row| json!(row).as_object().cloned()).collect();
     let columns: Vec<&String> = rows.first().map(|row| row.keys().collect()).unwrap_or_default();
@@ -111,35 +105,35 @@ fn read(file: &Path) -> Result<Results, PublishError> {
     let text = fs::read_to_string(file).map_err(ReportError::io(file))?;
     let value: Value = serde_json::from_str(&text).map_err(not_json)?;
     if value["format"] != FORMAT {
-        let problems = vec![format!("it has format {}, this harness reads {FORMAT}", value["format"])];
-        return Err(PublishError::NotWhole { file: file.to_owned(), problems });
+        let problems = vec![format!("the file has format {}, but this harness reads format {FORMAT}", value["format"])];
+        return Err(PublishError::Invalid { file: file.to_owned(), problems });
     }
     let columns: Vec<String> = serde_json::from_value(value["columns"].clone()).map_err(not_json)?;
     let rows: Vec<Vec<Value>> = serde_json::from_value(value["rows"].clone()).map_err(not_json)?;
     let rows = rows.into_iter().map(|row| columns.iter().cloned().zip(row).collect::<Map<String, Value>>());
     let rows = rows.map(|row| serde_json::from_value(Value::Object(row)));
     let rows = rows.collect::<Result<Vec<SummaryRow>, _>>().map_err(not_json)?;
-    // The first files had none.
+    // The earliest published files have no crash tests.
     let survival: Option<Vec<SurvivalRow>> = serde_json::from_value(value["survival"].clone()).map_err(not_json)?;
     let survival = survival.unwrap_or_default();
-    whole(file, &value["env"], &rows, &survival)?;
+    validate(file, &value["env"], &rows, &survival)?;
     let (throughput, latency) = Default::default();
     Ok(Results { survival, dir: file.to_owned(), rows, throughput, latency, env: value["env"].clone() })
 }
 
-/// Are the proofs there, and the marks that take from a figure's weight?
-fn whole(file: &Path, env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> Result<(), PublishError> {
+/// Checks that the run is complete, verified and flagged wherever it was noisy.
+fn validate(file: &Path, env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> Result<(), PublishError> {
     let missing = WANTED.iter().filter(|name| env[**name].is_null());
     let mut problems: Vec<String> = missing.map(|name| format!("env.json has no `{name}`")).collect();
     if rows.is_empty() {
-        problems.push("there is no row".to_owned());
+        problems.push("the run has no rows".to_owned());
     }
     problems.extend(rows.iter().filter_map(|row| Some(format!("{}: {}", row.run_id, problem(row)?))));
     problems.extend(never_killed(rows));
     if lacks_control(crashes) {
-        problems.push("a power cut took nothing, and no disk that lied shows that it could have".to_owned());
+        problems.push("a power cut lost no records, and no control experiment lost any either".to_owned());
     }
-    if problems.is_empty() { Ok(()) } else { Err(PublishError::NotWhole { file: file.to_owned(), problems }) }
+    if problems.is_empty() { Ok(()) } else { Err(PublishError::Invalid { file: file.to_owned(), problems }) }
 }
 
 fn problem(row: &SummaryRow) -> Option<&'static str> {
@@ -147,35 +141,35 @@ fn problem(row: &SummaryRow) -> Option<&'static str> {
     if !row.error.is_empty() {
         return None;
     } else if !row.is_valid() {
-        return Some("it was not proved, and no error says why");
+        return Some("the row is not verified and has no error");
     } else if (acked - row.records_acked as f64).abs() > 0.02 * acked.max(1.0) {
-        return Some("records, seconds and records per second do not fit together");
+        return Some("the record count, duration and rate are inconsistent");
     }
-    let is_marked = row.has_mark("noisy") || row.has_mark("superseded");
-    (noise::is_stolen(row) && !is_marked).then_some("the machine was disturbed, and no mark says so")
+    let is_flagged = row.has_flag("noisy") || row.has_flag("superseded");
+    (noise::is_stolen(row) && !is_flagged).then_some("CPU time was stolen, but the row is not flagged as noisy")
 }
 
-/// Rule 13: that a power cut lost nothing counts only beside a control that did lose records.
+/// Returns true if a power cut lost nothing and no control experiment lost records either.
 fn lacks_control(crashes: &[SurvivalRow]) -> bool {
     let losses =
         |event: Event| crashes.iter().filter(move |crash| crash.event == event).filter_map(SurvivalRow::lost_pct);
     losses(Event::PowerCut).any(|pct| pct == 0.0) && !losses(Event::LyingDisk).any(|pct| pct > 0.0)
 }
 
-/// Rule 2: one repeat of each row is proved after SIGKILL. (Of a failover, a leader is killed in each.) The rates of an
-/// open loop are one row: a broker may stay up from rate to rate, and rates beyond its knee are left out.
+/// Returns a problem for each row of which no repeat was verified after SIGKILL. Failover rows are exempt, because
+/// every repeat kills a leader. All rates of an open loop count as one row, because the broker stays up between rates.
 fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
     let mut killed: BTreeMap<String, bool> = BTreeMap::new();
-    let counted = rows.iter().filter(|row| row.is_valid() && !row.is_ceiling() && !row.has_mark("external"));
+    let counted = rows.iter().filter(|row| row.is_valid() && !row.is_ceiling() && !row.has_flag("external"));
     for row in counted.filter(|row| !row.workload.starts_with("failover")) {
-        *killed.entry(row.row_name()).or_default() |= row.has_mark("killed");
+        *killed.entry(row.row_name()).or_default() |= row.has_flag("killed");
     }
-    // Those count nowhere, and the run says why.
+    // Rows that violated their guarantees are already excluded and have an error.
     for row in rows.iter().filter(|row| row.is_disproved()) {
         killed.remove(&row.row_name());
     }
     let never = killed.into_iter().filter(|(_, killed)| !killed);
-    never.map(|(name, _)| format!("{name}: no repeat was proved after SIGKILL")).collect()
+    never.map(|(name, _)| format!("{name}: no repeat was verified after SIGKILL")).collect()
 }
 
 #[cfg(test)]
@@ -191,20 +185,20 @@ mod tests {
     fn env() -> Value {
         json!({
             "started_utc": "2026-12-18T10:00:00Z",
-            "command_line": ["harness", "run", "--out", "/home/somebody/results"],
+            "command_line": ["harness", "run", "--out", "/home/alice/results"],
             "machine": { "cpu": "AMD EPYC(TM)", "cores": 2 },
             "filesystem": {}, "versions": {}, "settings": {},
         })
     }
 
-    /// A run as `harness run` leaves it, in a directory of its own.
+    /// Writes a valid run to a temporary directory, applying `change` to each row.
     fn run(change: impl Fn(&mut SummaryRow)) -> tempfile::TempDir {
         let mut fixture = Fixture::default();
         for (system, variant) in [("walrus", "put-tuned"), ("kafka", "tuned")] {
             fixture.add(&plain_row("writes-burst", system, variant, 1e6), |row| {
                 row.run_id = format!("writes-burst.{system}-n.{variant}.r{}", row.repeat);
                 row.records_acked = (row.records_per_s * row.duration_s) as u64;
-                row.marks = if row.repeat == 3 { "killed".into() } else { String::new() };
+                row.flags = if row.repeat == 3 { "killed".into() } else { String::new() };
                 change(row);
             });
         }
@@ -224,48 +218,48 @@ mod tests {
         let [file, page] = publish(run.path(), results.path()).unwrap();
         assert!(file.ends_with("machines/2026-12-18-amd-epyc-tm-2-cores.json"), "{}", file.display());
         assert_eq!(read(&file).unwrap().rows, Results::load(run.path()).unwrap().rows);
-        assert!(!fs::read_to_string(&file).unwrap().contains("somebody"), "paths are left out");
+        assert!(!fs::read_to_string(&file).unwrap().contains("alice"), "paths are left out");
         let page = fs::read_to_string(page).unwrap();
         assert!(page.contains("AMD EPYC") && page.contains("Kafka"));
     }
 
     #[test]
     fn of_the_rates_of_one_row_only_the_highest_must_be_killed() {
-        let with_highest = |marks: &str| {
+        let with_highest = |flags: &str| {
             let mut fixture = Fixture::default();
-            for (rate, marks) in [(1000.0, ""), (200_000.0, marks)] {
+            for (rate, flags) in [(1000.0, ""), (200_000.0, flags)] {
                 fixture.add(&plain_row("everyday", "kafka", "tuned", rate), |row| {
                     row.run_id = format!("everyday.p10-t10-b1024-{rate}ps.kafka-n.tuned.r{}", row.repeat);
                     row.records_acked = (row.records_per_s * row.duration_s) as u64;
-                    row.marks = marks.to_owned();
+                    row.flags = flags.to_owned();
                 });
             }
             publish(saved(&fixture).path(), tempfile::tempdir().unwrap().path())
         };
         assert!(with_highest("killed").is_ok());
-        let refused = with_highest("").unwrap_err().to_string();
-        assert!(refused.contains("everyday.p10-t10-b1024-open.kafka-n.tuned: no repeat"), "{refused}");
+        let rejected = with_highest("").unwrap_err().to_string();
+        assert!(rejected.contains("everyday.p10-t10-b1024-open.kafka-n.tuned: no repeat"), "{rejected}");
     }
 
     #[test]
-    fn what_was_not_proved_or_hides_its_noise_is_refused() {
-        let refused = |change: fn(&mut SummaryRow)| {
+    fn unverified_inconsistent_or_unflagged_rows_are_rejected() {
+        let rejected = |change: fn(&mut SummaryRow)| {
             let results = tempfile::tempdir().unwrap();
             publish(run(change).path(), results.path()).unwrap_err().to_string()
         };
-        assert!(refused(|row| row.verified = false).contains("not proved"));
-        assert!(refused(|row| row.marks.clear()).contains("after SIGKILL"));
-        assert!(refused(|row| row.records_per_s *= 2.0).contains("do not fit"));
+        assert!(rejected(|row| row.verified = false).contains("not verified"));
+        assert!(rejected(|row| row.flags.clear()).contains("after SIGKILL"));
+        assert!(rejected(|row| row.records_per_s *= 2.0).contains("inconsistent"));
         let honest = run(|row| {
             if row.repeat == 3 && row.system == "kafka" {
-                (row.error, row.marks) = ("records are missing".into(), "killed disproved".into());
+                (row.error, row.flags) = ("records are missing".into(), "killed disproved".into());
             }
         });
         assert!(
             publish(honest.path(), tempfile::tempdir().unwrap().path()).is_ok(),
-            "a loss is no reason to hide a run"
+            "a run that reports data loss can be published"
         );
-        assert!(refused(|row| row.steal_pct = Some(9.0)).contains("disturbed"));
+        assert!(rejected(|row| row.steal_pct = Some(9.0)).contains("not flagged as noisy"));
     }
 
     #[test]
@@ -281,9 +275,9 @@ mod tests {
             publish(run.path(), results.path())
         };
         let crashes = [crash(Event::PowerCut, 0), crash(Event::LyingDisk, 100)];
-        assert!(with(&crashes[..1]).unwrap_err().to_string().contains("no disk that lied"));
+        assert!(with(&crashes[..1]).unwrap_err().to_string().contains("no control experiment"));
         let [file, page] = with(&crashes).unwrap();
         assert_eq!(read(&file).unwrap().survival, crashes);
-        assert!(fs::read_to_string(page).unwrap().contains("lost at worst in a power cut"));
+        assert!(fs::read_to_string(page).unwrap().contains("loss of acknowledged records in a power cut"));
     }
 }

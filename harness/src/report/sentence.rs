@@ -1,45 +1,47 @@
-//! The result in one sentence, no stronger than the repeats allow.
+//! Writes the summary sentence of a run, claiming no more than the repeats support.
 
 use walrus_drivers::Deployment;
 
 use crate::results::comparisons::{Comparison, KAFKAS_CLIENT, Measure};
-use crate::results::stats::{REPEATS_MIN, Verdict, three_digits};
+use crate::results::stats::{REPEATS_MIN, Verdict};
+use crate::results::units::three_digits;
 
-/// The sentence that the report begins with.
+/// Returns the sentence that opens the report.
 pub fn headline(comparisons: &[Comparison]) -> String {
-    let find = |workload: &str, deployment, mode: &str, rival: &str| {
+    let find = |workload: &str, deployment, mode: &str, competitor: &str| {
         comparisons.iter().find(|c| {
             c.workload == workload
                 && c.deployment == deployment
                 && c.mode == mode
-                && c.rival == rival
+                && c.competitor == competitor
                 && !c.is_vanilla
                 && !c.is_one_in_flight
                 && c.measure == Measure::RecordsPerS
         })
     };
     let networked = |workload, mode| find(workload, Deployment::Networked, mode, "kafka");
-    let embedded = |rival| find("writes-burst", Deployment::Embedded, "", rival);
+    let embedded = |competitor| find("writes-burst", Deployment::Embedded, "", competitor);
     let parts = [
         (
-            "Over TCP, with one record a request acknowledged from the page cache, Walrus against Kafka at its best",
-            [("in a burst", networked("writes-burst", "put")), ("when writing goes on", networked("writes", "put"))],
+            "Walrus against Kafka at its best, over TCP with one record per request and acknowledged from the page \
+             cache",
+            [("in a burst", networked("writes-burst", "put")), ("in sustained writes", networked("writes", "put"))],
         ),
         (
             "Walrus against Kafka, both driven by librdkafka",
             [
                 ("in a burst", networked("writes-burst", KAFKAS_CLIENT)),
-                ("when writing goes on", networked("writes", KAFKAS_CLIENT)),
+                ("in sustained writes", networked("writes", KAFKAS_CLIENT)),
             ],
         ),
         (
-            "in process, in a burst",
+            "embedded, in a burst",
             [("against RocksDB", embedded("rocksdb")), ("against the original Walrus", embedded("upstream"))],
         ),
         (
             "three nodes on one machine, against three Kafka brokers",
             [
-                ("with two of three copies", networked("cluster", "put")),
+                ("with two of three replicas", networked("cluster", "put")),
                 ("with all three", networked("cluster", "all")),
             ],
         ),
@@ -47,34 +49,34 @@ pub fn headline(comparisons: &[Comparison]) -> String {
     let parts: Vec<String> = parts.iter().filter_map(|(what, claims)| part(what, claims)).collect();
     match parts.join("; ") {
         none if none.is_empty() => match comparisons.first() {
-            None => "This run holds no two rows that can be compared.".to_owned(),
-            Some(c) => alone(&format!("{} against {}, {}: {}", c.ours, c.theirs, c.workload, claim(c))),
+            None => "This run has no comparable rows.".to_owned(),
+            Some(c) => as_sentence(&format!("{} against {}, {}: {}", c.ours, c.theirs, c.workload, claim(c))),
         },
-        text => alone(&text),
+        text => as_sentence(&text),
     }
 }
 
-/// What was compared, and the claims about it; `None` if there are none.
+/// Joins a subject with its claims. Returns `None` if there are no claims.
 fn part(what: &str, claims: &[(&str, Option<&Comparison>)]) -> Option<String> {
-    let told: Vec<String> = claims.iter().filter_map(|(work, c)| Some(format!("{work} {}", claim((*c)?)))).collect();
-    (!told.is_empty()).then(|| format!("{what}: {}", told.join(", ")))
+    let phrases: Vec<String> = claims.iter().filter_map(|(work, c)| Some(format!("{work} {}", claim((*c)?)))).collect();
+    (!phrases.is_empty()).then(|| format!("{what}: {}", phrases.join(", ")))
 }
 
-/// A part as a sentence of its own.
-pub fn alone(part: &str) -> String {
+/// Turns a clause into a sentence by capitalizing it and adding a full stop.
+pub fn as_sentence(part: &str) -> String {
     let mut letters = part.chars();
     let first = letters.next().map(|letter| letter.to_uppercase().to_string()).unwrap_or_default();
     format!("{first}{}.", letters.as_str().trim_end_matches('.'))
 }
 
-/// `3.4 times as fast (3.1–3.9)`, or that nothing was shown; what else is to be known stands in the brackets.
+/// Describes a comparison, such as `3.4 times as fast (3.1–3.9)`. Caveats follow the range in the parentheses.
 pub fn claim(comparison: &Comparison) -> String {
     let (ratio, caveats) = (&comparison.ratio, comparison.caveats.join(", "));
     if ratio.count < REPEATS_MIN {
         let (ratio, count) = (three_digits(ratio.median), ratio.count);
         let caveats = if caveats.is_empty() { caveats } else { format!(" ({caveats})") };
         return format!(
-            "a ratio of {ratio}, in {count} of the {REPEATS_MIN} repeats that would show a difference{caveats}"
+            "a ratio of {ratio} from only {count} of the {REPEATS_MIN} repeats needed for a verdict{caveats}"
         );
     }
     let comma = if caveats.is_empty() { "" } else { ", " };
@@ -87,12 +89,12 @@ pub fn claim(comparison: &Comparison) -> String {
             format!("slower, {times} times its throughput ({range})")
         }
         (Verdict::Faster, Measure::P99Us) => format!("{times} times its latency ({range})"),
-        (Verdict::Faster, Measure::ServerCores) => format!("{times} times its processor time ({range})"),
+        (Verdict::Faster, Measure::ServerCores) => format!("{times} times its CPU time ({range})"),
         (Verdict::Slower, Measure::ServerCores) => {
-            format!("more expensive, {times} times its processor time ({range})")
+            format!("more expensive, {times} times its CPU time ({range})")
         }
-        (Verdict::Faster, Measure::GapMs) => format!("back after {times} times its time ({range})"),
-        (Verdict::Slower, Measure::GapMs) => format!("slower, back after {times} times its time ({range})"),
+        (Verdict::Faster, Measure::GapMs) => format!("{times} times its failover time ({range})"),
+        (Verdict::Slower, Measure::GapMs) => format!("slower, {times} times its failover time ({range})"),
         (Verdict::Slower, Measure::P99Us) => format!("slower, {times} times its latency ({range})"),
     }
 }

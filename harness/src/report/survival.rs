@@ -1,11 +1,12 @@
-//! What survives: the sentence and the table.
+//! Presents the crash tests as a summary sentence and a table.
 
-use super::html::{Cell, Facts, table_of};
+use super::html::{Cell, FilterTags, table_of};
 use crate::results::labels::{slug, system_name};
-use crate::results::stats::{Spread, human, three_digits};
+use crate::results::stats::Spread;
 use crate::results::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
+use crate::results::units::{human, three_digits};
 
-/// What the first power cuts took at worst, in one sentence; `None` if there were none.
+/// Summarizes the worst loss in the earliest power cuts. Returns `None` if there were none.
 pub fn sentence(rows: &[SurvivalRow]) -> Option<String> {
     let mut cuts = outcomes(rows);
     cuts.retain(|outcome| outcome.event() == Event::PowerCut && outcome.spread(SurvivalRow::lost_pct).is_some());
@@ -14,57 +15,60 @@ pub fn sentence(rows: &[SurvivalRow]) -> Option<String> {
         let these = cuts.iter().filter(|cut| cut.moment_s() == moment_s && cut.setting() == setting);
         these.filter_map(|cut| Some((name(cut), cut.spread(SurvivalRow::lost_pct)?.max))).collect()
     };
-    let told = |setting: Setting| -> Option<String> {
+    let describe = |setting: Setting| -> Option<String> {
         let lost = lost(setting);
         let words: Vec<String> = lost.iter().map(|(name, pct)| format!("{name} {}", percent(*pct))).collect();
         match lost.iter().all(|(_, pct)| *pct == 0.0) {
             _ if lost.is_empty() => None,
-            true => Some(format!("none {}", setting.place())),
-            false => Some(format!("{} {}", words.join(", "), setting.place())),
+            true => Some(format!("none {}", setting.phrase())),
+            false => Some(format!("{} {}", words.join(", "), setting.phrase())),
         }
     };
-    let parts: Vec<String> = [Setting::Shipped, Setting::Durable].into_iter().filter_map(told).collect();
-    Some(format!("acknowledged records lost at worst in a power cut after {moment_s} s: {}", parts.join(", and ")))
+    let parts: Vec<String> = [Setting::Defaults, Setting::Durable].into_iter().filter_map(describe).collect();
+    Some(format!("worst-case loss of acknowledged records in a power cut after {moment_s} s: {}", parts.join(", and ")))
 }
 
-/// A row for each system, setting and event; nothing without rows.
+/// Renders the crash test section, or nothing if there are no rows.
 pub fn section(rows: &[SurvivalRow]) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    format!("<h3 id=\"survival\">What survives</h3>\n{}", table(rows))
+    format!("<h3 id=\"survival\">Crash tests</h3>\n{}", table(rows))
 }
 
-/// The table alone, with how to read it. The reader's choice of systems holds in it.
+/// Renders the table, with one row per system, setting and event. The reader's system filter applies to it.
 pub fn table(rows: &[SurvivalRow]) -> String {
-    let facts =
-        |outcome: &Outcome<'_>| Facts { system: slug(system_name(&outcome.rows[0].system)), ..Facts::default() };
-    let lines: Vec<(Facts, Vec<Cell>)> =
-        outcomes(rows).iter().map(|outcome| (facts(outcome), cells(outcome))).collect();
-    let lines = lines.iter().map(|(facts, cells)| (facts.clone(), cells.as_slice()));
+    let tags = |outcome: &Outcome<'_>| FilterTags {
+        system: slug(system_name(&outcome.rows[0].system)),
+        ..FilterTags::default()
+    };
+    let lines: Vec<(FilterTags, Vec<Cell>)> =
+        outcomes(rows).iter().map(|outcome| (tags(outcome), cells(outcome))).collect();
+    let lines = lines.iter().map(|(tags, cells)| (tags.clone(), cells.as_slice()));
     let heads = [
         "System",
         "Setting",
         "Event",
         "#Acknowledged",
         "#Lost",
-        "#Writing lost",
-        "What is left",
-        "Starts by itself",
-        "#Serves again after",
-        "Says what is missing",
+        "#Writes lost",
+        "What survived",
+        "Restarts",
+        "#Recovery time",
+        "Reports the loss",
     ];
     format!(
-        "{}<p class=\"small\">Everybody is offered 10,000 records a second; who is slower has acknowledged fewer. Where the disk had lied about flushes, a durable \
-         setting must lose records: that is the proof that these power cuts would notice.</p>\n",
-        table_of("survival", "What is left of acknowledged records", &heads, lines)
+        "{}<p class=\"small\">Every system is offered 10,000 records per second; slower ones acknowledge fewer. The \
+         power cut with flushes ignored is a control experiment: it must lose records even with durable settings, \
+         which shows that the test can detect data loss.</p>\n",
+        table_of("survival", "Acknowledged records that survived each crash", &heads, lines)
     )
 }
 
 fn cells(outcome: &Outcome<'_>) -> Vec<Cell> {
     let event = match outcome.rows.len() {
-        1 => format!("{} after {}\u{a0}s", outcome.event().words(), outcome.moment_s()),
-        count => format!("{} after {}\u{a0}s, {count}\u{a0}times", outcome.event().words(), outcome.moment_s()),
+        1 => format!("{} after {}\u{a0}s", outcome.event().label(), outcome.moment_s()),
+        count => format!("{} after {}\u{a0}s, {count}\u{a0}times", outcome.event().label(), outcome.moment_s()),
     };
     let value = |value: fn(&SurvivalRow) -> Option<f64>, words: fn(f64) -> String| {
         Cell::number(outcome.spread(value).map_or_else(|| "–".to_owned(), |spread| range(spread, words)))
@@ -72,7 +76,7 @@ fn cells(outcome: &Outcome<'_>) -> Vec<Cell> {
     let lost = value(SurvivalRow::lost_pct, percent);
     vec![
         Cell::text(name(outcome)),
-        Cell::text(outcome.setting().words()),
+        Cell::text(outcome.setting().label()),
         Cell::text(event),
         value(|row| Some(row.records_acked as f64).filter(|acked| *acked > 0.0), human),
         lost,
@@ -80,7 +84,7 @@ fn cells(outcome: &Outcome<'_>) -> Vec<Cell> {
         Cell::text(left(outcome)),
         Cell::text(starts(outcome)),
         value(|row| row.serves_after_s, seconds),
-        Cell::text(says(outcome)),
+        Cell::text(reports_loss(outcome)),
     ]
 }
 
@@ -90,13 +94,13 @@ fn name(outcome: &Outcome<'_>) -> String {
     format!("{}{embedded}", system_name(system))
 }
 
-/// `3`, or `2.8–3.2`.
+/// Formats a spread as `3` or `2.8–3.2`.
 fn range(spread: Spread, words: fn(f64) -> String) -> String {
     let (min, max) = (words(spread.min), words(spread.max));
     if min == max { max } else { format!("{}–{max}", min.trim_end_matches(" %").trim_end_matches(" s")) }
 }
 
-/// Neither 0 nor 100 unless it is exactly that.
+/// Formats a percentage, never rounding it to 0 or 100.
 pub(crate) fn percent(value: f64) -> String {
     let shown = if value > 0.0 && value < 100.0 { value.clamp(0.01, 99.9) } else { value };
     format!("{} %", three_digits(shown))
@@ -108,7 +112,7 @@ fn seconds(value: f64) -> String {
 
 fn left(outcome: &Outcome<'_>) -> String {
     if let Some(failed) = outcome.rows.iter().find(|row| !row.error.is_empty()) {
-        let what = if failed.is_dead() { "does not start again" } else { "no result" };
+        let what = if failed.is_dead() { "failed to restart" } else { "no result" };
         return format!("{what}: {}", failed.error);
     }
     let sum = |value: fn(&SurvivalRow) -> u64| outcome.rows.iter().map(|row| value(row)).sum::<u64>();
@@ -116,10 +120,10 @@ fn left(outcome: &Outcome<'_>) -> String {
     let mut words = match (lost, holes) {
         (0, _) => "everything".to_owned(),
         _ if lost == acked => "nothing".to_owned(),
-        (_, 0) => "a clean beginning".to_owned(),
-        _ => "with holes".to_owned(),
+        (_, 0) => "a prefix".to_owned(),
+        _ => "a part, with gaps".to_owned(),
     };
-    for (count, what) in [(sum(|row| row.altered), "altered"), (sum(|row| row.invented), "invented")] {
+    for (count, what) in [(sum(|row| row.altered), "altered"), (sum(|row| row.invented), "never sent")] {
         if count > 0 {
             words.push_str(&format!(", {count} {what}"));
         }
@@ -136,7 +140,7 @@ fn starts(outcome: &Outcome<'_>) -> &'static str {
     }
 }
 
-fn says(outcome: &Outcome<'_>) -> &'static str {
+fn reports_loss(outcome: &Outcome<'_>) -> &'static str {
     let silent = |row: &&&SurvivalRow| row.reported_loss.is_empty();
     let lossy: Vec<&&SurvivalRow> = outcome.rows.iter().filter(|row| row.lost > 0).collect();
     match lossy.iter().filter(|row| silent(row)).count() {

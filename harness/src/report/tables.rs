@@ -1,25 +1,26 @@
-//! The tables of the report.
+//! Renders the tables of the report.
 
 use walrus_drivers::Deployment;
 
-use super::html::{Cell, Facts, table, table_of};
-use crate::results::comparisons::{Comparison, Kept, Measure};
+use super::html::{Cell, FilterTags, table, table_of};
+use crate::results::comparisons::{Comparison, Measure, TopicScaling};
 use crate::results::csv::SummaryRow;
-use crate::results::stats::{REPEATS_MIN, Spread, Verdict, human, human_us, three_digits};
-use crate::results::{Group, Results, RowKey, comparisons, labels};
+use crate::results::stats::{REPEATS_MIN, Spread, Verdict};
+use crate::results::units::{human, human_us, three_digits};
+use crate::results::{Results, RowGroup, RowKey, comparisons, labels};
 
-/// The work of a comparison in words: `writes-burst, networked, page-cache`.
+/// Describes the case of a comparison: `writes-burst, networked, page-cache`.
 pub fn work(c: &Comparison) -> String {
     let mut words = vec![c.workload.clone()];
     if !c.phase.is_empty() && !c.workload.contains(&c.phase) {
         words.push(c.phase.clone());
     }
     words.push(labels::deployment_name(c.deployment).to_owned());
-    words.push(labels::tier_name(c.durability).to_owned());
+    words.push(labels::durability_name(c.durability).to_owned());
     words.join(", ")
 }
 
-/// A measured value with its unit.
+/// Formats a measured value with its unit.
 pub fn value(measure: Measure, value: f64) -> String {
     match measure {
         Measure::RecordsPerS => format!("{}/s", human(value)),
@@ -29,12 +30,12 @@ pub fn value(measure: Measure, value: f64) -> String {
     }
 }
 
-/// `3.4 (3.1–3.9)`.
+/// Formats a ratio with its range: `3.4 (3.1–3.9)`.
 pub fn ratio(ratio: &Spread) -> String {
     format!("{} ({}–{})", three_digits(ratio.median), three_digits(ratio.min), three_digits(ratio.max))
 }
 
-/// `faster`, and what is to be known beside it.
+/// Formats the verdict and its caveats.
 fn verdict(c: &Comparison) -> String {
     let found = match c.ratio.count {
         count if count < REPEATS_MIN => format!("too few repeats to tell ({count} of {REPEATS_MIN})"),
@@ -44,7 +45,7 @@ fn verdict(c: &Comparison) -> String {
     words.collect::<Vec<_>>().join("; ")
 }
 
-/// Ours against theirs, with the verdict.
+/// Renders the table of Walrus against each competitor.
 pub fn ratios(comparisons: &[Comparison]) -> String {
     let rows: Vec<Vec<Cell>> = comparisons
         .iter()
@@ -66,35 +67,35 @@ pub fn ratios(comparisons: &[Comparison]) -> String {
             ]
         })
         .collect();
-    let facts = comparisons.iter().map(|c| Facts {
-        system: labels::slug(labels::system_name(&c.rival)),
-        durability: labels::tier_name(c.durability),
+    let tags = comparisons.iter().map(|c| FilterTags {
+        system: labels::slug(labels::system_name(&c.competitor)),
+        durability: labels::durability_name(c.durability),
         workload: c.workload.clone(),
-        ..Facts::default()
+        ..FilterTags::default()
     });
     table_of(
         "",
-        "Ratios ours ÷ theirs, taken in each repeat: median (minimum–maximum). For latency, cores \
-         and pauses a ratio below 1 is better.",
-        &["Work", "Ours", "Theirs", "#Ratio", "Verdict", "#Ours", "#Theirs", "#Repeats"],
-        facts.zip(rows.iter().map(Vec::as_slice)),
+        "Walrus ÷ competitor, computed per repeat: median (minimum–maximum). For latency, cores and pauses, a ratio \
+         below 1 is better.",
+        &["Case", "Ours", "Theirs", "#Ratio", "Verdict", "#Ours", "#Theirs", "#Repeats"],
+        tags.zip(rows.iter().map(Vec::as_slice)),
     )
 }
 
-/// What the original project published: system, its average, its maximum, in writes a second.
+/// The original project's published results: label, systems, and the average and maximum writes per second.
 const PUBLISHED: [(&str, &[&str], [&str; 2]); 3] = [
     ("Original Walrus, embedded", &["upstream"], ["1,205,762", "1,593,984"]),
     ("Kafka, over TCP", &["kafka", "kafka-java"], ["1,112,120", "1,424,073"]),
     ("RocksDB, embedded", &["rocksdb"], ["432,821", "1,000,000"]),
 ];
-/// Ours, for which there is nothing to be published by others.
+/// The rows for this project, which have no published counterpart.
 const OURS: [(&str, &[&str], [&str; 2]); 2] = [
     ("Walrus (this project), over TCP", &["walrus"], ["–", "–"]),
     ("Walrus (this project), embedded", &["walrus-embedded"], ["–", "–"]),
 ];
 
-/// Published by the original project, next to what the same systems did here.
-pub fn published(groups: &[Group<'_>]) -> Option<String> {
+/// Renders the original project's published results next to those measured here.
+pub fn published(groups: &[RowGroup<'_>]) -> Option<String> {
     let cells = |systems: &[&str], workload: &str| -> [Cell; 2] {
         let best = groups
             .iter()
@@ -118,9 +119,9 @@ pub fn published(groups: &[Group<'_>]) -> Option<String> {
     has_any.then(|| {
         table(
             "",
-            "Writes per second, no flush before the acknowledgement. Measured here: the best row \
-             of each system, median of the repeats; best 500 ms: the best half second within it. Compare embedded with embedded \
-             and TCP with TCP only. –: not published, or not run.",
+            "Writes per second, without an fsync before the acknowledgement. Measured values are medians over the \
+             repeats of each system's best row. Compare only embedded with embedded and TCP with TCP. –: not \
+             published or not run.",
             &[
                 "System",
                 "#Published: average",
@@ -135,8 +136,8 @@ pub fn published(groups: &[Group<'_>]) -> Option<String> {
     })
 }
 
-/// Rows that write on beyond the page cache: the whole run, and its second half.
-pub fn steady(results: &Results, groups: &[Group<'_>]) -> Option<String> {
+/// Renders the table of sustained writes, for the whole run and for its second half.
+pub fn steady(results: &Results, groups: &[RowGroup<'_>]) -> Option<String> {
     let rows: Vec<Vec<Cell>> = groups
         .iter()
         .filter(|g| g.key.workload == "writes" && g.key.system != "null")
@@ -156,59 +157,59 @@ pub fn steady(results: &Results, groups: &[Group<'_>]) -> Option<String> {
     (!rows.is_empty()).then(|| {
         table(
             "",
-            "Writes that go on, records per second: medians over the repeats; of the second half (steady state) \
-             with minimum and maximum.",
+            "Sustained writes in records per second, as medians over the repeats. The second half (steady state) also \
+             shows the minimum and maximum.",
             &["System", "Deployment", "#Seconds", "#Whole run", "#Second half"],
             &rows,
         )
     })
 }
 
-/// What systems keep of their throughput when the same records go to more topics.
-pub fn topics(kept: &[Kept]) -> Option<String> {
-    let rows: Vec<Vec<Cell>> = kept
+/// Renders the table of throughput retained with more topics.
+pub fn topics(scaling: &[TopicScaling]) -> Option<String> {
+    let rows: Vec<Vec<Cell>> = scaling
         .iter()
-        .map(|kept| {
+        .map(|scaling| {
             vec![
-                Cell::text(&kept.row),
-                Cell::text(labels::deployment_name(kept.deployment)),
-                Cell::number(kept.few.to_string()),
-                Cell::number(human(kept.few_median)),
-                Cell::number(kept.many.to_string()),
-                Cell::number(human(kept.many_median)),
-                Cell::number(ratio(&kept.ratio)),
-                Cell::number(kept.ratio.count.to_string()),
+                Cell::text(&scaling.row),
+                Cell::text(labels::deployment_name(scaling.deployment)),
+                Cell::number(scaling.few.to_string()),
+                Cell::number(human(scaling.few_median)),
+                Cell::number(scaling.many.to_string()),
+                Cell::number(human(scaling.many_median)),
+                Cell::number(ratio(&scaling.ratio)),
+                Cell::number(scaling.ratio.count.to_string()),
             ]
         })
         .collect();
     (!rows.is_empty()).then(|| {
         table(
             "",
-            "The same records to more topics: records per second (medians), and what remains of them, taken in each \
-             repeat: median (minimum–maximum).",
+            "The same records spread over more topics: median records per second, and the ratio computed per repeat \
+             as median (minimum–maximum).",
             &["System", "Deployment", "#Topics", "#Records/s", "#More topics", "#Records/s", "#Ratio", "#Repeats"],
             &rows,
         )
     })
 }
 
-/// Every measurement that passed its proof: medians over its repeats.
-pub fn all_rows(groups: &[Group<'_>]) -> String {
+/// Renders the table of all verified measurements.
+pub fn all_rows(groups: &[RowGroup<'_>]) -> String {
     let rows: Vec<Vec<Cell>> = groups.iter().map(group_row).collect();
-    let facts = groups.iter().map(|group| Facts {
+    let tags = groups.iter().map(|group| FilterTags {
         system: labels::slug(labels::system_name(&group.key.system)),
-        durability: labels::tier_name(group.key.durability),
+        durability: labels::durability_name(group.key.durability),
         workload: group.key.workload.clone(),
-        ..Facts::default()
+        ..FilterTags::default()
     });
     table_of(
         "all",
-        "Every measurement that passed its proof; medians over its repeats.",
+        "All verified measurements, as medians over the repeats.",
         &[
             "Workload",
             "System",
             "Deployment",
-            "Tier",
+            "Durability",
             "#Producers",
             "#Topics",
             "#Nodes",
@@ -230,13 +231,13 @@ pub fn all_rows(groups: &[Group<'_>]) -> String {
             "#Peak MB",
             "#Flushes",
             "#Duplicates",
-            "Marks",
+            "Flags",
         ],
-        facts.zip(rows.iter().map(Vec::as_slice)),
+        tags.zip(rows.iter().map(Vec::as_slice)),
     )
 }
 
-fn group_row(group: &Group<'_>) -> Vec<Cell> {
+fn group_row(group: &RowGroup<'_>) -> Vec<Cell> {
     let key: &RowKey = &group.key;
     let median = |f: fn(&SummaryRow) -> Option<f64>| group.spread(f).map(|s| s.median);
     let number = |v: Option<f64>, f: fn(f64) -> String| Cell::number(v.map_or(String::new(), f));
@@ -247,7 +248,7 @@ fn group_row(group: &Group<'_>) -> Vec<Cell> {
         Cell::text(&key.workload),
         Cell::text(labels::full_name(key)),
         Cell::text(labels::deployment_name(key.deployment)),
-        Cell::text(labels::tier_name(key.durability)),
+        Cell::text(labels::durability_name(key.durability)),
         Cell::number(key.producers.to_string()),
         Cell::number(key.topics.to_string()),
         Cell::number(key.nodes.to_string()),
@@ -269,15 +270,15 @@ fn group_row(group: &Group<'_>) -> Vec<Cell> {
         number(median(|row| row.peak_rss_mb), three_digits),
         number(median(|row| row.device_flushes.map(|n| n as f64)), human),
         Cell::number(duplicates.to_string()),
-        Cell::text(marks(group)),
+        Cell::text(flags(group)),
     ]
 }
 
-/// The marks that any repeat carries, each with its largest value.
-fn marks(group: &Group<'_>) -> String {
+/// Returns the flags of all repeats, each with its largest value.
+fn flags(group: &RowGroup<'_>) -> String {
     let mut words: Vec<(&str, Option<f64>)> = Vec::new();
-    for mark in group.rows.iter().flat_map(|row| row.marks.split_whitespace()) {
-        let (word, value) = mark.split_once('=').map_or((mark, None), |(word, value)| (word, value.parse().ok()));
+    for flag in group.rows.iter().flat_map(|row| row.flags.split_whitespace()) {
+        let (word, value) = flag.split_once('=').map_or((flag, None), |(word, value)| (word, value.parse().ok()));
         match words.iter_mut().find(|(known, _)| *known == word) {
             Some((_, most)) => *most = [*most, value].into_iter().flatten().reduce(f64::max),
             None => words.push((word, value)),
@@ -290,18 +291,18 @@ fn marks(group: &Group<'_>) -> String {
     words.into_iter().map(text).collect::<Vec<_>>().join(" ")
 }
 
-/// Rows that failed, with their error; `None` if there are none.
+/// Renders the failed rows with their errors. Returns `None` if there are none.
 pub fn failures(results: &Results) -> Option<String> {
     let rows: Vec<Vec<Cell>> = results
         .failed()
         .map(|row| {
             let key = RowKey::of(row);
-            let error = if row.error.is_empty() { "not proved" } else { row.error.as_str() };
+            let error = if row.error.is_empty() { "not verified" } else { row.error.as_str() };
             vec![
                 Cell::text(&row.workload),
                 Cell::text(labels::full_name(&key)),
                 Cell::text(labels::deployment_name(row.deployment)),
-                Cell::text(labels::tier_name(row.durability)),
+                Cell::text(labels::durability_name(row.durability)),
                 Cell::number(row.repeat.to_string()),
                 Cell::classed(error, "error"),
             ]
@@ -310,19 +311,19 @@ pub fn failures(results: &Results) -> Option<String> {
     (!rows.is_empty()).then(|| {
         table(
             "all",
-            "Rows that failed. They are in no chart and in no ratio. If records were missing, the row's other repeats are not \
-             either.",
-            &["Workload", "System", "Deployment", "Tier", "#Repeat", "Error"],
+            "Failed rows are excluded from all charts and ratios. If a row lost records, its other repeats are \
+             excluded too.",
+            &["Workload", "System", "Deployment", "Durability", "#Repeat", "Error"],
             &rows,
         )
     })
 }
 
-/// The tables for a README: the comparisons that the headline is about, and what many topics cost.
-pub fn markdown(comparisons: &[Comparison], kept: &[Kept]) -> String {
+/// Formats the comparisons and the topic scaling results as Markdown tables.
+pub fn markdown(comparisons: &[Comparison], scaling: &[TopicScaling]) -> String {
     let mut text = String::new();
     if !comparisons.is_empty() {
-        text.push_str("| work | ours | theirs | ratio: median (min–max) | verdict |\n|---|---|---|---|---|\n");
+        text.push_str("| case | ours | theirs | ratio: median (min–max) | verdict |\n|---|---|---|---|---|\n");
     }
     for c in comparisons.iter().filter(|c| !c.is_vanilla) {
         let line = format!(
@@ -337,10 +338,10 @@ pub fn markdown(comparisons: &[Comparison], kept: &[Kept]) -> String {
         );
         text.push_str(&line);
     }
-    if !kept.is_empty() {
+    if !scaling.is_empty() {
         text.push_str("\n| more topics | records/s | fewer topics | ratio: median (min–max) |\n|---|---|---|---|\n");
     }
-    for k in kept {
+    for k in scaling {
         let (many, few) = (human(k.many_median), human(k.few_median));
         let line = format!(
             "| {}, {} | {many} | {}: {few} | {} |\n",
@@ -354,7 +355,7 @@ pub fn markdown(comparisons: &[Comparison], kept: &[Kept]) -> String {
     text
 }
 
-/// Does any row of `RocksDB` take part? Then the report says what it does beyond a log.
-pub fn has_rocksdb(groups: &[Group<'_>]) -> bool {
+/// Returns true if `RocksDB` was measured, in which case the report notes that it does more than a log.
+pub fn has_rocksdb(groups: &[RowGroup<'_>]) -> bool {
     groups.iter().any(|g| g.key.system == "rocksdb" && g.key.deployment == Deployment::Embedded)
 }

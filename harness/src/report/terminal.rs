@@ -1,17 +1,17 @@
-//! The headline as a few lines of text, for a terminal.
+//! Draws the headline chart as text for a terminal.
 
 use walrus_drivers::Durability;
 
-use crate::results::{Group, labels};
+use crate::results::{RowGroup, labels};
 
-/// Columns of the longest bar.
+/// Width of the longest bar in columns.
 const WIDTH: f64 = 40.0;
-/// A column is filled by eighths.
+/// Block characters for the eighths of a column.
 const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
 
-/// Medians of the systems in a burst; empty if there are none.
-pub(crate) fn burst(groups: &[Group<'_>]) -> String {
-    let burst: Vec<&Group<'_>> = groups.iter().filter(|group| group.key.workload == "writes-burst").collect();
+/// Draws the median burst throughput of each system. Returns an empty string if there are no burst rows.
+pub(crate) fn burst(groups: &[RowGroup<'_>]) -> String {
+    let burst: Vec<&RowGroup<'_>> = groups.iter().filter(|group| group.key.workload == "writes-burst").collect();
     let panels = labels::DEPLOYMENTS.map(|deployment| {
         let chosen = labels::panel_groups(burst.iter().copied(), Durability::PageCache, deployment);
         (labels::deployment_title(deployment), chosen)
@@ -23,7 +23,7 @@ pub(crate) fn burst(groups: &[Group<'_>]) -> String {
     }
     let longest_name = all().map(|group| labels::full_name(&group.key).chars().count()).max().unwrap_or(0);
     let repeats = all().map(|group| group.rows.len()).max().unwrap_or(0);
-    let mut text = format!("Acknowledged records per second in a burst, median of {repeats}, all of them read back\n");
+    let mut text = format!("Acknowledged records per second in a burst, median of {repeats}, all verified\n");
     for (title, chosen) in panels.iter().filter(|(_, chosen)| !chosen.is_empty()) {
         text.push_str(&format!("  {title}\n"));
         for group in chosen {
@@ -39,7 +39,7 @@ fn bar(share: f64) -> String {
     "█".repeat(eighths / 8) + PARTS[eighths % 8]
 }
 
-/// `1,234,567`.
+/// Formats a number with thousands separators: `1,234,567`.
 fn thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
@@ -60,10 +60,10 @@ mod tests {
     use crate::results::fixture::plain_row;
 
     #[test]
-    fn bars_are_as_long_as_the_medians_say() {
+    fn bar_lengths_are_proportional_to_the_medians() {
         let ours = plain_row("writes-burst", "walrus", "put-tuned", 1_234_567.0);
         let theirs = plain_row("writes-burst", "kafka", "tuned", 308_642.0);
-        let groups = [&ours, &theirs].map(|row| Group { key: RowKey::of(row), rows: vec![row] });
+        let groups = [&ours, &theirs].map(|row| RowGroup { key: RowKey::of(row), rows: vec![row] });
         let text = burst(&groups);
         let line = |name: &str| text.lines().find(|line| line.contains(name)).unwrap().to_owned();
         assert!(line("Walrus").ends_with(" 1,234,567") && line("Kafka").ends_with(" 308,642"), "{text}");

@@ -1,4 +1,4 @@
-//! From invented CSV files to charts and page.
+//! Tests the charts and the page on synthetic CSV files.
 
 use std::sync::OnceLock;
 
@@ -20,7 +20,7 @@ fn load(fixture: &Fixture) -> Results {
     Results::load(dir.path()).expect("results")
 }
 
-/// Drawing a full run takes a moment; the tests that only look share one.
+/// Returns a full run with its charts. Drawing is slow, so read-only tests share it.
 fn full() -> &'static (Results, Vec<Chart>) {
     static FULL: OnceLock<(Results, Vec<Chart>)> = OnceLock::new();
     FULL.get_or_init(|| {
@@ -34,7 +34,7 @@ fn sentence_of(fixture: &Fixture) -> String {
     sentence::headline(&comparisons::comparisons(&load(fixture).groups()))
 }
 
-/// Walrus against Kafka in a burst; `change` adapts Walrus's rows.
+/// Builds a burst run of Walrus and Kafka, applying `change` to the Walrus rows.
 fn duel(change: impl Fn(&mut SummaryRow)) -> Fixture {
     let mut f = Fixture::default();
     f.add(&plain_row("writes-burst", "walrus", "put-tuned", 1_500_000.0), change);
@@ -43,7 +43,7 @@ fn duel(change: impl Fn(&mut SummaryRow)) -> Fixture {
 }
 
 #[test]
-fn every_workload_has_its_chart_and_file_names_carry_tier_and_deployment() {
+fn every_workload_has_its_chart_and_file_names_include_durability_and_deployment() {
     let (_, charts) = full();
     for slug in [
         "headline-burst",
@@ -87,7 +87,7 @@ fn an_empty_run_still_makes_a_page() {
     std::fs::write(dir.path().join("summary.csv"), "run_id\n").expect("a header");
     let results = Results::load(dir.path()).expect("results");
     let page = report::page(&results, &chart::draw(&results).expect("charts"));
-    assert!(page.contains("no two rows that can be compared"));
+    assert!(page.contains("no comparable rows"));
 }
 
 #[test]
@@ -96,13 +96,13 @@ fn a_page_of_crashes_alone_has_no_form_and_no_script_for_it() {
     assert!(report::page(&results, &[]).contains("<script>"));
     results.rows.clear();
     let crash = Crash { event: Event::Kill, after_s: 2.0 };
-    results.survival = vec![SurvivalRow::blank("walrus", Deployment::Networked, Setting::Shipped, crash)];
+    results.survival = vec![SurvivalRow::blank("walrus", Deployment::Networked, Setting::Defaults, crash)];
     let page = report::page(&results, &[]);
     assert!(page.contains("id=\"survival\"") && !page.contains("id=\"choice\"") && !page.contains("<script>"));
 }
 
 #[test]
-fn files_are_written_and_old_charts_go() {
+fn files_are_written_and_old_charts_are_removed() {
     let dir = tempfile::tempdir().expect("a directory");
     duel(|_| {}).write(dir.path());
     let old = dir.path().join("charts/of-a-workload-that-is-gone.svg");
@@ -135,7 +135,7 @@ fn the_page_loads_nothing_from_anywhere() {
 }
 
 #[test]
-fn headings_are_in_order_and_every_picture_has_words() {
+fn headings_are_in_order_and_every_image_has_a_description() {
     let (results, charts) = full();
     let page = report::page(results, charts);
     let mut before = 0;
@@ -154,7 +154,7 @@ fn a_failed_row_is_listed_and_in_no_chart() {
     let page = report::page(results, charts);
     assert!(page.contains("lost 3 acknowledged records &lt;of topic 2&gt;"));
     let (before, _) = page.split_once("id=\"failed\"").expect("the section of failures");
-    assert!(!before.contains("broken"), "a failed row counts nowhere");
+    assert!(!before.contains("broken"), "a failed row must not appear in other sections");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn the_sentence_claims_only_what_every_repeat_shows() {
 }
 
 #[test]
-fn the_competitor_is_its_faster_client_and_a_loss_is_called_one() {
+fn the_faster_kafka_client_is_compared_and_a_loss_is_reported() {
     let mut f = duel(|_| {});
     f.add(&plain_row("writes-burst", "kafka-java", "tuned", 3_000_000.0), |_| {});
     let results = load(&f);
@@ -184,38 +184,38 @@ fn the_competitor_is_its_faster_client_and_a_loss_is_called_one() {
 }
 
 #[test]
-fn driven_by_kafkas_client_our_broker_meets_kafkas_and_nobody_else() {
+fn walrus_with_kafkas_client_is_compared_only_with_kafka() {
     let mut f = Fixture::default();
     f.add(&plain_row("writes-burst", "walrus-kafka", "tuned", 750_000.0), |_| {});
     f.add(&plain_row("writes-burst", "kafka", "tuned", 500_000.0), |_| {});
-    let told = |f: &Fixture| -> Vec<String> {
+    let compared = |f: &Fixture| -> Vec<String> {
         comparisons::comparisons(&load(f).groups()).iter().map(|c| format!("{} ÷ {}", c.ours, c.theirs)).collect()
     };
     let same_client = "Walrus tuned, Kafka's client ÷ Kafka tuned";
-    assert_eq!(told(&f), [same_client]);
+    assert_eq!(compared(&f), [same_client]);
     let sentence = sentence_of(&f);
     assert!(sentence.contains("both driven by librdkafka: in a burst 1.5 times as fast"), "{sentence}");
 
-    // Others that are better, or are ours, change nothing about that.
+    // Adding faster Kafka rows or other Walrus rows does not change that pairing.
     for (system, variant) in [("walrus", "put-tuned"), ("kafka", "tuned-idempotent"), ("kafka-java", "tuned")] {
         f.add(&plain_row("writes-burst", system, variant, 900_000.0), |_| {});
     }
     f.add(&plain_row("writes-burst", "redis", "tuned", 100_000.0), |_| {});
-    let told = told(&f);
-    assert_eq!(told.iter().filter(|pair| pair.contains("Kafka's client")).collect::<Vec<_>>(), [same_client]);
-    assert_eq!(told.iter().filter(|pair| pair.starts_with("Walrus PUT tuned ÷")).count(), 2, "{told:?}");
+    let compared = compared(&f);
+    assert_eq!(compared.iter().filter(|pair| pair.contains("Kafka's client")).collect::<Vec<_>>(), [same_client]);
+    assert_eq!(compared.iter().filter(|pair| pair.starts_with("Walrus PUT tuned ÷")).count(), 2, "{compared:?}");
 }
 
 #[test]
-fn what_held_a_system_back_stands_beside_its_ratio() {
+fn caveats_appear_next_to_the_ratio() {
     let mut f = Fixture::default();
     f.add(&plain_row("writes-burst", "walrus", "put-tuned", 1_500_000.0), |_| {});
     f.add(&plain_row("writes-burst", "kafka", "tuned", 500_000.0), |row| {
-        row.marks = if row.repeat < 3 { "client-bound warm-up-cut".into() } else { "warm-up-cut".into() };
+        row.flags = if row.repeat < 3 { "client-bound warm-up-cut".into() } else { "warm-up-cut".into() };
     });
     let results = load(&f);
     let page = report::page(&results, &[]);
-    let caveats = ["Kafka's client was the limit in 2 of 5 repeats", "Kafka's warm-up was cut short"];
+    let caveats = ["Kafka's client was the bottleneck in 2 of 5 repeats", "Kafka's warm-up was cut short"];
     let sentence = format!("3 times as fast (3–3, {})", caveats.join(", "));
     assert!(page.contains(&sentence), "{}", sentence_of(&f));
     assert!(page.contains(&format!("faster; {}", caveats.join("; "))), "the table says so, too");
@@ -233,7 +233,7 @@ fn default_settings_that_beat_the_tuned_ones_are_the_competitor() {
 fn one_repeat_claims_nothing() {
     let mut f = duel(|_| {});
     f.summary.retain(|row| row.repeat == 1);
-    assert!(sentence_of(&f).contains("a ratio of 3, in 1 of the 3 repeats that would show a difference"));
+    assert!(sentence_of(&f).contains("a ratio of 3 from only 1 of the 3 repeats needed for a verdict"));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn after_a_failover_the_shorter_gap_is_the_better_one() {
 }
 
 #[test]
-fn waiting_for_more_and_losing_more_are_ways_of_their_own() {
+fn each_cluster_mode_is_compared_separately() {
     let mut f = Fixture::default();
     let rows = ["put-tuned", "put-direct-tuned", "put-all-tuned", "put-direct-all-tuned", "put-raft-tuned"];
     for (place, variant) in rows.into_iter().enumerate() {
@@ -261,7 +261,7 @@ fn waiting_for_more_and_losing_more_are_ways_of_their_own() {
 }
 
 #[test]
-fn one_in_flight_meets_only_one_in_flight() {
+fn one_in_flight_is_not_compared_with_a_window() {
     let mut f = Fixture::default();
     f.add(&plain_row("writes-burst", "walrus-embedded", "tuned", 1_000_000.0), |_| {});
     f.add(&plain_row("writes-burst", "rocksdb", "put-tuned", 200_000.0), |row| {
@@ -271,25 +271,25 @@ fn one_in_flight_meets_only_one_in_flight() {
 }
 
 #[test]
-fn a_disturbed_try_is_superseded_by_its_last() {
+fn a_superseded_attempt_is_excluded() {
     let mut f = duel(|_| {});
     let mut disturbed = f.summary[0].clone();
     disturbed.records_per_s = 1.0;
-    disturbed.marks = "superseded".into();
+    disturbed.flags = "superseded".into();
     f.summary.push(disturbed);
     let results = load(&f);
     assert!(results.groups().iter().all(|g| g.rows.iter().all(|row| row.records_per_s > 1.0)));
 }
 
-/// One repeat is killed, and speaks for all of them.
+/// Only one repeat is killed, so its result applies to all of them.
 #[test]
-fn a_row_that_has_lost_records_takes_its_other_repeats_along() {
+fn losing_records_excludes_all_repeats_of_a_row() {
     let with_losses_of = |system: &str| {
         let mut f = duel(|_| {});
         for row in &mut f.summary {
             row.run_id = format!("{}.{}.{}.r{}", row.workload, row.system, row.variant, row.repeat);
             if row.system == system && row.repeat == 3 {
-                (row.verified, row.error, row.marks) = (false, "lost".into(), "killed disproved".into());
+                (row.verified, row.error, row.flags) = (false, "lost".into(), "killed disproved".into());
             }
         }
         load(&f)
@@ -297,7 +297,7 @@ fn a_row_that_has_lost_records_takes_its_other_repeats_along() {
     let shown = |results: &Results| -> Vec<String> {
         results.groups().iter().map(|group| group.key.system.clone()).filter(|system| system == "kafka").collect()
     };
-    assert!(!shown(&with_losses_of("nobody")).is_empty());
+    assert!(!shown(&with_losses_of("none")).is_empty());
     assert!(shown(&with_losses_of("kafka")).is_empty());
 }
 
@@ -305,9 +305,9 @@ fn a_row_that_has_lost_records_takes_its_other_repeats_along() {
 fn a_system_that_does_not_start_again_has_lost_everything() {
     let crash = Crash { event: Event::PowerCut, after_s: 3.0 };
     let mut dead = SurvivalRow::blank("kafka", Deployment::Networked, Setting::Durable, crash);
-    (dead.records_acked, dead.starts, dead.error) = (1000, Some(false), "it is silent".into());
-    let told = report::survival::sentence(&[dead]).expect("there was a cut");
-    assert!(told.contains("Kafka 100 %"), "{told}");
+    (dead.records_acked, dead.starts, dead.error) = (1000, Some(false), "timed out".into());
+    let compared = report::survival::sentence(&[dead]).expect("there was a cut");
+    assert!(compared.contains("Kafka 100 %"), "{compared}");
 }
 
 #[test]
@@ -340,12 +340,12 @@ fn another_machine_is_a_warning() {
     let mut after = before.clone();
     after.env["machine"]["cores"] = serde_json::json!(64);
     let comparison = compare::compare(&before, &after);
-    assert_eq!(comparison.warnings, ["other machine: cores was 2, is 64"]);
+    assert_eq!(comparison.warnings, ["different machine: cores changed from 2 to 64"]);
 }
 
 #[test]
-fn other_work_is_a_warning_and_noise_stands_beside_the_verdict() {
-    let mut before = load(&duel(|row| row.marks = if row.repeat == 2 { "noisy".into() } else { String::new() }));
+fn a_different_load_is_a_warning_and_noise_is_shown_with_the_verdict() {
+    let mut before = load(&duel(|row| row.flags = if row.repeat == 2 { "noisy".into() } else { String::new() }));
     before.env["profile"] = json!("quick");
     before.env["page_cache"] = json!({ "burst_bytes": 1 << 30 });
     before.env["settings"] = json!({ "kafka": { "linger.ms": 5 }, "redis": {} });
@@ -355,9 +355,9 @@ fn other_work_is_a_warning_and_noise_stands_beside_the_verdict() {
     after.env["settings"]["kafka"]["linger.ms"] = json!(0);
     let comparison = compare::compare(&before, &after);
     let warnings = [
-        "other work: profile was quick, is reference",
-        "other work: volume of a burst was 1 GiB, is 2 GiB",
-        "other settings of kafka",
+        "different load: profile changed from quick to reference",
+        "different load: burst volume changed from 1 GiB to 2 GiB",
+        "different settings for kafka",
     ];
     assert_eq!(comparison.warnings, warnings);
     let table = compare::table(&comparison);
@@ -366,7 +366,7 @@ fn other_work_is_a_warning_and_noise_stands_beside_the_verdict() {
 }
 
 #[test]
-fn a_put_that_waits_for_its_flush_meets_only_what_waits_too() {
+fn a_synced_rocksdb_put_is_compared_only_with_one_in_flight() {
     for (in_flight, are_compared) in [("1", true), ("4MiB", false)] {
         let mut f = Fixture::default();
         for (system, variant, per_s) in [("walrus-embedded", "tuned", 20_000.0), ("rocksdb", "put-tuned", 10_000.0)] {
@@ -376,12 +376,12 @@ fn a_put_that_waits_for_its_flush_meets_only_what_waits_too() {
             });
         }
         let all = comparisons::comparisons(&load(&f).groups());
-        assert_eq!(all.iter().any(|c| c.rival == "rocksdb"), are_compared, "{in_flight} in flight");
+        assert_eq!(all.iter().any(|c| c.competitor == "rocksdb"), are_compared, "{in_flight} in flight");
     }
 }
 
 #[test]
-fn what_remains_with_many_topics_is_told_and_meets_the_rival_there() {
+fn topic_scaling_is_reported_and_compared_at_the_highest_shared_count() {
     let mut f = Fixture::default();
     for (system, variant, topics, per_s) in [
         ("walrus", "put-tuned", 1, 9e6),
@@ -397,30 +397,32 @@ fn what_remains_with_many_topics_is_told_and_meets_the_rival_there() {
     }
     let results = load(&f);
     let groups = results.groups();
-    let kept: Vec<(String, u32, u32, f64)> =
-        comparisons::kept(&groups).into_iter().map(|k| (k.row, k.few, k.many, round(k.ratio.median))).collect();
+    let topic_scaling: Vec<(String, u32, u32, f64)> = comparisons::topic_scaling(&groups)
+        .into_iter()
+        .map(|k| (k.row, k.few, k.many, round(k.ratio.median)))
+        .collect();
     let walrus = |many, ratio| ("Walrus PUT tuned".to_owned(), 10, many, ratio);
-    assert_eq!(kept, [walrus(1000, 0.75), walrus(10_000, 0.5), ("Kafka tuned".to_owned(), 10, 1000, 0.2)]);
-    let told: Vec<(String, f64)> =
+    assert_eq!(topic_scaling, [walrus(1000, 0.75), walrus(10_000, 0.5), ("Kafka tuned".to_owned(), 10, 1000, 0.2)]);
+    let compared: Vec<(String, f64)> =
         comparisons::comparisons(&groups).into_iter().map(|c| (c.phase, round(c.ratio.median))).collect();
     let met = [("1000 topics".to_owned(), 15.0), ("10000 topics".to_owned(), 3.0)];
-    assert_eq!(told, met, "Kafka was not asked for 10,000, RocksDB was");
+    assert_eq!(compared, met, "only RocksDB ran with 10,000 topics");
 }
 
 #[test]
 fn a_row_that_was_run_once_does_not_take_the_place_of_one_with_repeats() {
     let mut f = duel(|_| {});
     f.add(&plain_row("writes-burst", "kafka", "tuned-idempotent", 600_000.0), |_| {});
-    let told = |f: &Fixture| comparisons::comparisons(&load(f).groups()).remove(0);
-    assert!(told(&f).theirs.contains("idempotent"), "the better one");
+    let compared = |f: &Fixture| comparisons::comparisons(&load(f).groups()).remove(0);
+    assert!(compared(&f).theirs.contains("idempotent"), "the better one");
     f.summary.pop();
-    assert!(told(&f).theirs.contains("idempotent"), "one repeat has failed");
+    assert!(compared(&f).theirs.contains("idempotent"), "one repeat has failed");
     f.summary.truncate(f.summary.len() - 2);
-    let comparison = told(&f);
+    let comparison = compared(&f);
     assert_eq!((comparison.theirs.as_str(), comparison.verdict), ("Kafka tuned", Verdict::Faster));
 }
 
-/// Rates vary a little from repeat to repeat, alike in all rows.
+/// Rounds to two decimals. The fixture varies all rows alike between repeats, so their ratios are constant.
 fn round(ratio: f64) -> f64 {
     (ratio * 100.0).round() / 100.0
 }

@@ -1,53 +1,47 @@
-//! Which rows are compared with which: like with like, each competitor at its best.
+//! Decides which rows are compared: like with like, and each competitor at its best.
 //!
-//! Rows meet in an *arena*: same workload, tier, deployment, load, offered rate, and the same
-//! class of records in flight. In it each of our modes (`PUT`, `APPEND`, embedded) meets the best
-//! row of each competitor, whichever client, backend or settings that is; and default settings
-//! meet default settings. Driven by Kafka's client, our broker meets Kafka's alone, with the same
-//! client and the same settings of it.
+//! Rows are comparable if they have the same [`ComparisonKey`]. Each Walrus mode (`PUT`, `APPEND`, embedded) is
+//! compared with the best row of each competitor, regardless of client, backend or settings. Default settings are also
+//! compared with default settings. Walrus driven by Kafka's client is compared only with Kafka under the same client
+//! and client settings.
 
 use serde::Serialize;
 use walrus_drivers::{Deployment, Durability};
 
 use crate::results::csv::{LoadMode, SummaryRow};
-use crate::results::stats::{Better, Spread, Verdict, human, paired_ratio};
-use crate::results::{Group, Results, RowKey, labels};
+use crate::results::stats::{Better, Spread, Verdict, paired_ratio};
+use crate::results::units::human;
+use crate::results::{Results, RowGroup, RowKey, labels};
 
-/// Ours against one competitor in one arena.
+/// A comparison of Walrus with one competitor under the same load.
 #[derive(Debug, Clone, Serialize)]
 pub struct Comparison {
-    /// Workload.
     pub workload: String,
-    /// What tells works of one name apart: `warm` or `cold` for reads, the number of topics, the rate; else empty.
+    /// Distinguishes cases of one workload: `warm` or `cold` for reads, the topic count, or the rate. May be empty.
     pub phase: String,
-    /// What an ack promises.
     #[serde(rename = "tier")]
     pub durability: Durability,
-    /// In process or through a socket.
     pub deployment: Deployment,
-    /// Our row.
+    /// Label of the Walrus row.
     pub ours: String,
-    /// The competitor's row.
+    /// Label of the competitor's row.
     pub theirs: String,
     /// Name of one of [`MODES`], [`KAFKAS_CLIENT`] or empty (embedded).
     pub mode: String,
     /// The competitor: `kafka`, `rocksdb`, `upstream`.
-    pub rival: String,
-    /// Both with default settings?
+    #[serde(rename = "rival")]
+    pub competitor: String,
+    /// Whether both rows use default settings.
     pub is_vanilla: bool,
-    /// One record in flight a producer?
+    /// Whether each producer has only one record in flight.
     pub is_one_in_flight: bool,
-    /// Compared quantity.
     pub measure: Measure,
-    /// Our median.
     pub ours_median: f64,
-    /// Their median.
     pub theirs_median: f64,
-    /// Ours ÷ theirs, repeat by repeat.
+    /// Ours ÷ theirs, computed per repeat.
     pub ratio: Spread,
-    /// What the repeats show.
     pub verdict: Verdict,
-    /// What the ratio does not tell by itself: `Kafka's client was the limit`.
+    /// Notes that qualify the ratio, such as `Kafka's client was the bottleneck`.
     pub caveats: Vec<String>,
 }
 
@@ -55,18 +49,18 @@ pub struct Comparison {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Measure {
-    /// Acknowledged (or read) records a second.
+    /// Acknowledged (or read) records per second.
     RecordsPerS,
     /// 99th percentile of latency in µs.
     P99Us,
     /// Cores that the server keeps busy.
     ServerCores,
-    /// Longest time in ms that a topic took no writes, after its leader was killed.
+    /// Longest time in ms for which a topic accepted no writes after its leader was killed.
     GapMs,
 }
 
 impl Measure {
-    /// What counts in a workload under this load.
+    /// Returns the measure by which a workload is judged.
     pub fn of_work(workload: &str, load_mode: LoadMode) -> Self {
         if workload.starts_with("failover") {
             Self::GapMs
@@ -79,17 +73,17 @@ impl Measure {
         }
     }
 
-    /// Its value in a row.
+    /// Returns the value of this measure in `row`.
     pub fn of(self, row: &SummaryRow) -> Option<f64> {
         match self {
             Self::RecordsPerS => Some(row.records_per_s),
             Self::P99Us => row.p99_us,
             Self::ServerCores => row.server_cores(),
-            Self::GapMs => row.mark_value("gap_ms"),
+            Self::GapMs => row.flag_value("gap_ms"),
         }
     }
 
-    /// Which way it is better.
+    /// Returns the direction in which this measure improves.
     pub fn better(self) -> Better {
         match self {
             Self::RecordsPerS => Better::Higher,
@@ -100,7 +94,7 @@ impl Measure {
 
 /// What two rows must have in common to be compared.
 #[derive(Debug, Clone, PartialEq)]
-struct Arena {
+struct ComparisonKey {
     workload: String,
     phase: String,
     durability: Durability,
@@ -111,7 +105,7 @@ struct Arena {
     load_mode: LoadMode,
 }
 
-impl Arena {
+impl ComparisonKey {
     fn of(key: &RowKey) -> Self {
         Self {
             workload: key.workload.clone(),
@@ -126,8 +120,8 @@ impl Arena {
     }
 }
 
-/// The workloads whose comparisons stand in the table, in its order. Scaling and sizes are
-/// curves, where a ratio at each point would say less: of them only the end of many topics is told.
+/// The workloads in the comparison table, in display order. `scaling` and `sizes` are better read as curves, so the
+/// table has only the highest topic count of `scaling`.
 const WORKLOADS: [&str; 10] = [
     "writes-burst",
     EVERYDAY,
@@ -142,12 +136,13 @@ const WORKLOADS: [&str; 10] = [
 ];
 const SCALING: &str = "scaling";
 const EVERYDAY: &str = "everyday";
-/// Of everyday rates this one is told in the table.
+/// The rate of the `everyday` workload that the table shows.
 const EVERYDAY_PER_S: u64 = 10_000;
-/// Fewer topics than this are not many.
+/// Minimum topic count for a `scaling` case to appear in the table.
 const MANY_TOPICS: u32 = 100;
-/// Ways to write to Walrus, each of which meets the competitors on its own, with the words of their variants. The first that fits
-/// counts: who waits for more copies, or loses Raft's leader as well, is not to be beaten by who does not.
+/// The ways of writing to Walrus, with the variant keywords that identify them. The first match applies. Each mode is
+/// compared separately, so that a row that waits for more replicas or also loses the Raft leader is not hidden by an
+/// easier one.
 const MODES: [(&str, &[&str]); 6] = [
     ("direct-all", &["direct", "all"]),
     ("all", &["all"]),
@@ -159,57 +154,56 @@ const MODES: [(&str, &[&str]); 6] = [
 /// The mode in which Kafka's client drives our broker.
 pub const KAFKAS_CLIENT: &str = "kafka's client";
 
-/// The competitors among these rows, by name: both clients of Kafka are one.
-fn rivals<'a>(rows: &[&'a Group<'a>]) -> Vec<&'a str> {
-    let mut rivals: Vec<&Group<'_>> =
+/// Returns the names of the competitors in `rows`. Kafka's two clients count as one competitor.
+fn competitors<'a>(rows: &[&'a RowGroup<'a>]) -> Vec<&'a str> {
+    let mut competitors: Vec<&RowGroup<'_>> =
         rows.iter().copied().filter(|g| labels::is_system(g) && !labels::is_walrus(&g.key)).collect();
-    rivals.sort_by_key(|g| (labels::rank(&g.key).0, labels::system_name(&g.key.system)));
-    let mut names: Vec<&str> = rivals.iter().map(|g| labels::system_name(&g.key.system)).collect();
+    competitors.sort_by_key(|g| (labels::rank(&g.key).0, labels::system_name(&g.key.system)));
+    let mut names: Vec<&str> = competitors.iter().map(|g| labels::system_name(&g.key.system)).collect();
     names.dedup();
     names
 }
 
-/// What a system keeps of its throughput when the same records go to more topics.
+/// The throughput that a system retains when the same records are spread over more topics.
 #[derive(Debug, Clone)]
-pub struct Kept {
-    /// The row.
+pub struct TopicScaling {
+    /// Label of the row.
     pub row: String,
-    /// In process or through a socket.
     pub deployment: Deployment,
-    /// Fewer topics.
+    /// The smaller topic count.
     pub few: u32,
-    /// Records a second to them, median.
+    /// Median records per second with `few` topics.
     pub few_median: f64,
-    /// More topics.
+    /// The larger topic count.
     pub many: u32,
-    /// Records a second to them, median.
+    /// Median records per second with `many` topics.
     pub many_median: f64,
-    /// More ÷ fewer, repeat by repeat.
+    /// Throughput with `many` ÷ throughput with `few`, computed per repeat.
     pub ratio: Spread,
 }
 
-/// The fewest topics that others are compared with: in a single one all producers meet.
+/// Minimum topic count for the reference point. With a single topic, all producers contend for it.
 const FEW_TOPICS: u32 = 10;
 
-/// Each row of `scaling` at each number of topics, against itself at the fewest.
-pub fn kept(groups: &[Group<'_>]) -> Vec<Kept> {
-    let scaling: Vec<&Group<'_>> = groups
+/// Compares each `scaling` row at each topic count with the same row at the smallest count.
+pub fn topic_scaling(groups: &[RowGroup<'_>]) -> Vec<TopicScaling> {
+    let scaling: Vec<&RowGroup<'_>> = groups
         .iter()
         .filter(|g| g.key.workload == SCALING && g.key.topics >= FEW_TOPICS && labels::is_system(g))
         .collect();
-    let with_few = |many: &Group<'_>| {
+    let with_few = |many: &RowGroup<'_>| {
         let same = scaling.iter().filter(|few| RowKey { topics: many.key.topics, ..few.key.clone() } == many.key);
         same.min_by_key(|few| few.key.topics).copied()
     };
-    scaling.iter().filter_map(|many| kept_of(with_few(many)?, many)).collect()
+    scaling.iter().filter_map(|many| topic_scaling_of(with_few(many)?, many)).collect()
 }
 
-fn kept_of(few: &Group<'_>, many: &Group<'_>) -> Option<Kept> {
+fn topic_scaling_of(few: &RowGroup<'_>, many: &RowGroup<'_>) -> Option<TopicScaling> {
     if few.key.topics == many.key.topics {
         return None;
     }
     let value = |row: &SummaryRow| Some(row.records_per_s);
-    Some(Kept {
+    Some(TopicScaling {
         row: labels::full_name(&many.key),
         deployment: many.key.deployment,
         few: few.key.topics,
@@ -220,9 +214,9 @@ fn kept_of(few: &Group<'_>, many: &Group<'_>) -> Option<Kept> {
     })
 }
 
-/// Every comparison of a run. Of writes that go on, the second half comes first: by then the page cache has taken what it can,
-/// and that pace lasts.
-pub fn of_run(results: &Results, groups: &[Group<'_>]) -> Vec<Comparison> {
+/// Returns all comparisons of a run. Sustained writes get an extra comparison of their second half, listed first,
+/// because by then the page cache is full and the rate is steady.
+pub fn of_run(results: &Results, groups: &[RowGroup<'_>]) -> Vec<Comparison> {
     let with_half = |whole: Comparison| {
         let half = if whole.workload == "writes" { second_half(results, groups, &whole) } else { None };
         half.into_iter().chain([whole])
@@ -230,9 +224,9 @@ pub fn of_run(results: &Results, groups: &[Group<'_>]) -> Vec<Comparison> {
     comparisons(groups).into_iter().flat_map(with_half).collect()
 }
 
-fn second_half(results: &Results, groups: &[Group<'_>], whole: &Comparison) -> Option<Comparison> {
+fn second_half(results: &Results, groups: &[RowGroup<'_>], whole: &Comparison) -> Option<Comparison> {
     let row = |name: &str| {
-        let same = |g: &&Group<'_>| g.key.workload == whole.workload && g.key.deployment == whole.deployment;
+        let same = |g: &&RowGroup<'_>| g.key.workload == whole.workload && g.key.deployment == whole.deployment;
         groups.iter().filter(same).find(|g| labels::full_name(&g.key) == name)
     };
     let (ours, theirs) = (row(&whole.ours)?, row(&whole.theirs)?);
@@ -248,50 +242,52 @@ fn second_half(results: &Results, groups: &[Group<'_>], whole: &Comparison) -> O
     })
 }
 
-/// Every comparison that the groups allow.
-pub fn comparisons(groups: &[Group<'_>]) -> Vec<Comparison> {
+/// Returns the comparisons for all workloads in [`WORKLOADS`].
+pub fn comparisons(groups: &[RowGroup<'_>]) -> Vec<Comparison> {
     let mut all = Vec::new();
     for workload in WORKLOADS {
         let in_table = |name: &str| name == workload || (workload == "read" && name.starts_with("read"));
-        let of_workload: Vec<&Group<'_>> =
+        let of_workload: Vec<&RowGroup<'_>> =
             groups.iter().filter(|g| in_table(&g.key.workload) && labels::is_system(g)).collect();
-        let mut arenas: Vec<Arena> = Vec::new();
-        for arena in of_workload.iter().map(|g| Arena::of(&g.key)) {
-            if !arenas.contains(&arena) {
-                arenas.push(arena);
+        let mut cases: Vec<ComparisonKey> = Vec::new();
+        for case in of_workload.iter().map(|g| ComparisonKey::of(&g.key)) {
+            if !cases.contains(&case) {
+                cases.push(case);
             }
         }
-        arenas.sort_by_key(|a| (a.deployment == Deployment::Embedded, a.is_one_in_flight));
-        for arena in arenas.iter().filter(|arena| is_told(arena, &of_workload)) {
-            let rows: Vec<&Group<'_>> = of_workload.iter().copied().filter(|g| Arena::of(&g.key) == *arena).collect();
-            all.extend(in_arena(&rows, arena));
+        cases.sort_by_key(|a| (a.deployment == Deployment::Embedded, a.is_one_in_flight));
+        for case in cases.iter().filter(|case| is_in_table(case, &of_workload)) {
+            let rows: Vec<&RowGroup<'_>> =
+                of_workload.iter().copied().filter(|g| ComparisonKey::of(&g.key) == *case).collect();
+            all.extend(compare_case(&rows, case));
         }
     }
     all
 }
 
-/// Of the latency rates only the one next to half of Kafka's knee is told, of scaling only the most
-/// topics that more than one system has; the charts have all.
-fn is_told(arena: &Arena, groups: &[&Group<'_>]) -> bool {
-    if arena.workload == SCALING {
-        return many_topics(groups, arena.deployment) == Some(arena.load.1);
+/// Returns true if the table includes this case; the charts include all of them. For `latency` that is the rate closest
+/// to half of Kafka's knee, and for `scaling` the highest topic count that a competitor ran.
+fn is_in_table(case: &ComparisonKey, groups: &[&RowGroup<'_>]) -> bool {
+    if case.workload == SCALING {
+        return many_topics(groups, case.deployment) == Some(case.load.1);
     }
-    if arena.workload == EVERYDAY {
-        return arena.load.3 == EVERYDAY_PER_S;
+    if case.workload == EVERYDAY {
+        return case.load.3 == EVERYDAY_PER_S;
     }
-    if arena.load_mode != LoadMode::Open || arena.workload != "latency" {
+    if case.load_mode != LoadMode::Open || case.workload != "latency" {
         return true;
     }
-    let of_tier: Vec<&Group<'_>> = groups.iter().copied().filter(|g| g.key.durability == arena.durability).collect();
-    labels::half_knee(&of_tier).is_none_or(|rate| rate == arena.load.3)
+    let of_durability: Vec<&RowGroup<'_>> =
+        groups.iter().copied().filter(|g| g.key.durability == case.durability).collect();
+    labels::half_knee(&of_durability).is_none_or(|rate| rate == case.load.3)
 }
 
-fn many_topics(groups: &[&Group<'_>], deployment: Deployment) -> Option<u32> {
-    let of_a_rival = groups.iter().filter(|g| g.key.deployment == deployment && !labels::is_walrus(&g.key));
-    of_a_rival.map(|g| g.key.topics).filter(|topics| *topics >= MANY_TOPICS).max()
+fn many_topics(groups: &[&RowGroup<'_>], deployment: Deployment) -> Option<u32> {
+    let of_competitors = groups.iter().filter(|g| g.key.deployment == deployment && !labels::is_walrus(&g.key));
+    of_competitors.map(|g| g.key.topics).filter(|topics| *topics >= MANY_TOPICS).max()
 }
 
-/// What tells works of one name apart.
+/// Returns the label that distinguishes the cases of one workload.
 fn phase(key: &RowKey) -> String {
     let rate = format!("{}/s offered", human(key.offered_per_s as f64));
     match key.workload.as_str() {
@@ -303,69 +299,71 @@ fn phase(key: &RowKey) -> String {
     }
 }
 
-/// The number of topics in words.
+/// Formats a topic count.
 pub fn topics(count: u32) -> String {
     format!("{count} topics")
 }
 
-fn in_arena(rows: &[&Group<'_>], arena: &Arena) -> Vec<Comparison> {
-    let measure = Measure::of_work(&arena.workload, arena.load_mode);
+fn compare_case(rows: &[&RowGroup<'_>], case: &ComparisonKey) -> Vec<Comparison> {
+    let measure = Measure::of_work(&case.workload, case.load_mode);
     let mut all = Vec::new();
     for is_vanilla in [false, true] {
         for mode in ["put", "append", "direct", "all", "direct-all", "raft", KAFKAS_CLIENT, ""] {
-            let is_ours = |g: &&&Group<'_>| labels::is_walrus(&g.key) && mode_of(&g.key) == mode;
+            let is_ours = |g: &&&RowGroup<'_>| labels::is_walrus(&g.key) && mode_of(&g.key) == mode;
             let Some(ours) = best(rows.iter().filter(is_ours), measure, is_vanilla) else {
                 continue;
             };
-            for rival in rivals(rows) {
-                let is_theirs =
-                    |g: &&&Group<'_>| labels::system_name(&g.key.system) == rival && may_meet(&ours.key, &g.key, arena);
+            for competitor in competitors(rows) {
+                let is_theirs = |g: &&&RowGroup<'_>| {
+                    labels::system_name(&g.key.system) == competitor && is_comparable(&ours.key, &g.key, case)
+                };
                 let Some(theirs) = best(rows.iter().filter(is_theirs), measure, is_vanilla) else {
                     continue;
                 };
-                // Where only default settings were run, they are the best ones too.
-                let is_told = |c: &Comparison, all: &[Comparison]| {
+                // If only default settings were run, they are also the best, and the pair would appear twice.
+                let is_duplicate = |c: &Comparison, all: &[Comparison]| {
                     all.iter().any(|old| (&old.ours, &old.theirs) == (&c.ours, &c.theirs))
                 };
-                let new = compare(ours, theirs, arena, measure, is_vanilla);
-                all.extend(new.filter(|c| !is_told(c, &all)));
+                let new = compare(ours, theirs, case, measure, is_vanilla);
+                all.extend(new.filter(|c| !is_duplicate(c, &all)));
             }
         }
     }
     all
 }
 
-fn may_meet(ours: &RowKey, theirs: &RowKey, arena: &Arena) -> bool {
+fn is_comparable(ours: &RowKey, theirs: &RowKey, case: &ComparisonKey) -> bool {
     let only_brokers_differ = theirs.system == "kafka" && theirs.variant == ours.variant;
-    (only_brokers_differ || !labels::has_kafkas_client(ours)) && has_as_much_in_flight(theirs, arena)
+    (only_brokers_differ || !labels::has_kafkas_client(ours)) && has_as_much_in_flight(theirs, case)
 }
 
-/// A synced `Put` of `RocksDB` returns after its flush, so it has one record in flight in any window.
-fn has_as_much_in_flight(key: &RowKey, arena: &Arena) -> bool {
-    let waits_for_each = key.system == "rocksdb" && key.has("put") && arena.durability == Durability::Synced;
-    arena.is_one_in_flight || !waits_for_each
+/// Returns false for a synced `RocksDB` `Put` in a windowed case. That call blocks until its fsync, so it only ever has
+/// one record in flight.
+fn has_as_much_in_flight(key: &RowKey, case: &ComparisonKey) -> bool {
+    let waits_for_each = key.system == "rocksdb" && key.has("put") && case.durability == Durability::Synced;
+    case.is_one_in_flight || !waits_for_each
 }
 
 fn compare(
-    ours: &Group<'_>,
-    theirs: &Group<'_>,
-    arena: &Arena,
+    ours: &RowGroup<'_>,
+    theirs: &RowGroup<'_>,
+    case: &ComparisonKey,
     measure: Measure,
     is_vanilla: bool,
 ) -> Option<Comparison> {
     let value = |row: &SummaryRow| measure.of(row);
     let ratio = paired_ratio(&ours.repeats(value), &theirs.repeats(value))?;
     Some(Comparison {
-        workload: arena.workload.clone(),
-        phase: arena.phase.clone(),
-        durability: arena.durability,
-        deployment: arena.deployment,
+        workload: case.workload.clone(),
+        phase: case.phase.clone(),
+        durability: case.durability,
+        deployment: case.deployment,
         ours: labels::full_name(&ours.key),
         theirs: labels::full_name(&theirs.key),
         mode: mode_of(&ours.key).to_owned(),
-        rival: theirs.key.system.replace("-java", ""),
+        competitor: theirs.key.system.replace("-java", ""),
         is_vanilla,
-        is_one_in_flight: arena.is_one_in_flight,
+        is_one_in_flight: case.is_one_in_flight,
         measure,
         ours_median: ours.spread(value)?.median,
         theirs_median: theirs.spread(value)?.median,
@@ -375,27 +373,27 @@ fn compare(
     })
 }
 
-/// What the marks of a row say about its figures, in words, with the number of repeats if not all of them have the mark.
-pub fn caveats(group: &Group<'_>) -> Vec<String> {
+/// Describes the flags that qualify a row's results, with the number of affected repeats if only some have the flag.
+pub fn caveats(group: &RowGroup<'_>) -> Vec<String> {
     let (name, all) = (labels::system_name(&group.key.system), group.rows.len());
     let client = match group.key.system.as_str() {
-        "walrus-kafka" => "librdkafka was the limit, not Walrus's broker".to_owned(),
-        "redis" | "valkey" | "nats" => format!("the benchmark's own client for {name} was the limit"),
-        _ => format!("{name}'s client was the limit"),
+        "walrus-kafka" => "librdkafka was the bottleneck, not the Walrus broker".to_owned(),
+        "redis" | "valkey" | "nats" => format!("the benchmark's own {name} client was the bottleneck"),
+        _ => format!("{name}'s client was the bottleneck"),
     };
-    let told = |(mark, words): (&str, String)| match group.rows.iter().filter(|row| row.has_mark(mark)).count() {
+    let describe = |(flag, words): (&str, String)| match group.rows.iter().filter(|row| row.has_flag(flag)).count() {
         0 => None,
-        marked if marked == all => Some(words),
-        marked => Some(format!("{words} in {marked} of {all} repeats")),
+        flagged if flagged == all => Some(words),
+        flagged => Some(format!("{words} in {flagged} of {all} repeats")),
     };
-    let marks = [
+    let flags = [
         ("client-bound", client),
         ("warm-up-cut", format!("{name}'s warm-up was cut short")),
-        ("refused", format!("{name} refused writes")),
+        ("refused", format!("{name} rejected writes")),
     ];
     let fell_behind = (group.key.offered_per_s > 0 && !labels::takes_all(group))
-        .then(|| format!("{name} fell behind this rate, so that its latency tells how long the run was"));
-    marks.into_iter().filter_map(told).chain(fell_behind).collect()
+        .then(|| format!("{name} could not sustain this rate, so its latency only reflects the length of the run"));
+    flags.into_iter().filter_map(describe).chain(fell_behind).collect()
 }
 
 fn mode_of(key: &RowKey) -> &'static str {
@@ -406,18 +404,18 @@ fn mode_of(key: &RowKey) -> &'static str {
     MODES.into_iter().find(|(_, words)| fits(words)).map_or("", |(mode, _)| mode)
 }
 
-/// The best row by median: among rows with default settings only, or among all, as default
-/// settings may turn out to be the better ones. A row that was run far less often than others shows
-/// no difference, so it counts only where there is no other.
+/// Returns the row with the best median. Considers only default settings if `is_vanilla`, and otherwise all rows, since
+/// the defaults may be the fastest. Skips rows with far fewer repeats than the others, which could not show a
+/// difference.
 fn best<'g, 'a: 'g>(
-    rows: impl Iterator<Item = &'g &'g Group<'a>>,
+    rows: impl Iterator<Item = &'g &'g RowGroup<'a>>,
     measure: Measure,
     is_vanilla: bool,
-) -> Option<&'g Group<'a>> {
-    let rows: Vec<&Group<'_>> = rows.copied().filter(|g| !is_vanilla || g.key.has("vanilla")).collect();
-    let often = labels::often(&rows);
+) -> Option<&'g RowGroup<'a>> {
+    let rows: Vec<&RowGroup<'_>> = rows.copied().filter(|g| !is_vanilla || g.key.has("vanilla")).collect();
+    let min_repeats = labels::min_repeats(&rows);
     rows.into_iter()
-        .filter(|g| g.rows.len() >= often)
+        .filter(|g| g.rows.len() >= min_repeats)
         .filter_map(|g| Some((g, g.spread(|row| measure.of(row))?.median)))
         .max_by(|(_, a), (_, b)| match measure.better() {
             Better::Higher => a.total_cmp(b),

@@ -1,15 +1,15 @@
-//! The rows of the CSV files. Their columns are a stable interface: charts, reports and
-//! comparisons are made from these files alone.
+//! The rows of the CSV files. The columns are a stable interface: charts, reports and comparisons are generated from
+//! these files alone.
 //!
 //! ```text
 //! results/<run>/summary.csv      one row per run             SummaryRow
-//!              throughput.csv    one row each 500 ms         ThroughputRow (failover: 100 ms)
+//!              throughput.csv    one row per 500 ms          ThroughputRow (failover: 100 ms)
 //!              latency.csv       one row per percentile      LatencyRow
 //!              survival.csv      one row per crash           SurvivalRow (survival.rs)
 //!              env.json          the machine and versions    provenance.rs
 //! ```
 //!
-//! Rows are appended and flushed one by one, so an interrupted run keeps what it measured.
+//! Rows are fsynced as they are written, so an interrupted run keeps its measurements.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -18,15 +18,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Durability};
 
-/// Why a CSV file could not be written or read.
+/// An error while reading or writing a CSV file.
 #[derive(Debug, thiserror::Error)]
 pub enum CsvError {
     /// The file could not be opened, or a row could not be written.
     #[error("{path}: {source}")]
     Csv {
-        /// The file.
         path: PathBuf,
-        /// What went wrong, with line and field where they are known.
+        /// The cause, with line and field if known.
         source: csv::Error,
     },
 }
@@ -35,45 +34,43 @@ pub enum CsvError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LoadMode {
-    /// The next record goes out as soon as the window has room.
+    /// The next record is sent as soon as the window allows.
     Closed,
-    /// Records go out at the times of a fixed schedule, whatever the system does.
+    /// Records are sent on a fixed schedule, regardless of how the system responds.
     Open,
-    /// Nothing is written; what was written before is read.
+    /// Previously written records are read back.
     Read,
-    /// Records go out on a schedule and are read at the tail meanwhile.
+    /// Records are sent on a fixed schedule while consumers follow the end of the log.
     Tail,
 }
 
-/// A system keeps up with a rate if it takes [`SHARE_MIN`] of what is offered, and its 99th percentile is no longer than this, in µs.
+/// A system sustains a rate if it acknowledges [`SHARE_MIN`] of the offered records with a p99 latency of at most this
+/// many µs.
 pub(crate) const P99_MAX_US: f64 = 100_000.0;
 /// See [`P99_MAX_US`].
 pub(crate) const SHARE_MIN: f64 = 0.99;
 
-/// One row of `summary.csv`: one run of one row of the plan. Empty cells are figures that this
-/// run does not have.
+/// A row of `summary.csv`: one run of one row of the plan. Metrics that do not apply are empty.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SummaryRow {
-    /// Unique in the results directory; the key to the other two files.
+    /// Unique within the results directory. Joins this file with the throughput and latency files.
     pub run_id: String,
     /// Name of the workload (`writes-burst`, `latency` …).
     pub workload: String,
     /// Name of the system (`walrus`, `kafka` …; `raw` and `null` are the ceilings).
     pub system: String,
-    /// Words joined by `-`: `put-tuned`, `batch-vanilla` …
+    /// Keywords joined by `-`, such as `put-tuned` or `batch-vanilla`.
     pub variant: String,
-    /// In process or through a socket.
     pub deployment: Deployment,
-    /// Tier that the acknowledgements promised (and the proof confirmed).
+    /// The durability that an acknowledgement guarantees.
     #[serde(rename = "tier")]
     pub durability: Durability,
-    /// Producers that ran at the same time.
+    /// Number of concurrent producers.
     pub producers: u32,
-    /// Topics that they wrote to.
     pub topics: u32,
     /// Mean record size in bytes.
     pub record_bytes_mean: f64,
-    /// Bound on unacknowledged work of a producer: `1` record, or `<n>` bytes as `4MiB`.
+    /// Limit on unacknowledged data per producer: `1` for one record, or a size such as `4MiB`.
     pub in_flight: String,
     /// Number of the repeat, from 1.
     pub repeat: u32,
@@ -83,9 +80,9 @@ pub struct SummaryRow {
     pub records_acked: u64,
     /// `records_acked / duration_s`.
     pub records_per_s: f64,
-    /// Acknowledged payload, 10^6 bytes a second.
+    /// Acknowledged payload in MB (10^6 bytes) per second.
     pub payload_mb_per_s: f64,
-    /// Median latency in µs; closed loop: send to ack; open loop: intended send to ack.
+    /// Median latency in µs, from the send (in an open loop, the scheduled send) to the acknowledgement.
     pub p50_us: Option<f64>,
     /// 99th percentile.
     pub p99_us: Option<f64>,
@@ -95,27 +92,26 @@ pub struct SummaryRow {
     pub cpu_s_per_million_client: Option<f64>,
     /// CPU seconds of the server process per 10^6 records; empty for embedded systems.
     pub cpu_s_per_million_server: Option<f64>,
-    /// Bytes that the processes gave to the file system for writing, per payload byte.
+    /// Bytes written to the file system per payload byte.
     pub disk_bytes_per_payload_byte: Option<f64>,
     /// Peak resident memory in MB of the process that holds the data.
     pub peak_rss_mb: Option<f64>,
-    /// Percent of the matching ceiling's median in the same block.
+    /// Throughput as a percentage of the matching ceiling's median in the same block.
     pub ceiling_pct: Option<f64>,
-    /// Was every acknowledged record read back unaltered and in order?
+    /// Whether every acknowledged record was read back unaltered and in order.
     pub verified: bool,
     /// Why the row failed; empty if it did not.
     pub error: String,
     /// How records were offered.
     pub load_mode: LoadMode,
-    /// Offered rate, records a second over all producers (open loop).
+    /// Offered records per second over all producers (open loop only).
     pub offered_per_s: Option<f64>,
     /// 99.99th percentile.
     pub p9999_us: Option<f64>,
-    /// Best 500 ms, as records a second.
+    /// Records per second in the best 500 ms interval.
     pub peak_records_per_s: Option<f64>,
-    /// Nodes of the system.
     pub nodes: u32,
-    /// Replicas of each record.
+    /// Replication factor.
     pub replicas: u32,
     /// Seconds at full load before the measured part.
     pub warmup_s: f64,
@@ -127,28 +123,25 @@ pub struct SummaryRow {
     pub steal_pct: Option<f64>,
     /// Records that the system stored more than once.
     pub duplicates: u64,
-    /// Words separated by spaces: `killed` (proved after SIGKILL), `disproved` (a promise was broken), `client-bound`, `noisy`,
-    /// `superseded` (noisy, and run again: `rerun=<n>`), `time-limit` (the fixed volume was not
-    /// reached), `disk-limit` (the time was not reached), `external` (a server that is not ours), `unacked-stored=<n>`, `refused=<n>`,
-    /// `late_p99_us=<n>` (of the generator itself), `flushes_per_1000=<n>`, `cached_pct=<n>`, `settle_s=<n>` (flushing
-    /// and compacting after the measured time).
-    pub marks: String,
+    /// Space-separated flags such as `killed` or `gap_ms=1200`, listed in `docs/benchmarks.md`.
+    #[serde(rename = "marks")]
+    pub flags: String,
 }
 
 impl SummaryRow {
-    /// A row that counts: proved and without an error. (`null` and `raw` store nothing that could
-    /// be proved; they count as ceilings when they have no error.)
+    /// Returns true if the row has no error and was verified. The ceilings store nothing readable and need no
+    /// verification.
     pub fn is_valid(&self) -> bool {
         self.error.is_empty() && (self.verified || self.is_ceiling())
     }
 
-    /// Did the system break its promise? That is a result: it is not measured until it goes well.
+    /// Returns true if the system violated its guarantees. That is a final result, so the run is not retried.
     pub fn is_disproved(&self) -> bool {
-        self.has_mark("disproved")
+        self.has_flag("disproved")
     }
 
-    /// The run's id without the number of the repeat, and with `open` in place of its rate: one repeat of it is proved after
-    /// SIGKILL, and speaks for all.
+    /// Returns the run id without the repeat number and with `open` in place of the rate. Of the runs that share this
+    /// name, one is verified after SIGKILL on behalf of all.
     pub fn row_name(&self) -> String {
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
         let is_repeat = |part: &str| part.strip_prefix('r').or_else(|| part.strip_prefix("try")).is_some_and(is_number);
@@ -160,46 +153,45 @@ impl SummaryRow {
         self.run_id.split('.').filter(|part| !is_repeat(part)).map(without_rate).collect::<Vec<_>>().join(".")
     }
 
-    /// Is it a ceiling (`raw`, `null`) instead of a system under test?
+    /// Returns true for the ceilings, `raw` and `null`.
     pub fn is_ceiling(&self) -> bool {
         matches!(self.system.as_str(), "raw" | "null")
     }
 
-    /// Open loop: the share of the offered records that was acknowledged in time. The last ones may take as long as a 99th
-    /// percentile may, [`P99_MAX_US`], without which a few seconds would end too early for them.
+    /// Returns the fraction of an open loop's offered records that was acknowledged in time. The last records get a
+    /// grace period of [`P99_MAX_US`], without which short runs would always fall short.
     pub fn share_in_time(&self) -> Option<f64> {
         let offered = self.offered_per_s? * (self.duration_s - P99_MAX_US / 1e6);
         (offered > 0.0).then(|| self.records_per_s * self.duration_s / offered)
     }
 
-    /// Cores that the server kept busy while the load ran.
+    /// Returns the average number of cores that the server used during the load.
     pub fn server_cores(&self) -> Option<f64> {
         Some(self.cpu_s_per_million_server? * self.records_per_s / 1e6)
     }
 
-    /// Adds a word to `marks`.
-    pub fn add_mark(&mut self, mark: &str) {
-        if !self.marks.is_empty() {
-            self.marks.push(' ');
+    /// Appends a flag.
+    pub fn add_flag(&mut self, flag: &str) {
+        if !self.flags.is_empty() {
+            self.flags.push(' ');
         }
-        self.marks.push_str(mark);
+        self.flags.push_str(flag);
     }
 
-    /// The number behind this word in `marks`, as in `gap_ms=1200`.
-    pub fn mark_value(&self, word: &str) -> Option<f64> {
-        self.marks.split(' ').find_map(|mark| mark.strip_prefix(word)?.strip_prefix('=')?.parse().ok())
+    /// Returns the numeric value of a flag such as `gap_ms=1200`.
+    pub fn flag_value(&self, word: &str) -> Option<f64> {
+        self.flags.split(' ').find_map(|flag| flag.strip_prefix(word)?.strip_prefix('=')?.parse().ok())
     }
 
-    /// Does `marks` hold this word (the part before `=`)?
-    pub fn has_mark(&self, word: &str) -> bool {
-        self.marks.split(' ').any(|mark| mark.split('=').next() == Some(word))
+    /// Returns true if the row has this flag, with or without a value.
+    pub fn has_flag(&self, word: &str) -> bool {
+        self.flags.split(' ').any(|flag| flag.split('=').next() == Some(word))
     }
 }
 
-/// One row of `throughput.csv`: what happened up to `t_ms` after the start of the load.
+/// A row of `throughput.csv`: cumulative totals at `t_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThroughputRow {
-    /// The run.
     pub run_id: String,
     /// Milliseconds since the first send.
     pub t_ms: u64,
@@ -214,9 +206,8 @@ pub struct ThroughputRow {
 /// One row of `latency.csv`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LatencyRow {
-    /// The run.
     pub run_id: String,
-    /// Offered rate, records a second over all producers; empty in a closed loop.
+    /// Offered records per second over all producers; empty in a closed loop.
     pub offered_per_s: Option<f64>,
     /// Achieved rate.
     pub achieved_per_s: f64,
@@ -228,12 +219,12 @@ pub struct LatencyRow {
 
 /// Name of the file with one row per run.
 pub const SUMMARY_FILE: &str = "summary.csv";
-/// Name of the file with one row each 500 ms.
+/// Name of the file with one row per 500 ms.
 pub const THROUGHPUT_FILE: &str = "throughput.csv";
 /// Name of the file with one row per percentile.
 pub const LATENCY_FILE: &str = "latency.csv";
 
-/// Appends rows to `path` (with the header if the file is new) and flushes them to the disk.
+/// Appends rows to `path`, with a header if the file is new, and fsyncs it.
 pub fn append<T: Serialize>(path: &Path, rows: &[T]) -> Result<(), CsvError> {
     let wrap = |source: csv::Error| CsvError::Csv { path: path.to_owned(), source };
     let file = OpenOptions::new().create(true).append(true).open(path).map_err(|e| wrap(e.into()))?;
@@ -246,7 +237,7 @@ pub fn append<T: Serialize>(path: &Path, rows: &[T]) -> Result<(), CsvError> {
     file.sync_data().map_err(|e| wrap(e.into()))
 }
 
-/// Replaces the file with these rows (after a block, when ceilings are known).
+/// Atomically replaces the file's contents with `rows`.
 pub fn rewrite<T: Serialize>(path: &Path, rows: &[T]) -> Result<(), CsvError> {
     let temporary = path.with_extension("csv.new");
     let _ = std::fs::remove_file(&temporary);
@@ -254,14 +245,14 @@ pub fn rewrite<T: Serialize>(path: &Path, rows: &[T]) -> Result<(), CsvError> {
     std::fs::rename(&temporary, path).map_err(|e| CsvError::Csv { path: path.to_owned(), source: e.into() })
 }
 
-/// Leaves out of the file the rows that are not to be kept.
+/// Rewrites the file with only the rows that `keep` accepts.
 pub fn retain<T: Serialize + DeserializeOwned>(path: &Path, keep: impl Fn(&T) -> bool) -> Result<(), CsvError> {
     let mut rows: Vec<T> = read(path)?;
     rows.retain(keep);
     rewrite(path, &rows)
 }
 
-/// Reads all rows; a file that does not exist has none.
+/// Reads all rows. A missing file has none.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, CsvError> {
     if !path.exists() {
         return Ok(Vec::new());
@@ -316,7 +307,7 @@ mod tests {
             device_flushes: Some(3),
             steal_pct: Some(0.1),
             duplicates: 0,
-            marks: "killed rerun=1".into(),
+            flags: "killed rerun=1".into(),
         }
     }
 
@@ -332,9 +323,9 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_words_with_values() {
-        assert!(row().has_mark("killed"));
-        assert!(row().has_mark("rerun"));
-        assert!(!row().has_mark("client-bound"));
+    fn flags_match_with_or_without_a_value() {
+        assert!(row().has_flag("killed"));
+        assert!(row().has_flag("rerun"));
+        assert!(!row().has_flag("client-bound"));
     }
 }

@@ -1,6 +1,6 @@
-//! Invented results for the tests of charts and reports: the shape of a full run, made-up numbers.
+//! Synthetic results in the shape of a full run, for testing charts and reports.
 
-#![allow(clippy::cast_sign_loss)] // Invented numbers, none of them negative.
+#![allow(clippy::cast_sign_loss)] // The synthetic numbers are never negative.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
 pub const REPEATS: u32 = 5;
 const BIG_WINDOW: &str = "1MiB";
 
-/// Rows under construction.
+/// A builder for the contents of a results directory.
 #[derive(Default)]
 pub struct Fixture {
     /// `summary.csv`.
@@ -23,7 +23,7 @@ pub struct Fixture {
     latency: Vec<LatencyRow>,
 }
 
-/// A row with nothing special about it.
+/// Returns a verified closed-loop row with typical values.
 pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> SummaryRow {
     let embedded = matches!(system, "walrus-embedded" | "rocksdb" | "upstream");
     SummaryRow {
@@ -63,12 +63,12 @@ pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> Sum
         device_flushes: Some(12),
         steal_pct: Some(0.1),
         duplicates: 0,
-        marks: String::new(),
+        flags: String::new(),
     }
 }
 
 impl Fixture {
-    /// Adds the repeats of a row, each a few percent off; `change` adapts each of them.
+    /// Adds all repeats of a row, each off by a few percent, and applies `change` to each.
     pub fn add(&mut self, row: &SummaryRow, change: impl Fn(&mut SummaryRow)) {
         for repeat in 1..=REPEATS {
             let noise = 1.0 + 0.03 * (f64::from(repeat * 7 % 5) - 2.0);
@@ -118,7 +118,7 @@ impl Fixture {
     }
 }
 
-/// A run with every workload.
+/// Builds a run that contains every workload.
 pub fn full() -> Fixture {
     let mut f = Fixture::default();
     for (workload, scale) in [("writes-burst", 1.0_f64), ("writes", 0.45)] {
@@ -195,7 +195,7 @@ fn cluster(f: &mut Fixture) {
         let from = f.summary.len();
         f.add(&plain_row("failover", system, variant, per_s), |row| {
             open(row);
-            row.marks = format!("gap_ms={}", if system == "kafka" { 4000 } else { 1500 });
+            row.flags = format!("gap_ms={}", if system == "kafka" { 4000 } else { 1500 });
         });
         f.curve(from);
     }

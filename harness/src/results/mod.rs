@@ -1,9 +1,11 @@
-//! One results directory in memory, and its rows grouped into what can be compared.
+//! Loads a results directory and groups its rows into measurements.
 //!
 //! ```text
-//! SummaryRow ─┬─ valid ───▶ Group: same work, same system and variant; one value a repeat
-//!             └─ failed ──▶ listed in the report, in no chart and in no ratio; if a promise was broken, with all repeats
+//! SummaryRow ─┬─ valid ───▶ RowGroup: same case, system and variant; one row per repeat
+//!             └─ failed ──▶ listed in the report, but excluded from charts and ratios
 //! ```
+//!
+//! If a row violated its guarantees, its other repeats are excluded too.
 
 pub mod comparisons;
 pub mod csv;
@@ -13,6 +15,7 @@ pub mod labels;
 pub mod stats;
 pub mod survival;
 mod survival_outcome;
+pub mod units;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -26,43 +29,33 @@ use self::survival::SurvivalRow;
 /// Name of the file with machine, versions and settings.
 pub const ENV_FILE: &str = "env.json";
 
-/// Why a results directory could not be read, or something could not be made of it.
+/// An error while reading results or generating a report.
 #[derive(Debug, thiserror::Error)]
 pub enum ReportError {
     /// There is no `summary.csv`.
-    #[error("{0}: no summary.csv; give the directory of a run, such as results/latest")]
+    #[error("{0}: no summary.csv; pass the directory of a run, such as results/latest")]
     NotResults(PathBuf),
     /// A CSV file cannot be read.
     #[error(transparent)]
     Csv(#[from] csv::CsvError),
     /// `env.json` is not JSON.
     #[error("{path}: {source}")]
-    Json {
-        /// The file.
-        path: PathBuf,
-        /// What the parser said.
-        source: serde_json::Error,
-    },
+    Json { path: PathBuf, source: serde_json::Error },
     /// A file cannot be read or written.
     #[error("{path}: {source}")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What the operating system said.
-        source: std::io::Error,
-    },
+    Io { path: PathBuf, source: std::io::Error },
     /// A chart cannot be drawn.
-    #[error("drawing {chart}: {cause}")]
+    #[error("failed to draw {chart}: {cause}")]
     Draw {
-        /// File name of the chart, without its ending.
+        /// File name of the chart, without its extension.
         chart: String,
-        /// What the drawing library said.
+        /// The error from the drawing library.
         cause: String,
     },
 }
 
 impl ReportError {
-    /// Wraps an I/O error with the path it is about.
+    /// Returns a function that adds `path` to an I/O error.
     pub fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Self + '_ {
         move |source| Self::Io { path: path.to_owned(), source }
     }
@@ -71,11 +64,11 @@ impl ReportError {
 /// The contents of `results/<run>/`.
 #[derive(Debug, Clone)]
 pub struct Results {
-    /// Where they were read from.
+    /// The directory that the results were loaded from.
     pub dir: PathBuf,
-    /// All rows, failed ones too, in the order of the file.
+    /// All rows in file order, including failed ones.
     pub rows: Vec<SummaryRow>,
-    /// What was left after crashes.
+    /// The results of the crash tests.
     pub survival: Vec<SurvivalRow>,
     /// Progress of each run, by run id.
     pub throughput: HashMap<String, Vec<ThroughputRow>>,
@@ -109,13 +102,13 @@ impl Results {
         })
     }
 
-    /// Rows that failed: with an error, or not proved.
+    /// Returns the rows that have an error or were not verified.
     pub fn failed(&self) -> impl Iterator<Item = &SummaryRow> {
         self.rows.iter().filter(|row| !row.is_valid())
     }
 
-    /// Acknowledged records a second in the second half of a run: the pace of the device, once the page
-    /// cache has taken what it can.
+    /// Returns the acknowledged records per second in the second half of a run, when the page cache is full and the
+    /// device is the bottleneck.
     pub fn second_half_per_s(&self, row: &SummaryRow) -> Option<f64> {
         let samples = self.throughput.get(&row.run_id)?;
         let end = samples.iter().rfind(|sample| sample.records_acked > 0)?;
@@ -124,13 +117,13 @@ impl Results {
         Some(end.records_acked.saturating_sub(middle.records_acked) as f64 * 1e3 / ms as f64)
     }
 
-    /// Valid rows, grouped by what was measured, in the order of their first appearance.
-    pub fn groups(&self) -> Vec<Group<'_>> {
+    /// Groups the valid rows into measurements, in order of first appearance.
+    pub fn groups(&self) -> Vec<RowGroup<'_>> {
         let disproved: HashSet<String> =
             self.rows.iter().filter(|row| row.is_disproved()).map(SummaryRow::row_name).collect();
         let counts = |row: &&SummaryRow| {
             row.is_valid()
-                && !row.has_mark("superseded")
+                && !row.has_flag("superseded")
                 && (disproved.is_empty() || !disproved.contains(&row.row_name()))
         };
         let mut order: Vec<RowKey> = Vec::new();
@@ -140,8 +133,8 @@ impl Results {
             if !tries.contains_key(&key) {
                 order.push(key.clone());
             }
-            // A block that was disturbed is run again; its last try is the one that counts.
-            // Ceilings are measured more than once in a repeat, and each of these counts.
+            // A noisy block is rerun, and only its last attempt counts. Ceilings run several times per repeat, and all
+            // of those runs count.
             let tries = tries.entry(key).or_default();
             let place = if row.is_ceiling() { tries.len() as u32 } else { 0 };
             tries.insert((row.repeat, place), row);
@@ -150,31 +143,31 @@ impl Results {
             .into_iter()
             .filter_map(|key| {
                 let repeats = tries.remove(&key)?;
-                Some(Group { key, rows: repeats.into_values().collect() })
+                Some(RowGroup { key, rows: repeats.into_values().collect() })
             })
             .collect()
     }
 }
 
-/// Was anything measured in this directory?
+/// Returns true if `dir` contains any results.
 pub(crate) fn has_rows(dir: &Path) -> bool {
     [csv::SUMMARY_FILE, survival::FILE].iter().any(|file| dir.join(file).exists())
 }
 
-/// `results/latest` names the newest run.
+/// Points the `latest` symlink next to `out` at `out`.
 pub(crate) fn point_latest_at(out: &Path) {
-    // It may be `latest` itself that is continued.
+    // The run being resumed may be `latest` itself.
     let Ok(out) = out.canonicalize() else { return };
     let (Some(parent), Some(name)) = (out.parent(), out.file_name()) else { return };
     let link = parent.join("latest");
     if link.is_symlink() {
         let _ = std::fs::remove_file(&link);
     }
-    // Only a convenience: a file of that name, or a filesystem without links, is left alone.
+    // The link is only a convenience, so ignore a name clash or a file system without symlinks.
     let _ = std::os::unix::fs::symlink(name, &link);
 }
 
-/// What `env.json` holds; `null` if there is none.
+/// Reads `env.json`. Returns `null` if the file does not exist.
 pub(crate) fn read_env(path: &Path) -> Result<serde_json::Value, ReportError> {
     if !path.exists() {
         return Ok(serde_json::Value::Null);
@@ -183,41 +176,31 @@ pub(crate) fn read_env(path: &Path) -> Result<serde_json::Value, ReportError> {
     serde_json::from_str(&text).map_err(|source| ReportError::Json { path: path.to_owned(), source })
 }
 
-/// Everything in which two rows must agree to be repeats of one measurement.
+/// The columns that must match for two rows to be repeats of one measurement.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RowKey {
-    /// Workload.
     pub workload: String,
-    /// System.
     pub system: String,
-    /// Variant, its words joined by `-`.
+    /// Keywords joined by `-`.
     pub variant: String,
-    /// `warm`, `cold` or `tail` for reads; else empty.
+    /// `warm`, `cold` or `tail` for reads, otherwise empty.
     pub phase: &'static str,
-    /// In process or through a socket.
     pub deployment: Deployment,
-    /// What an ack promises.
     pub durability: Durability,
-    /// Producers at the same time.
     pub producers: u32,
-    /// Topics.
     pub topics: u32,
-    /// Mean record size in bytes, to two digits (it varies with the random sizes).
+    /// Mean record size in bytes, rounded to two digits because it varies with the random sizes.
     pub record_bytes: u64,
-    /// Bound on what is unacknowledged.
+    /// Limit on unacknowledged data per producer.
     pub in_flight: String,
-    /// How records are offered.
     pub load_mode: LoadMode,
-    /// Offered records a second; 0 in a closed loop.
+    /// Offered records per second, or 0 in a closed loop.
     pub offered_per_s: u64,
-    /// Nodes.
     pub nodes: u32,
-    /// Replicas.
     pub replicas: u32,
 }
 
 impl RowKey {
-    /// The key of a row.
     pub fn of(row: &SummaryRow) -> Self {
         Self {
             workload: row.workload.clone(),
@@ -237,19 +220,19 @@ impl RowKey {
         }
     }
 
-    /// Does the variant contain this word?
+    /// Returns true if the variant contains this keyword.
     pub fn has(&self, word: &str) -> bool {
         self.variant.split('-').any(|w| w == word)
     }
 
-    /// One record in flight for each producer?
+    /// Returns true if each producer has only one record in flight.
     pub fn is_one_in_flight(&self) -> bool {
         self.in_flight == "1"
     }
 }
 
-/// Part of a read workload. The columns do not tell it; a mark, the workload's name or the case in
-/// the run id (`read.p10-t10-b1024-cold.kafka…`) does.
+/// Returns the phase of a read workload. No column holds it, so it is derived from a flag, the workload, the variant,
+/// or the case in the run id (`read.p10-t10-b1024-cold.kafka…`).
 fn phase(row: &SummaryRow) -> &'static str {
     if !matches!(row.load_mode, LoadMode::Read | LoadMode::Tail) {
         return "";
@@ -258,11 +241,11 @@ fn phase(row: &SummaryRow) -> &'static str {
     let has = |text: &str, word: &str| text.split('-').any(|w| w == word);
     ["warm", "cold", "tail"]
         .into_iter()
-        .find(|word| row.has_mark(word) || [case, &row.workload, &row.variant].iter().any(|t| has(t, word)))
+        .find(|word| row.has_flag(word) || [case, &row.workload, &row.variant].iter().any(|t| has(t, word)))
         .unwrap_or(if row.load_mode == LoadMode::Tail { "tail" } else { "" })
 }
 
-/// Rates and sizes are not negative; what is not a number becomes 0.
+/// Rounds a non-negative rate or size. NaN becomes 0.
 #[allow(clippy::cast_sign_loss)]
 fn whole(value: f64) -> u64 {
     value.round() as u64
@@ -280,40 +263,39 @@ fn two_digits(value: f64) -> u64 {
 
 /// The repeats of one measurement, all valid, ordered by repeat.
 #[derive(Debug, Clone)]
-pub struct Group<'a> {
-    /// What they have in common.
+pub struct RowGroup<'a> {
     pub key: RowKey,
-    /// At least one row.
+    /// Never empty.
     pub rows: Vec<&'a SummaryRow>,
 }
 
-impl<'a> Group<'a> {
-    /// `(repeat, value)` of each row that has the value.
+impl<'a> RowGroup<'a> {
+    /// Returns `(repeat, value)` for each row that has the value.
     pub fn repeats(&self, value: impl Fn(&SummaryRow) -> Option<f64>) -> Vec<(u32, f64)> {
         self.rows.iter().filter_map(|row| Some((row.repeat, value(row)?))).collect()
     }
 
-    /// Spread of a value over the repeats.
+    /// Returns the spread of a value over the repeats.
     pub fn spread(&self, value: impl Fn(&SummaryRow) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.rows.iter().filter_map(|row| value(row)).collect();
         Spread::of(&values)
     }
 
-    /// Median of the acknowledged records a second.
+    /// Returns the median of the acknowledged records per second.
     pub fn median_per_s(&self) -> f64 {
         self.spread(|row| Some(row.records_per_s)).map_or(0.0, |s| s.median)
     }
 
-    /// The one row to show where only one can be: the nearest to the median of the pause after a kill, or else of the throughput.
+    /// Returns the repeat closest to the median, by failover pause if there is one and otherwise by throughput.
     pub fn typical(&self) -> &'a SummaryRow {
-        let value = |row: &SummaryRow| row.mark_value("gap_ms").unwrap_or(row.records_per_s);
+        let value = |row: &SummaryRow| row.flag_value("gap_ms").unwrap_or(row.records_per_s);
         let median = self.spread(|row| Some(value(row))).map_or(0.0, |s| s.median);
         let distance = |row: &SummaryRow| (value(row) - median).abs();
         self.rows
             .iter()
             .copied()
             .min_by(|a, b| distance(a).total_cmp(&distance(b)))
-            .expect("a group has at least one row: it is made from one")
+            .expect("a measurement has at least one row")
     }
 }
 
@@ -323,7 +305,7 @@ mod tests {
     use crate::results::fixture::plain_row;
 
     #[test]
-    fn the_second_half_is_the_pace_after_the_page_cache_is_full() {
+    fn the_second_half_rate_ignores_the_initial_burst() {
         let mut row = plain_row("writes", "kafka", "tuned", 1.0);
         row.run_id = "r".into();
         let sample = |t_ms, records_acked| ThroughputRow {
@@ -348,15 +330,15 @@ mod tests {
     }
 
     #[test]
-    fn of_repeats_with_a_kill_the_one_with_the_median_pause_is_typical() {
+    fn the_typical_failover_repeat_has_the_median_pause() {
         let of_gap = |gap_ms: u32| {
             let mut row = plain_row("failover", "kafka", "tuned", 9_998.0);
-            row.add_mark(&format!("gap_ms={gap_ms}"));
+            row.add_flag(&format!("gap_ms={gap_ms}"));
             row
         };
         let rows = [9_000, 1_000, 2_000].map(of_gap);
-        let group = Group { key: RowKey::of(&rows[0]), rows: rows.iter().collect() };
-        assert_eq!(group.typical().mark_value("gap_ms"), Some(2_000.0));
+        let group = RowGroup { key: RowKey::of(&rows[0]), rows: rows.iter().collect() };
+        assert_eq!(group.typical().flag_value("gap_ms"), Some(2_000.0));
     }
 
     #[test]

@@ -1,32 +1,29 @@
-//! The arithmetic of comparisons: medians, spreads, per-repeat ratios and the verdict on them.
+//! Statistics for comparisons: medians, ranges, per-repeat ratios and verdicts.
 //!
-//! Noise decides. A ratio is taken within each repeat (the two runs were minutes apart on the same
-//! machine) and never between two medians alone; a difference counts only if every repeat shows it.
+//! To cancel out noise, a ratio is computed within each repeat, whose runs are only minutes apart, and not from two
+//! medians. A difference counts only if every repeat shows it.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// Fewer repeats than this prove nothing, whatever they say.
+/// Minimum number of repeats for a verdict.
 pub const REPEATS_MIN: usize = 3;
-/// Repeats of a comparison of two builds of the broker. Their difference is small, if there is one.
+/// Number of repeats when comparing two builds of the broker, whose difference is expected to be small.
 pub const PAIRS: u32 = 9;
 
-/// Median with the smallest and the largest value.
+/// The median, minimum and maximum of a set of values.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Spread {
     /// Middle value; mean of the two middle ones if their number is even.
     pub median: f64,
-    /// Smallest value.
     pub min: f64,
-    /// Largest value.
     pub max: f64,
-    /// How many values.
     pub count: usize,
 }
 
 impl Spread {
-    /// `None` without any finite value.
+    /// Summarizes the finite values. Returns `None` if there are none.
     pub fn of(values: &[f64]) -> Option<Self> {
         let mut sorted: Vec<f64> = values.iter().copied().filter(|v| v.is_finite()).collect();
         sorted.sort_by(f64::total_cmp);
@@ -37,7 +34,7 @@ impl Spread {
     }
 }
 
-/// Which way a measure is better.
+/// The direction in which a measure improves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Better {
@@ -47,7 +44,7 @@ pub enum Better {
     Lower,
 }
 
-/// What the repeats allow us to say of A against B.
+/// The result of comparing A with B over all repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
@@ -60,7 +57,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// The rule, in one place: all on one side of 1, in enough repeats, or nothing is shown.
+    /// Reports a difference only if there are enough repeats and all their ratios are on the same side of 1.
     pub fn of(ratio: &Spread, better: Better) -> Self {
         let (above, below) = match better {
             Better::Higher => (Self::Faster, Self::Slower),
@@ -85,7 +82,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Ratios A ÷ B of the repeats that both have. `a` and `b` are `(repeat, value)`.
+/// Returns A ÷ B for each repeat that both have. `a` and `b` hold `(repeat, value)` pairs.
 pub fn paired_ratios(a: &[(u32, f64)], b: &[(u32, f64)]) -> Vec<f64> {
     a.iter()
         .filter_map(|(repeat, value)| {
@@ -95,15 +92,15 @@ pub fn paired_ratios(a: &[(u32, f64)], b: &[(u32, f64)]) -> Vec<f64> {
         .collect()
 }
 
-/// Their spread.
+/// Returns the spread of [`paired_ratios`].
 pub fn paired_ratio(a: &[(u32, f64)], b: &[(u32, f64)]) -> Option<Spread> {
     Spread::of(&paired_ratios(a, b))
 }
 
-/// Do `agreeing` of `pairs` say more than as many tosses of a coin? The sign test: two equal things would look like
-/// this in less than one case of forty. Of nine pairs eight must agree.
-pub fn is_no_chance(agreeing: usize, pairs: usize) -> bool {
-    // `ways`: to choose `k` of the pairs.
+/// Runs a sign test. Returns true if two equal systems would produce at least `agreeing` wins in `pairs` pairs with a
+/// probability below 2.5%. With nine pairs, eight must agree.
+pub fn is_significant(agreeing: usize, pairs: usize) -> bool {
+    // `ways` is the binomial coefficient C(pairs, k).
     let (mut ways, mut as_clear) = (1.0, 0.0);
     for k in 0..=pairs {
         if k >= agreeing {
@@ -114,8 +111,7 @@ pub fn is_no_chance(agreeing: usize, pairs: usize) -> bool {
     as_clear / 2f64.powi(pairs as i32) < 0.025
 }
 
-/// Ratio A ÷ B of runs that were not made side by side, so that their repeats cannot be paired:
-/// every pairing counts, and the extremes are the worst and the best of them.
+/// Returns A ÷ B for separate runs, whose repeats cannot be paired. The range spans the worst and the best pairing.
 pub fn unpaired_ratio(a: &[f64], b: &[f64]) -> Option<Spread> {
     let (a, b) = (Spread::of(a)?, Spread::of(b)?);
     if b.min <= 0.0 {
@@ -124,70 +120,13 @@ pub fn unpaired_ratio(a: &[f64], b: &[f64]) -> Option<Spread> {
     Some(Spread { median: a.median / b.median, min: a.min / b.max, max: a.max / b.min, count: a.count.min(b.count) })
 }
 
-/// A number as people say it: `1.62 M`, `640 k`, `81.3 k`, `9.72 k`, `412`, `0.83`.
-pub fn human(value: f64) -> String {
-    // Rounded to three digits before the unit is chosen, so that 999,700 is 1 M and not 1000 k.
-    let value = round_to_digits(value, 3);
-    let (scaled, unit) = match value.abs() {
-        v if v >= 1e9 => (value / 1e9, " G"),
-        v if v >= 1e6 => (value / 1e6, " M"),
-        v if v >= 1e3 => (value / 1e3, " k"),
-        _ => (value, ""),
-    };
-    format!("{}{unit}", three_digits(scaled))
-}
-
-/// At most three significant digits, no trailing zeros: `3.4`, `12`, `0.83`.
-pub fn three_digits(value: f64) -> String {
-    let value = round_to_digits(value, 3);
-    let decimals = match value.abs() {
-        v if v >= 100.0 || v == 0.0 => 0,
-        v if v >= 10.0 => 1,
-        v if v >= 1.0 => 2,
-        v if v >= 0.1 => 3,
-        v if v >= 0.01 => 4,
-        _ => 6,
-    };
-    let text = format!("{value:.decimals$}");
-    if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
-}
-
-fn round_to_digits(value: f64, digits: i32) -> f64 {
-    if value == 0.0 || !value.is_finite() {
-        return value;
-    }
-    let magnitude = value.abs().log10().floor() as i32;
-    let factor = 10f64.powi(digits - 1 - magnitude);
-    (value * factor).round() / factor
-}
-
-/// A latency with its unit: `840 µs`, `3.2 ms`, `1.5 s`.
-pub fn human_us(us: f64) -> String {
-    match us {
-        v if v >= 1e6 => format!("{} s", three_digits(v / 1e6)),
-        v if v >= 1e3 => format!("{} ms", three_digits(v / 1e3)),
-        v => format!("{} µs", three_digits(v)),
-    }
-}
-
-/// A size with its binary unit: `16 B`, `1 KiB`, `1 MiB`.
-pub fn human_bytes(bytes: f64) -> String {
-    const KIB: f64 = 1024.0;
-    match bytes {
-        v if v >= KIB * KIB * KIB => format!("{} GiB", three_digits(v / KIB / KIB / KIB)),
-        v if v >= KIB * KIB => format!("{} MiB", three_digits(v / KIB / KIB)),
-        v if v >= KIB => format!("{} KiB", three_digits(v / KIB)),
-        v => format!("{} B", three_digits(v)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn eight_of_nine_are_no_chance_and_seven_may_be() {
-        let least = |pairs| (0..=pairs).find(|agreeing| is_no_chance(*agreeing, pairs));
+    fn eight_of_nine_pairs_are_significant_and_seven_are_not() {
+        let least = |pairs| (0..=pairs).find(|agreeing| is_significant(*agreeing, pairs));
         // From the tables of the sign test, two-sided at 5 %.
         assert_eq!([5, 6, 9, 15, 25].map(least), [None, Some(6), Some(8), Some(12), Some(18)]);
     }
@@ -206,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_repeat_that_dips_below_one_takes_the_verdict_away() {
+    fn one_disagreeing_repeat_prevents_a_verdict() {
         assert_eq!(Verdict::of(&spread(&[3.0, 2.0, 1.01]), Better::Higher), Verdict::Faster);
         assert_eq!(Verdict::of(&spread(&[3.0, 2.0, 0.99]), Better::Higher), Verdict::NoDifferenceShown);
         assert_eq!(Verdict::of(&spread(&[3.0, 2.0, 1.0]), Better::Higher), Verdict::NoDifferenceShown);
@@ -240,25 +179,5 @@ mod tests {
         let ratio = unpaired_ratio(&[10.0, 12.0, 14.0], &[10.0, 11.0, 13.0]).expect("a ratio");
         assert!(ratio.min < 1.0 && ratio.max == 14.0 / 10.0);
         assert_eq!(Verdict::of(&ratio, Better::Higher), Verdict::NoDifferenceShown);
-    }
-
-    #[test]
-    fn numbers_read_like_speech() {
-        for (value, text) in [
-            (1_623_400.0, "1.62 M"),
-            (999_700.0, "1 M"),
-            (640_000.0, "640 k"),
-            (81_250.0, "81.3 k"),
-            (412.4, "412"),
-            (0.0, "0"),
-            (0.834, "0.834"),
-            (0.05, "0.05"),
-        ] {
-            assert_eq!(human(value), text);
-        }
-        assert_eq!(human_us(840.0), "840 µs");
-        assert_eq!(human_us(3_210.0), "3.21 ms");
-        assert_eq!(human_bytes(16.0), "16 B");
-        assert_eq!(human_bytes(1_048_576.0), "1 MiB");
     }
 }

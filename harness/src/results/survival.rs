@@ -1,15 +1,15 @@
-//! The workload `survival`: what is left of acknowledged records when a system is killed, and when the machine loses
-//! its power.
+//! Types of the `survival` workload, which counts the acknowledged records lost to a SIGKILL or a power cut.
 //!
 //! ```text
-//!  harness ── Job::Crash ──▶ a worker with mounts of its own, and a machine that can lose its power (faults/)
-//!  plan.rs: who, how often       │  server, and a client that writes at a fixed rate ──acks──▶ a file elsewhere
-//!  campaign.rs: one by one       │  SIGKILL, or the power goes; then it is started again
-//!                                │  a client that writes one more record to each topic, and reads all
-//!  survival.csv ◀── a row a crash┘  trial.rs
+//!  plan/survival.rs        chooses the systems and the crashes
+//!  run/survival.rs         sends Job::Crash to one worker per system and setting, and writes survival.csv
+//!  worker/crash_trial.rs   in a private mount namespace, on a simulated disk (faults/), for each crash:
+//!                            1. a client writes at a fixed rate and logs its acks outside that disk
+//!                            2. SIGKILL or power cut, then restart
+//!                            3. a client writes one more record to each topic and reads everything back
 //! ```
 //!
-//! Every system gets the same records at the same pace, so that what is lost can also be told in seconds.
+//! Every system is offered the same records at the same rate, so a loss can also be expressed in seconds of writes.
 
 use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Durability};
@@ -21,120 +21,115 @@ pub const NAME: &str = "survival";
 /// Name of the file with a row for each crash.
 pub const FILE: &str = "survival.csv";
 
-/// How a system is set up.
+/// How a system is configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Setting {
-    /// As a newcomer gets it.
-    Shipped,
-    /// So that its makers promise that an acknowledged record survives a power cut.
+    /// The system's default settings.
+    #[serde(rename = "shipped")]
+    Defaults,
+    /// The settings with which its vendor guarantees that acknowledged records survive a power cut.
     Durable,
 }
 
 impl Setting {
-    /// What drivers call it.
+    /// Returns the durability to request from the driver.
     pub fn durability(self) -> Durability {
         match self {
-            Setting::Shipped => Durability::PageCache,
+            Setting::Defaults => Durability::PageCache,
             Setting::Durable => Durability::Synced,
         }
     }
 
-    /// In tables and charts.
-    pub fn words(self) -> &'static str {
+    /// Returns the label for tables and charts.
+    pub fn label(self) -> &'static str {
         match self {
-            Setting::Shipped => "as shipped",
-            Setting::Durable => "durable setting",
+            Setting::Defaults => "default settings",
+            Setting::Durable => "durable settings",
         }
     }
 
-    /// In sentences.
-    pub fn place(self) -> &'static str {
+    /// Returns the phrase for use in a sentence.
+    pub fn phrase(self) -> &'static str {
         match self {
-            Setting::Shipped => "as shipped",
-            Setting::Durable => "in durable settings",
+            Setting::Defaults => "with default settings",
+            Setting::Durable => "with durable settings",
         }
     }
 }
 
-/// What happens to a system.
+/// The kind of crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Event {
     /// SIGKILL to the process that holds the data.
     Kill,
-    /// The machine loses its power.
+    /// The machine loses power.
     PowerCut,
-    /// The same, but its disk has only said that it flushed: the control, which must show losses.
+    /// A power cut on a disk that ignores flushes. This is the control experiment, so it must lose records.
     LyingDisk,
 }
 
 impl Event {
-    /// In tables and charts.
-    pub fn words(self) -> &'static str {
+    /// Returns the label for tables and charts.
+    pub fn label(self) -> &'static str {
         match self {
             Event::Kill => "SIGKILL",
             Event::PowerCut => "power cut",
-            Event::LyingDisk => "power cut, and the disk had lied about flushes",
+            Event::LyingDisk => "power cut with flushes ignored",
         }
     }
 }
 
-/// An event, and when it comes.
+/// A planned crash.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Crash {
-    /// What happens.
     pub event: Event,
     /// Seconds after writing began.
     pub after_s: f64,
 }
 
-/// What one system in one setting goes through, on one machine.
+/// The crashes that one system goes through with one setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Trial {
-    /// How it is set up.
     pub setting: Setting,
-    /// One after the other, each with new topics.
+    /// Run in order, each with new topics.
     pub crashes: Vec<Crash>,
 }
 
 /// One row of `survival.csv`: one crash.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SurvivalRow {
-    /// Name of the system.
     pub system: String,
-    /// In process or through a socket.
     pub deployment: Deployment,
-    /// How it was set up.
     pub setting: Setting,
-    /// What happened.
     pub event: Event,
-    /// When it was planned, in seconds after writing began: with the columns before it, the row's key.
+    /// Planned time of the crash in seconds after writing started. Forms the row's key with the preceding columns.
     pub planned_s: f64,
-    /// When it happened.
+    /// Actual time of the crash in seconds after writing started.
     pub after_s: f64,
     /// Records acknowledged by then.
     pub records_acked: u64,
-    /// Acknowledged, and gone.
+    /// Acknowledged records that are missing after the restart.
     pub lost: u64,
-    /// Lost records that have later ones of the same producer behind them. 0: what is left is a clean beginning.
+    /// Lost records that are followed by a surviving record of the same producer. 0 means that a prefix survived.
     pub holes: u64,
-    /// There, but changed.
+    /// Records whose contents changed.
     pub altered: u64,
-    /// There, but never sent.
+    /// Records that were never sent.
     pub invented: u64,
-    /// Did it start again without help? Empty: it did not come so far.
+    /// Whether the system restarted without manual help. `None` if the test failed before the crash.
     pub starts: Option<bool>,
     /// Seconds from the start of the program until every topic had acknowledged a new record.
     pub serves_after_s: Option<f64>,
-    /// What the system says to clients about lost records; empty: nothing.
+    /// The data loss that the system reports to clients, if any.
     pub reported_loss: String,
     /// Why there is no result; empty if there is one.
     pub error: String,
 }
 
 impl SurvivalRow {
-    /// Before anything is known.
+    /// Returns a row without results.
     pub(crate) fn blank(system: &str, deployment: Deployment, setting: Setting, crash: Crash) -> SurvivalRow {
         SurvivalRow {
             system: system.to_owned(),
@@ -155,12 +150,12 @@ impl SurvivalRow {
         }
     }
 
-    /// Was it struck, and did not serve again? Then nobody gets a record.
+    /// Returns true if the system did not recover from the crash, which counts as losing every record.
     pub fn is_dead(&self) -> bool {
         self.starts == Some(false)
     }
 
-    /// Percent of the acknowledged records; `None` without a result.
+    /// Returns the percentage of acknowledged records that were lost, or `None` if the test has no result.
     pub fn lost_pct(&self) -> Option<f64> {
         if self.is_dead() {
             return Some(100.0);
@@ -169,7 +164,7 @@ impl SurvivalRow {
         is_known.then(|| self.lost as f64 * 100.0 / self.records_acked as f64)
     }
 
-    /// How many seconds of writing are lost.
+    /// Returns the loss in seconds of writes.
     pub fn lost_s(&self) -> Option<f64> {
         self.lost_pct().map(|pct| pct / 100.0 * self.after_s)
     }

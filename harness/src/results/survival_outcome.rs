@@ -1,32 +1,30 @@
-//! The rows of `survival.csv`, put together for table and chart.
+//! Groups the rows of `survival.csv` for tables and charts.
 
 use super::survival::{Event, Setting, SurvivalRow};
 use crate::results::stats::Spread;
 
-/// Crashes of one kind that the same system went through in the same setting, at nearly the same moment.
+/// Crashes with the same system, setting and event at nearly the same time into the run.
 #[derive(Debug, Clone)]
 pub struct Outcome<'a> {
-    /// At least one.
+    /// Never empty.
     pub rows: Vec<&'a SurvivalRow>,
 }
 
 impl Outcome<'_> {
-    /// What happened.
     pub fn event(&self) -> Event {
         self.rows[0].event
     }
 
-    /// How the system was set up.
     pub fn setting(&self) -> Setting {
         self.rows[0].setting
     }
 
-    /// When it was planned, in whole seconds after writing began.
+    /// Returns the planned time of the crash, in whole seconds after writing started.
     pub fn moment_s(&self) -> u64 {
         self.rows[0].planned_s.round() as u64
     }
 
-    /// Spread over the rows that have this value.
+    /// Returns the spread over the rows that have the value.
     pub fn spread(&self, value: impl Fn(&SurvivalRow) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.rows.iter().filter_map(|row| value(row)).collect();
         Spread::of(&values)
@@ -38,7 +36,7 @@ impl Outcome<'_> {
     }
 }
 
-/// In the order of their first rows.
+/// Groups `rows` into outcomes, in order of first appearance.
 pub fn outcomes(rows: &[SurvivalRow]) -> Vec<Outcome<'_>> {
     let mut outcomes: Vec<Outcome<'_>> = Vec::new();
     for row in rows {

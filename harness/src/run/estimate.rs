@@ -1,5 +1,7 @@
-//! What a plan will cost before it starts. Time is rough: from rates that a small machine reaches. Disk is a promise:
-//! loads and warm-ups end where it does.
+//! Estimates the time and disk space that a plan needs.
+//!
+//! The time is a rough guess from the rates of a small machine. The disk space is an upper bound, because loads and
+//! warm-ups stop when they reach it.
 
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Deployment, Durability};
@@ -7,30 +9,28 @@ use walrus_drivers::{Deployment, Durability};
 use crate::plan::profile::{Profile, RowName};
 use crate::plan::workload::Kind;
 use crate::plan::{Block, Plan, page_cache_bytes};
-use crate::results::survival;
 use crate::run::warm_up::WarmUp;
 use crate::worker::protocol::Load;
 
-/// What the page cache takes before the device sets the pace.
+/// Bytes that the page cache absorbs before the device becomes the bottleneck.
 const CACHE_BYTES: f64 = 3e9;
-/// What a device writes in the long run, and what is read back.
+/// Sustained write and read rates.
 const DEVICE_BYTES_PER_S: f64 = 600e6;
 const READ_BYTES_PER_S: f64 = 800e6;
-/// Memory that was given back to the host costs it a fault a page; some of it was not.
+/// Rate of pre-faulting memory, when only some of the pages fault in the host.
 const WARMED_BYTES_PER_S: f64 = 1.5e9;
-/// What the page cache is filled with before a run that goes on.
+/// Bytes of page cache filled before a sustained run.
 const FULL_CACHE_BYTES: f64 = 16e9;
-/// A JVM until it is up, and until its topics are gone, beside its warm-up.
+/// Seconds to start a JVM and remove its topics, excluding the warm-up.
 const JVM_START_S: f64 = 5.0;
 
-/// What a plan, or one run of it, will cost.
+/// The estimated cost of a plan or of one run.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Estimate {
-    /// Seconds.
     pub seconds: f64,
-    /// Bytes given to the disk over all runs.
+    /// Total bytes written over all runs.
     pub written_bytes: f64,
-    /// Most bytes on the disk at one time, however fast the machine is.
+    /// Peak disk usage in bytes, on a machine of any speed.
     pub held_bytes: f64,
 }
 
@@ -42,7 +42,7 @@ impl Estimate {
     }
 }
 
-/// How this machine has kept to the estimates so far.
+/// Compares actual with estimated durations, to correct the estimate of the remaining time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pace {
     estimated_s: f64,
@@ -50,22 +50,22 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Counted as if they had gone by as estimated, so that the first rows do not decide alone.
+    /// Seconds assumed to have run exactly as estimated, so that the first rows do not dominate.
     const PRIOR_S: f64 = 120.0;
 
-    /// Something has run.
-    pub fn note(&mut self, estimated_s: f64, taken_s: f64) {
+    /// Records a finished run.
+    pub fn record(&mut self, estimated_s: f64, taken_s: f64) {
         self.estimated_s += estimated_s;
         self.taken_s += taken_s;
     }
 
-    /// Seconds that work with this estimate is likely to take here.
+    /// Scales an estimate by the pace observed so far.
     pub fn likely_s(self, estimated_s: f64) -> f64 {
         estimated_s * (self.taken_s + Pace::PRIOR_S) / (self.estimated_s + Pace::PRIOR_S)
     }
 }
 
-/// Cost of the whole plan.
+/// Estimates the cost of the whole plan.
 pub fn of_plan(plan: &Plan) -> Estimate {
     let mut sum = Estimate { seconds: preparation_s(&plan.profile), ..Estimate::default() };
     for block in &plan.blocks {
@@ -75,7 +75,7 @@ pub fn of_plan(plan: &Plan) -> Estimate {
     sum
 }
 
-/// Cost of all repeats of a block.
+/// Estimates the cost of all repeats of a block.
 pub fn of_block(plan: &Plan, block: &Block) -> Estimate {
     let raw = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
     let repeats = f64::from(block.repeats);
@@ -89,20 +89,20 @@ pub fn of_block(plan: &Plan, block: &Block) -> Estimate {
     sum
 }
 
-/// Seconds before the first row: memory is warmed, and the best `raw` is searched for two tiers,
-/// with a window and with one record in flight.
+/// Estimates the seconds for warming memory and for four `raw` searches: two durability levels, each with a window and
+/// with one record in flight.
 fn preparation_s(profile: &Profile) -> f64 {
     let warming_s = profile.warm_memory_bytes as f64 / WARMED_BYTES_PER_S;
     warming_s + 4.0 * profile.raw_trials_max as f64 * profile.raw_trial_s
 }
 
-/// Cost of one run of one row.
+/// Estimates the cost of one run of one row.
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let load = plan.load(&block.case, row);
-    let habits = Habits::of(row, block.case.durability, jvm_start_s(plan, block)).on(block.case.nodes);
+    let model = CostModel::of(row, block.case.durability, jvm_start_s(plan, block)).on(block.case.nodes);
     let longest_s = load.seconds.unwrap_or(0.0);
     let offered = load.rate_per_s.map_or(f64::MAX, |rate| rate * block.case.record_bytes.mean());
-    let bytes_per_s = habits.bytes_per_s.min(offered);
+    let bytes_per_s = model.bytes_per_s.min(offered);
     let kind = block.case.kind;
     let most = match (load.payload_bytes, kind) {
         (_, Kind::Sustained) => CACHE_BYTES + DEVICE_BYTES_PER_S * longest_s,
@@ -113,35 +113,35 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let load_s =
         if load.payload_bytes.is_some() && !kind.is_closed_by_time() { bytes / bytes_per_s } else { longest_s };
     let stored = if row.system == "null" { 0.0 } else { bytes };
-    let is_proved = !matches!(row.system.as_str(), "null" | "raw");
-    let proof_s = if is_proved { bytes / READ_BYTES_PER_S + 0.5 } else { 0.0 };
+    let is_verified = !matches!(row.system.as_str(), "null" | "raw");
+    let verify_s = if is_verified { bytes / READ_BYTES_PER_S + 0.5 } else { 0.0 };
     let writeback_s = stored.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
     let warmed_bytes = match kind {
         Kind::Sustained => FULL_CACHE_BYTES,
         _ => page_cache_bytes(&block.case, &load) as f64,
     };
     let warm_up = WarmUp { window_s: plan.profile.warmup_window_s, s_max: plan.profile.warmup_s_max };
-    let has_load_of_its_own = load.rate_per_s.is_some() || block.case.window_bytes.is_none();
-    let settling_s = match kind {
+    let needs_load_warm_up = load.rate_per_s.is_some() || block.case.window_bytes.is_none();
+    let load_warm_up_s = match kind {
         Kind::Steady => warm_up.at_a_rate().likely_s(),
-        _ if has_load_of_its_own && row.system.starts_with("kafka") => warm_up.likely_s(),
+        _ if needs_load_warm_up && row.system.starts_with("kafka") => warm_up.likely_s(),
         _ => 0.0,
     };
-    let warming_s = warmed_bytes / WARMED_BYTES_PER_S + settling_s;
+    let warming_s = warmed_bytes / WARMED_BYTES_PER_S + load_warm_up_s;
     Estimate {
-        seconds: habits.start_s + warming_s + load_s + proof_s + writeback_s,
-        written_bytes: stored * habits.amplification,
-        held_bytes: (payload_max(&load) * habits.amplification).max(warm_up_max(warm_up, kind, row)),
+        seconds: model.start_s + warming_s + load_s + verify_s + writeback_s,
+        written_bytes: stored * model.amplification,
+        held_bytes: (payload_max(&load) * model.amplification).max(warm_up_max(warm_up, kind, row)),
     }
 }
 
-/// Bytes that a load cannot pass. Only the generator alone has no bound, and it stores nothing.
+/// Returns the maximum payload of a load in bytes. Only `null` has no limit, and it stores nothing.
 fn payload_max(load: &Load) -> f64 {
     let offered = load.rate_per_s.map(|rate| rate * load.record_bytes.mean() * load.seconds.unwrap_or(0.0));
     offered.or(load.payload_bytes.map(|bytes| bytes as f64)).unwrap_or(0.0)
 }
 
-/// The same for what comes before it.
+/// Returns the maximum disk usage of the warm-up in bytes.
 fn warm_up_max(warm_up: WarmUp, kind: Kind, row: &RowName) -> f64 {
     match kind {
         Kind::Steady => warm_up.thorough().disk_bytes(),
@@ -150,33 +150,34 @@ fn warm_up_max(warm_up: WarmUp, kind: Kind, row: &RowName) -> f64 {
     }
 }
 
-/// A broker is started and warmed once for all repeats of a block: it is killed in the last one, but in each failover.
+/// Returns the JVM start-up time per run. A broker is started and warmed once per block, but once per repeat in a
+/// failover.
 fn jvm_start_s(plan: &Plan, block: &Block) -> f64 {
     let starts = if block.case.kind == Kind::Failover { 1.0 } else { 1.0 / f64::from(block.repeats) };
     1.0 + (JVM_START_S + plan.profile.warmup_s_max) * starts
 }
 
-impl Habits {
-    /// The same for so many nodes on one machine, each of which stores everything.
-    fn on(self, nodes: u32) -> Habits {
-        let copies = f64::from(nodes.min(3));
-        Habits {
-            start_s: self.start_s * copies.sqrt(),
-            bytes_per_s: self.bytes_per_s / copies,
-            amplification: self.amplification * copies,
+impl CostModel {
+    /// Scales the model to `nodes` nodes on one machine, each storing a replica.
+    fn on(self, nodes: u32) -> CostModel {
+        let replicas = f64::from(nodes.min(3));
+        CostModel {
+            start_s: self.start_s * replicas.sqrt(),
+            bytes_per_s: self.bytes_per_s / replicas,
+            amplification: self.amplification * replicas,
         }
     }
 }
 
-/// What is typical of a system on two cores.
-struct Habits {
+/// Typical costs of a system on two cores.
+struct CostModel {
     start_s: f64,
     bytes_per_s: f64,
     amplification: f64,
 }
 
-impl Habits {
-    fn of(row: &RowName, durability: Durability, jvm_start_s: f64) -> Habits {
+impl CostModel {
+    fn of(row: &RowName, durability: Durability, jvm_start_s: f64) -> CostModel {
         let is_vanilla = row.variant.contains("vanilla");
         let (start_s, bytes_per_s, amplification) = match row.system.as_str() {
             "null" => (0.2, 4e9, 0.0),
@@ -188,7 +189,7 @@ impl Habits {
             _ => (0.5, 180e6, 1.2),
         };
         let bytes_per_s = if durability == Durability::Synced { bytes_per_s / 4.0 } else { bytes_per_s };
-        Habits { start_s, bytes_per_s, amplification }
+        CostModel { start_s, bytes_per_s, amplification }
     }
 }
 
@@ -197,12 +198,12 @@ impl Habits {
 mod tests {
     use super::*;
     use crate::host::Throttle;
-    use crate::plan::Wishes;
+    use crate::plan::RunOptions;
 
     fn plan(profile: &str) -> Plan {
         let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-        let wishes = Wishes { profile: profile.into(), ..Wishes::default() };
-        Plan::make(&wishes, throttle).unwrap()
+        let options = RunOptions { profile: profile.into(), ..RunOptions::default() };
+        Plan::make(&options, throttle).unwrap()
     }
 
     fn estimate(profile: &str) -> Estimate {
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn profiles_keep_their_promises_of_time() {
+    fn profiles_take_about_as_long_as_advertised() {
         let quick = estimate("quick");
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
@@ -220,22 +221,22 @@ mod tests {
     }
 
     #[test]
-    fn no_load_goes_on_beyond_the_disk_that_was_promised() {
+    fn no_load_exceeds_the_estimated_disk_space() {
         for profile in ["smoke", "quick", "reference", "full"] {
             let plan = plan(profile);
-            let promised = of_plan(&plan).held_bytes;
+            let estimated = of_plan(&plan).held_bytes;
             for (block, row) in plan.blocks.iter().flat_map(|block| block.rows.iter().map(move |row| (block, row))) {
                 let load = plan.load(&block.case, row);
                 let offered = load.rate_per_s.map(|rate| rate * load.seconds.unwrap() * load.record_bytes.mean());
                 let payload = load.payload_bytes.map(|bytes| bytes as f64).or(offered);
-                let copies = f64::from(block.case.nodes.min(3));
-                assert!(row.system == "null" || payload.unwrap() * copies <= promised, "{profile}: {row:?}");
+                let replicas = f64::from(block.case.nodes.min(3));
+                assert!(row.system == "null" || payload.unwrap() * replicas <= estimated, "{profile}: {row:?}");
             }
         }
     }
 
     #[test]
-    fn no_run_holds_more_than_a_small_disk() {
+    fn every_profile_fits_on_a_small_disk() {
         assert!(estimate("full").held_bytes < 60e9, "{}", estimate("full").held_bytes);
         assert!(estimate("quick").held_bytes < 15e9);
     }
@@ -243,9 +244,9 @@ mod tests {
     #[test]
     fn the_time_left_follows_the_machine_but_not_one_slow_row() {
         let mut pace = Pace::default();
-        pace.note(2.0, 10.0);
+        pace.record(2.0, 10.0);
         assert!((100.0..110.0).contains(&pace.likely_s(100.0)));
-        pace.note(1200.0, 2400.0);
+        pace.record(1200.0, 2400.0);
         assert!((185.0..200.0).contains(&pace.likely_s(100.0)));
     }
 }

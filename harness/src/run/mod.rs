@@ -1,10 +1,10 @@
-//! One run of one row: start, load, (kill,) read back, stop, clean up.
+//! Executes one run of one row: start the system, load it, optionally kill it, verify, and clean up.
 //!
 //! ```text
-//!  start server ─▶ spawn worker ─ready▶ take counters ─go▶ samples … drained ─▶ take counters
-//!                                                              │ killed run: SIGKILL to the process
-//!                                                              │ that holds the data, then restart
-//!  summary row ◀─ stop, remove data, wait for the device ◀─ fresh worker proves what was acked
+//!  start server ─▶ spawn worker ─ready▶ read counters ─go▶ samples … drained ─▶ read counters
+//!                                                              │ if the run is killed: SIGKILL the process
+//!                                                              │ that holds the data, then restart it
+//!  summary row ◀─ stop, remove data, wait for the device ◀─ a new worker verifies the acked records
 //! ```
 
 pub mod estimate;
@@ -29,9 +29,9 @@ use std::time::Duration;
 
 use walrus_drivers::{Durability, Server, Setup, System, Tools, registry};
 
-use self::warm_servers::{Fleet, Running};
+use self::warm_servers::{Running, WarmServers};
 use self::warm_up::{WarmUp, Warmed};
-use self::watch::{Fault, PATIENCE, hear_ready};
+use self::watch::{Fault, WORKER_TIMEOUT, wait_ready};
 use self::worker_process::{RunError, Worker, check_stop};
 use crate::host::meter::Meter;
 use crate::host::proc::Device;
@@ -39,77 +39,72 @@ use crate::plan::profile::RowName;
 use crate::plan::workload::{Case, Kind};
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
 use crate::worker::protocol::{Drained, Event, Job, Load, Spec};
-use crate::worker::verify::{Claim, Proof};
+use crate::worker::verify::{AckedSet, Verification};
 use crate::{host, plan};
 
-/// A cold read with more of its files still in the page cache is not cold.
+/// A cold read fails if more than this percentage of its files is still in the page cache.
 const CACHED_PCT_MAX: f64 = 5.0;
 
-/// What all runs share.
+/// The environment shared by all runs.
 #[derive(Debug, Clone)]
 pub struct Env {
     /// Where systems put their data.
     pub bench_dir: PathBuf,
     /// Programs that drivers start.
     pub tools: Tools,
-    /// The block device below `bench_dir`.
+    /// The block device that backs `bench_dir`.
     pub device: Option<Device>,
-    /// The best `raw` of each tier, with a window and (`true`) with one record in flight.
+    /// The best `raw` settings, keyed by durability and by whether only one record is in flight.
     pub raw_settings: HashMap<(Durability, bool), toml::Table>,
-    /// CPUs of the machine.
+    /// Number of CPUs.
     pub cores: u32,
-    /// Settings to use instead of those of the profiles (trials of `harness tune`).
+    /// Replaces every system's settings, for the trials of `harness tune`.
     pub settings_override: Option<toml::Table>,
 }
 
 impl Env {
-    /// The same, with these settings for every row.
+    /// Returns an environment that uses `settings` for every row.
     #[must_use]
     pub fn with_settings(&self, settings: toml::Table) -> Env {
         Env { settings_override: Some(settings), ..self.clone() }
     }
 }
 
-/// One run that is to be done.
+/// The description of one run.
 #[derive(Debug, Clone)]
 pub struct Task {
     /// Unique in the results directory.
     pub run_id: String,
     /// Name of the workload.
     pub workload: String,
-    /// Its point.
     pub case: Case,
-    /// The system and how it is used.
     pub row: RowName,
     /// Number of the repeat, from 1.
     pub repeat: u32,
-    /// SIGKILL after the last acknowledgement?
+    /// Whether to SIGKILL the system after the last acknowledgement.
     pub kill: bool,
-    /// The load; of reads: what is written before.
+    /// The load to apply. In a read case, this writes the records that are read.
     pub load: Load,
-    /// Words that go into the marks.
-    pub marks: Vec<String>,
+    /// The initial flags of the summary row.
+    pub flags: Vec<String>,
 }
 
-/// What a run gave.
+/// The CSV rows produced by a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Its row.
     pub summary: SummaryRow,
-    /// Its curve.
     pub throughput: Vec<ThroughputRow>,
-    /// Its latencies.
     pub latencies: Vec<LatencyRow>,
 }
 
-/// Runs a task. A failure of the system is an outcome with an error; only an interruption is `Err`.
-pub fn run(env: &Env, fleet: &mut Fleet, task: &Task) -> Result<Outcome, RunError> {
+/// Runs a task. A failure of the system is recorded in the outcome; only an interrupt returns `Err`.
+pub fn run(env: &Env, servers: &mut WarmServers, task: &Task) -> Result<Outcome, RunError> {
     let mut outcome = Outcome { summary: row::blank_row(task), throughput: Vec::new(), latencies: Vec::new() };
     let data_dir = env.bench_dir.join("run");
-    let result = clean(&data_dir).and_then(|()| attempt(env, fleet, task, &mut outcome));
+    let result = clean(&data_dir).and_then(|()| attempt(env, servers, task, &mut outcome));
     let cleaned = clean(&data_dir).and_then(|()| host::quiesce());
     if result.is_err() {
-        // Whoever stops the machine stops the systems as well, which is no fault of theirs.
+        // A machine shutdown also stops the system under test, which must not count as its failure.
         check_stop()?;
     }
     for result in [result, cleaned] {
@@ -117,10 +112,11 @@ pub fn run(env: &Env, fleet: &mut Fleet, task: &Task) -> Result<Outcome, RunErro
             Err(RunError::Interrupted) => return Err(RunError::Interrupted),
             Err(error) if outcome.summary.error.is_empty() => {
                 outcome.summary.error = error.to_string();
-                // It was killed, and could not show its records again. A worker that fell over proves nothing.
+                // The system failed to serve its records after SIGKILL. A crashed worker is no evidence against the
+                // system.
                 let is_its_own = matches!(error, RunError::System(_));
-                if is_its_own && outcome.summary.has_mark("killed") && !outcome.summary.verified {
-                    outcome.summary.add_mark("disproved");
+                if is_its_own && outcome.summary.has_flag("killed") && !outcome.summary.verified {
+                    outcome.summary.add_flag("disproved");
                 }
                 outcome.summary.verified = false;
             }
@@ -138,16 +134,16 @@ fn clean(dir: &Path) -> Result<(), RunError> {
     Ok(())
 }
 
-fn attempt(env: &Env, fleet: &mut Fleet, task: &Task, outcome: &mut Outcome) -> Result<(), RunError> {
+fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outcome) -> Result<(), RunError> {
     let system = registry::find(&env.tools, &task.row.system, task.row.deployment)
         .ok_or_else(|| RunError::System(unknown(&task.row.system)))?;
     let setup = setup::setup(env, task)?;
-    // After the loss of a node the proof reads what two of three have; the third one may stay away.
+    // A failover run has already killed a node, and verification reads from the remaining two.
     let kill = task.kill && task.case.kind != Kind::Failover;
-    let mut run = Run { env, task, system: system.as_ref(), setup, kill, warm_up: fleet.warm_up };
+    let mut run = Run { env, task, system: system.as_ref(), setup, kill, warm_up: servers.warm_up };
     if run.setup.endpoint.is_some() {
-        // Topics of their own, since the server has a past and a future.
-        run.setup.topics = fleet.fresh_topics(task.case.topics);
+        // An external server may hold other data, so use new topics.
+        run.setup.topics = servers.fresh_topics(task.case.topics);
         return run.measure_external(outcome);
     }
     system.check(&env.tools)?;
@@ -157,40 +153,41 @@ fn attempt(env: &Env, fleet: &mut Fleet, task: &Task, outcome: &mut Outcome) -> 
         run.measure(&mut server, outcome)?;
         return server.map_or(Ok(()), |mut server| Ok(server.stop()?));
     }
-    run.setup.topics = fleet.fresh_topics(task.case.topics);
-    let warm_up = if task.case.kind == Kind::Steady { fleet.warm_up.thorough() } else { fleet.warm_up };
-    let Some(running) = fleet.take(run.system, &mut run.setup, &task.load, warm_up)? else {
+    run.setup.topics = servers.fresh_topics(task.case.topics);
+    let warm_up = if task.case.kind == Kind::Steady { servers.warm_up.thorough() } else { servers.warm_up };
+    let Some(running) = servers.take(run.system, &mut run.setup, &task.load, warm_up)? else {
         return run.measure_external(outcome);
     };
     let Running { key, server, data_dir, warmed } = running;
-    note_warm_up(warmed, &mut outcome.summary);
+    record_warm_up(warmed, &mut outcome.summary);
     let mut server = Some(server);
     run.measure(&mut server, outcome)?;
     match server {
         Some(server) => {
             let running = Running { key, server, data_dir, warmed };
             let is_cold = task.kill || task.case.kind == Kind::Failover;
-            fleet.give_back(running, &run.setup, run.system, is_cold)
+            servers.release(running, &run.setup, run.system, is_cold)
         }
         None => Ok(()),
     }
 }
 
-fn note_warm_up(warmed: Warmed, row: &mut SummaryRow) {
+fn record_warm_up(warmed: Warmed, row: &mut SummaryRow) {
     row.warmup_s += warmed.seconds;
-    if warmed.is_cut && !row.has_mark("warm-up-cut") {
-        row.add_mark("warm-up-cut");
+    if warmed.hit_time_limit && !row.has_flag("warm-up-cut") {
+        row.add_flag("warm-up-cut");
     }
 }
 
-/// Cause and remedy for a system that nobody knows.
+/// Returns the error message for an unknown system.
 pub fn unknown(system: &str) -> String {
     format!(
-        "there is no system `{system}`; `harness systems` lists them, drivers/systems/README.md says how to add one"
+        "unknown system `{system}`; `harness systems` lists the known ones, and drivers/systems/README.md explains \
+         how to add one"
     )
 }
 
-/// A run whose server is up.
+/// A run in progress.
 struct Run<'a> {
     env: &'a Env,
     task: &'a Task,
@@ -212,63 +209,67 @@ impl Run<'_> {
         }
     }
 
-    /// A server that somebody else runs: it is not ours to kill, and not ours to litter.
+    /// Measures an externally managed server. It is never killed, and the run's topics are removed afterwards.
     fn measure_external(mut self, outcome: &mut Outcome) -> Result<(), RunError> {
         self.kill = false;
-        outcome.summary.add_mark("external");
+        outcome.summary.add_flag("external");
         let measured = self.measure(&mut None, outcome);
         warm_up::remove_topics(self.system, &self.setup)?;
         measured
     }
 
-    /// Is the server to be warmed by what will be measured as well? A request with one record takes another way through it
-    /// than one with thousands, and a JVM compiles what it runs.
-    fn has_load_of_its_own(&self) -> bool {
+    /// Returns true if the server also needs a warm-up with the measured load. Single-record requests take different
+    /// code paths than large batches, and a JVM only compiles the paths it runs.
+    fn needs_load_warm_up(&self) -> bool {
         let differs = self.setup.one_in_flight || self.task.load.rate_per_s.is_some();
         self.task.case.kind == Kind::Steady || differs && self.system.needs_warmup()
     }
 
     fn measure(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
-        if let Some(server) = server.as_deref().filter(|_| self.has_load_of_its_own()) {
+        if let Some(server) = server.as_deref().filter(|_| self.needs_load_warm_up()) {
             let is_steady = self.task.case.kind == Kind::Steady;
             let warm_up = if is_steady { self.warm_up.at_a_rate() } else { self.warm_up };
             let has_rate = self.task.load.rate_per_s.is_some();
-            let figure = if has_rate { warm_up::Figure::CpuPerRecord } else { warm_up::Figure::Records };
-            let warmed = warm_up.run(self.system, &self.setup, server, &self.task.load, figure)?;
-            note_warm_up(warmed, &mut outcome.summary);
+            let metric = if has_rate { warm_up::Metric::CpuPerRecord } else { warm_up::Metric::Records };
+            let warmed = warm_up.run(self.system, &self.setup, server, &self.task.load, metric)?;
+            record_warm_up(warmed, &mut outcome.summary);
         }
         let reads = matches!(self.task.case.kind, Kind::ReadCold | Kind::ReadWarm);
         let loaded = self.load(server, outcome, reads)?;
-        if is_unprovable(&self.task.row) {
-            return if reads { Err(RunError::System("it keeps nothing to read".into())) } else { Ok(()) };
+        if is_unverifiable(&self.task.row) {
+            return if reads {
+                Err(RunError::System("this system stores nothing that can be read".into()))
+            } else {
+                Ok(())
+            };
         }
-        let (proof, settled) = self.prove(loaded.claims)?;
-        row::judge(&mut outcome.summary, &proof);
+        let (verification, settled) = self.verify(loaded.acked_sets)?;
+        row::record_verification(&mut outcome.summary, &verification);
         let settle_s = settled?;
         if !reads {
-            row::settled(&mut outcome.summary, settle_s);
+            row::record_settle_time(&mut outcome.summary, settle_s);
         }
         if reads {
             if self.kill && self.system.needs_warmup() {
-                // The process that was warm is gone, and the proof alone does not warm the next one.
-                note_warm_up(Warmed { is_cut: true, ..Warmed::default() }, &mut outcome.summary);
+                // The warm process was killed, and verification alone does not warm its successor.
+                record_warm_up(Warmed { hit_time_limit: true, ..Warmed::default() }, &mut outcome.summary);
             }
             self.read(server, loaded.records, outcome)?;
         }
         Ok(())
     }
 
-    /// Writes. Of a read workload this part is not measured.
+    /// Runs the write load. If `unmeasured`, as in a read case, its results are discarded.
     fn load(&self, server: &mut MaybeServer, outcome: &mut Outcome, unmeasured: bool) -> Result<Drained, RunError> {
         let command = self.system.worker_command(&self.setup)?;
         let spec = self.spec(Job::Load(self.task.load.clone()));
         let mut worker = Worker::spawn(&spec, command)?;
-        hear_ready(&worker)?;
-        // What a warm-up has written is not to reach the device, or to be deleted, while others wait for theirs.
+        wait_ready(&worker)?;
+        // Write back the warm-up's data now, so that its I/O does not fall into the measurement.
         host::quiesce()?;
-        // The last thing before the clock starts: what is free does not stay warm for long.
+        // Warm the page cache last, because the host soon reclaims free pages.
         let (case, load) = (&self.task.case, &self.task.load);
-        // Bursts are over before much of it is given back.
+        // A burst ends before the host has reclaimed much.
         let seconds = load.seconds.filter(|_| case.kind == Kind::Sustained).unwrap_or(0.0);
         let page_cache_bytes = plan::page_cache_bytes(case, load);
         let full_cache = host::warm_page_cache(&self.env.bench_dir, page_cache_bytes, seconds)?;
@@ -288,9 +289,9 @@ impl Run<'_> {
             if let Some(server) = server {
                 server.kill()?;
             }
-            // Embedded: it holds the data. Networked: a client whose server is gone has no manners.
+            // An embedded worker holds the data. A networked one may not exit cleanly without its server.
             worker.kill()?;
-            outcome.summary.add_mark("killed");
+            outcome.summary.add_flag("killed");
         } else {
             settle_s = watch::settle(&mut worker)?;
             reading = meter.read();
@@ -307,34 +308,35 @@ impl Run<'_> {
         Ok(drained)
     }
 
-    /// Takes the counters and starts the clock of a worker that is ready.
+    /// Snapshots the counters and starts a worker that is ready.
     fn go(&self, worker: &mut Worker, server: Option<&dyn Server>) -> Result<Meter, RunError> {
         let server_pids = server.map(Server::pids);
         let meter = Meter::start(worker.pid(), server_pids, self.env.device.clone());
-        worker.say("go")?;
+        worker.send("go")?;
         Ok(meter)
     }
 
-    /// Reads everything back in a fresh worker; the proof, and how long it took to settle what a kill had left.
-    fn prove(&self, claims: Vec<Claim>) -> Result<(Proof, Result<f64, RunError>), RunError> {
-        let spec = self.spec(Job::Verify { claims, threads: self.env.cores });
+    /// Reads everything back in a new worker. Returns the verification result and, after a kill, the seconds that the
+    /// system needed to finish its background work.
+    fn verify(&self, acked_sets: Vec<AckedSet>) -> Result<(Verification, Result<f64, RunError>), RunError> {
+        let spec = self.spec(Job::Verify { acked_sets, threads: self.env.cores });
         let mut worker = Worker::spawn(&spec, None)?;
-        let patience = PATIENCE + Duration::from_mins(10);
-        let Event::Verified { proof, .. } = worker.hear(patience, "it read everything back")? else {
+        let timeout = WORKER_TIMEOUT + Duration::from_mins(10);
+        let Event::Verified { verification, .. } = worker.receive(timeout, "verifying the records")? else {
             return Err(RunError::WorkerDied);
         };
         let settled = if self.kill { watch::settle(&mut worker) } else { Ok(0.0) };
-        Ok((proof, settled.and_then(|seconds| worker.quit().map(|()| seconds))))
+        Ok((verification, settled.and_then(|seconds| worker.quit().map(|()| seconds))))
     }
 
     fn read(&self, server: &mut MaybeServer, records: u64, outcome: &mut Outcome) -> Result<(), RunError> {
         let threads = self.task.case.topics.min(10);
         let mut worker = Worker::spawn(&self.spec(Job::Read { records, threads }), None)?;
-        hear_ready(&worker)?;
-        // Only now: opening an embedded store may read its files.
+        wait_ready(&worker)?;
+        // Evict only now, because opening an embedded store may read its files.
         if self.task.case.kind == Kind::ReadCold {
             let left_pct = host::drop_cache(&self.setup.data_dir)?;
-            outcome.summary.add_mark(&format!("cached_pct={left_pct:.1}"));
+            outcome.summary.add_flag(&format!("cached_pct={left_pct:.1}"));
             if left_pct > CACHED_PCT_MAX {
                 return Err(RunError::System(format!("{left_pct:.0} % of the files stayed in the page cache")));
             }
@@ -352,7 +354,7 @@ impl Run<'_> {
     }
 }
 
-/// Ceilings that keep nothing in a form that could be read back.
-fn is_unprovable(row: &RowName) -> bool {
+/// Returns true for the ceilings, which store nothing that can be read back.
+fn is_unverifiable(row: &RowName) -> bool {
     matches!(row.system.as_str(), "null" | "raw")
 }

@@ -1,4 +1,4 @@
-//! What rows say about each other: ceilings, noise, the knee.
+//! Analyzes the rows of a block together: percentages of the ceiling, noise, and rates that a system cannot sustain.
 
 use std::collections::HashSet;
 
@@ -8,13 +8,13 @@ use crate::results::csv::{LoadMode, P99_MAX_US, SHARE_MIN, SummaryRow};
 use crate::results::stats::Spread;
 use crate::run::Task;
 
-/// Rule 9: a block in which `raw` moved by more than this is noisy.
+/// A repeat is noisy if `raw` changed by more than this percentage between its start and end.
 const RAW_MOVED_PCT: f64 = 10.0;
-/// Rule 9: the same for stolen time.
+/// A repeat is noisy if the hypervisor stole more than this percentage of CPU time.
 const STEAL_PCT: f64 = 2.0;
 
-/// Open loop: the same row could not keep up with two lower rates of this repeat. Higher ones would
-/// only measure how long its queue gets.
+/// Returns true if the row failed to sustain two lower rates in this repeat. A higher rate would only measure how long
+/// the queue grows.
 pub fn is_beyond_knee(rows: &[SummaryRow], task: &Task) -> bool {
     let Some(rate) = task.case.rate_per_s else { return false };
     let is_lower = |row: &&SummaryRow| {
@@ -23,10 +23,10 @@ pub fn is_beyond_knee(rows: &[SummaryRow], task: &Task) -> bool {
             && (row.nodes, row.repeat) == (task.case.nodes, task.repeat)
             && row.offered_per_s.is_some_and(|offered| offered < rate)
     };
-    rows.iter().filter(is_lower).filter(|row| !row.has_mark("superseded") && !keeps_up(row)).count() >= 2
+    rows.iter().filter(is_lower).filter(|row| !row.has_flag("superseded") && !keeps_up(row)).count() >= 2
 }
 
-/// Rule 8: achieved at least 99 % of what was offered, with a 99th percentile of at most 100 ms.
+/// Returns true if the run achieved at least 99% of the offered rate with a p99 latency of at most 100 ms.
 fn keeps_up(row: &SummaryRow) -> bool {
     row.share_in_time().is_some_and(|share| share >= SHARE_MIN) && row.p99_us.is_some_and(|p99| p99 <= P99_MAX_US)
 }
@@ -35,7 +35,7 @@ fn of_block<'r>(rows: &'r [SummaryRow], ids: &HashSet<String>) -> Vec<&'r Summar
     rows.iter().filter(|row| ids.contains(&row.run_id)).collect()
 }
 
-/// `ceiling_pct` of the rows of one block.
+/// Fills in `ceiling_pct` for the rows in `ids`.
 pub(crate) fn fill_ceilings(rows: &mut [SummaryRow], ids: &HashSet<String>) {
     for deployment in [Deployment::Embedded, Deployment::Networked] {
         let raw: Vec<f64> = of_block(rows, ids)
@@ -53,7 +53,7 @@ pub(crate) fn fill_ceilings(rows: &mut [SummaryRow], ids: &HashSet<String>) {
     }
 }
 
-/// Why the block's figures are not to be trusted, if so.
+/// Returns the reason why the rows in `ids` are noisy, if they are.
 pub(crate) fn noise(rows: &[SummaryRow], ids: &HashSet<String>) -> Option<String> {
     let block = of_block(rows, ids);
     let raw = block.iter().filter(|row| row.system == "raw" && row.deployment == Deployment::Embedded);
@@ -63,20 +63,20 @@ pub(crate) fn noise(rows: &[SummaryRow], ids: &HashSet<String>) -> Option<String
     let moved_pct = if rates.len() > 1 { (high - low) * 100.0 / low } else { 0.0 };
     let steal_pct = block.iter().filter_map(|row| row.steal_pct).fold(0.0, f64::max);
     if moved_pct > RAW_MOVED_PCT {
-        return Some(format!("the raw hardware moved by {moved_pct:.0} %"));
+        return Some(format!("raw hardware throughput changed by {moved_pct:.0} %"));
     }
     (steal_pct > STEAL_PCT).then(|| format!("{steal_pct:.1} % of the CPU was stolen"))
 }
 
-/// Was more of the machine's time stolen while the row ran than rule 9 allows?
+/// Returns true if the hypervisor stole more than [`STEAL_PCT`] of CPU time during the run.
 pub(crate) fn is_stolen(row: &SummaryRow) -> bool {
     row.steal_pct.is_some_and(|steal_pct| steal_pct > STEAL_PCT)
 }
 
-/// Adds a word to the marks of all rows of a block.
-pub(crate) fn mark(rows: &mut [SummaryRow], ids: &HashSet<String>, word: &str) {
-    for row in rows.iter_mut().filter(|row| ids.contains(&row.run_id) && !row.has_mark(word)) {
-        row.add_mark(word);
+/// Adds a flag to the rows in `ids`.
+pub(crate) fn flag_rows(rows: &mut [SummaryRow], ids: &HashSet<String>, word: &str) {
+    for row in rows.iter_mut().filter(|row| ids.contains(&row.run_id) && !row.has_flag(word)) {
+        row.add_flag(word);
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_hardware_and_stolen_time_are_noise() {
+    fn a_changing_ceiling_and_stolen_time_are_noise() {
         let (mut rows, ids) = block([1e6, 1.09e6]);
         assert_eq!(noise(&rows, &ids), None);
         rows[1].steal_pct = Some(2.5);
@@ -124,26 +124,26 @@ mod tests {
     }
 
     #[test]
-    fn a_last_acknowledgement_may_take_as_long_as_a_slow_record() {
+    fn the_last_acknowledgement_gets_a_grace_period() {
         let row = |records_acked: u64, duration_s: f64, p99_us: f64| {
             let mut row = plain_row("latency", "kafka", "tuned", records_acked as f64 / duration_s);
             (row.offered_per_s, row.records_acked) = (Some(2e3), records_acked);
             (row.duration_s, row.p99_us) = (duration_s, Some(p99_us));
             row
         };
-        assert!(keeps_up(&row(9_999, 5.05, 75e3)), "all are there");
-        assert!(!keeps_up(&row(10_000, 5.3, 75e3)), "something stood still");
+        assert!(keeps_up(&row(9_999, 5.05, 75e3)), "all records were acknowledged in time");
+        assert!(!keeps_up(&row(10_000, 5.3, 75e3)), "the run stalled");
         assert!(!keeps_up(&row(9_700, 5.0, 75e3)), "some are missing");
         assert!(!keeps_up(&row(9_999, 5.05, 101e3)));
     }
 
     #[test]
-    fn marks_are_set_once_and_only_in_the_block() {
+    fn flags_are_set_once_and_only_in_the_block() {
         let (mut rows, mut ids) = block([1e6, 1e6]);
         ids.remove("1");
-        mark(&mut rows, &ids, "noisy");
-        mark(&mut rows, &ids, "noisy");
-        assert_eq!(rows[0].marks, "noisy");
-        assert_eq!(rows[1].marks, "");
+        flag_rows(&mut rows, &ids, "noisy");
+        flag_rows(&mut rows, &ids, "noisy");
+        assert_eq!(rows[0].flags, "noisy");
+        assert_eq!(rows[1].flags, "");
     }
 }

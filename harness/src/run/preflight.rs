@@ -1,4 +1,4 @@
-//! Before anything runs: can it work here? Each finding has its remedy.
+//! Checks that the machine can run the plan. Each finding includes a remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,25 +16,25 @@ use crate::run::provenance::{Mount, free_bytes};
 use crate::run::tuned_host::Machine;
 use crate::run::{estimate, tuned_host};
 
-/// Descriptors that 1,000 topics and their clients need.
+/// File descriptors needed for 1,000 topics and their clients.
 const DESCRIPTORS_MIN: u64 = 16_384;
-/// Memory that systems and clients take beside the page cache.
+/// Memory needed by systems and clients, in addition to the page cache.
 const MEMORY_BYTES_MIN: u64 = 3 << 30;
 
-/// How long the processors are looked at.
-const LOOK: Duration = Duration::from_millis(500);
-/// Others may have so much of their time.
+/// How long CPU usage is sampled.
+const CPU_SAMPLE_TIME: Duration = Duration::from_millis(500);
+/// Maximum CPU usage by other processes, in percent.
 const BUSY_PCT_MAX: f64 = 20.0;
 
-/// What each broker of a Kafka cluster takes: a heap of 512 MB, and as much again beside it.
+/// Memory per broker of a Kafka cluster: a 512 MB heap and as much again off-heap.
 const BROKER_BYTES: u64 = 1 << 30;
 
-/// Something that is in the way.
+/// A problem found by a preflight check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Nothing can be measured until it is mended.
+    /// Whether the problem prevents the run.
     pub is_fatal: bool,
-    /// What it is, and what to do about it.
+    /// The problem and its remedy.
     pub text: String,
 }
 
@@ -46,8 +46,8 @@ fn warning(text: String) -> Finding {
     Finding { is_fatal: false, text }
 }
 
-/// Looks at disk, memory, filesystem, limits, load, and at how each system is set.
-pub fn look(plan: &Plan, dir: &Path, tools: &Tools, cores: u32) -> Vec<Finding> {
+/// Checks disk space, memory, file system, descriptor limit, CPU load and each system's settings.
+pub fn check(plan: &Plan, dir: &Path, tools: &Tools, cores: u32) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(disk(&estimate::of_plan(plan), dir));
     findings.extend(memory(plan));
@@ -63,7 +63,7 @@ fn disk(estimate: &Estimate, dir: &Path) -> Option<Finding> {
     let free = free_bytes(dir)? as f64;
     (free < needed).then(|| {
         fatal(format!(
-            "{} has {:.1} GB free, {:.1} GB are needed; free some, or choose another directory with BENCH_DIR=",
+            "{} has {:.1} GB free but {:.1} GB are needed; free some space or choose another directory with BENCH_DIR=",
             dir.display(),
             free / 1e9,
             needed / 1e9
@@ -78,7 +78,7 @@ fn memory(plan: &Plan) -> Option<Finding> {
     let needed = MEMORY_BYTES_MIN + plan.burst_bytes + more_brokers * BROKER_BYTES;
     (available < needed).then(|| {
         warning(format!(
-            "{:.1} GB of memory are available, {:.1} GB are wanted; close other programs",
+            "{:.1} GB of memory are available but {:.1} GB are recommended; close other programs",
             available as f64 / 1e9,
             needed as f64 / 1e9
         ))
@@ -89,15 +89,15 @@ fn filesystem(dir: &Path) -> Option<Finding> {
     let mount = Mount::of(dir)?;
     matches!(mount.kind.as_str(), "tmpfs" | "ramfs" | "devtmpfs").then(|| {
         fatal(format!(
-            "{} is on {}, which is memory: rows of the tiers page-cache and synced would be wrong; \
-             choose a directory on a disk with BENCH_DIR=",
+            "{} is on {}, an in-memory file system, so page-cache and synced results would be wrong; choose a \
+             directory on a disk with BENCH_DIR=",
             dir.display(),
             mount.kind
         ))
     })
 }
 
-/// Raises the soft limit to the hard one; too low even so is a warning.
+/// Raises the soft descriptor limit to the hard limit, and warns if that is still too low.
 fn descriptors() -> Option<Finding> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: both calls only read and write the struct that is passed.
@@ -108,34 +108,32 @@ fn descriptors() -> Option<Finding> {
     }
     (limit.rlim_max < DESCRIPTORS_MIN).then(|| {
         warning(format!(
-            "a process may open {} files, rows with many topics need {DESCRIPTORS_MIN}; \
-             raise `ulimit -Hn`",
+            "the open file limit is {}, but rows with many topics need {DESCRIPTORS_MIN}; raise `ulimit -Hn`",
             limit.rlim_max
         ))
     })
 }
 
-/// Looks at the processors for a moment. The load average would still show the compiler that has just ended.
+/// Samples CPU usage briefly. The load average is unsuitable, because it still reflects the build that just ended.
 fn busy() -> Option<Finding> {
     let before = MachineCpu::read();
-    std::thread::sleep(LOOK);
+    std::thread::sleep(CPU_SAMPLE_TIME);
     let busy_pct = MachineCpu::read().busy_pct_since(before);
     (busy_pct > BUSY_PCT_MAX).then(|| {
         warning(format!(
-            "the machine is busy (its processors for {busy_pct:.0} % of the time); the figures will suffer; stop what else \
-             is running"
+            "the machine is busy ({busy_pct:.0} % CPU usage), which will distort the results; stop other programs"
         ))
     })
 }
 
-/// Systems of the plan that cannot run here, with cause and remedy.
+/// Returns the planned systems that cannot run here, each with its cause and remedy.
 pub fn missing(plan: &Plan, tools: &Tools) -> BTreeMap<String, Finding> {
     let rows = plan.blocks.iter().flat_map(|block| &block.rows);
     let crashed = plan.survival.iter().map(|subject| (subject.system.clone(), subject.deployment));
     let names: BTreeSet<_> = rows.map(|row| (row.system.clone(), row.deployment)).chain(crashed).collect();
     let reason = |name: &str, deployment| match registry::find(tools, name, deployment) {
         None => Some(run::unknown(name)),
-        // A server that runs elsewhere needs nothing of ours.
+        // An external server needs no local installation.
         Some(_) if settings::external(tools.systems_dir.as_deref(), name).is_ok_and(|found| found.is_some()) => None,
         Some(system) => system.check(tools).err().map(|error| format!("{name} is missing: {error}")),
     };
@@ -147,11 +145,11 @@ fn profiles(plan: &Plan, settings_dir: Option<&Path>, here: &Machine) -> Vec<Fin
     let rows = plan.blocks.iter().flat_map(|block| &block.rows);
     // The baseline has the settings of `walrus`.
     let names: BTreeSet<&str> = rows.map(|row| row.system.as_str()).filter(|name| *name != BASELINE).collect();
-    let look = |name: &&str| match tuned_host::warning(settings_dir, name, here) {
+    let check = |name: &&str| match tuned_host::warning(settings_dir, name, here) {
         Ok(found) => found.map(warning),
         Err(error) => Some(fatal(error.to_string())),
     };
-    names.iter().filter_map(look).collect()
+    names.iter().filter_map(check).collect()
 }
 
 #[cfg(test)]
@@ -159,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_and_a_memory_disk_are_in_the_way() {
+    fn a_full_disk_and_a_memory_disk_are_fatal() {
         let estimate = Estimate { seconds: 1.0, written_bytes: 1e18, held_bytes: 1e18 };
         let found = disk(&estimate, Path::new("/"));
         assert!(found.is_some_and(|f| f.is_fatal && f.text.contains("BENCH_DIR")));

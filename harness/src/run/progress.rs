@@ -1,5 +1,4 @@
-//! What the user sees while a run goes on: the page, which grows with each block, the headline in the
-//! terminal as soon as it is there, and what comes next.
+//! Reports progress during a run: updates the page after each block and prints what runs next.
 
 use std::path::Path;
 
@@ -7,20 +6,20 @@ use crate::plan::{Block, Plan};
 use crate::results::{ReportError, Results, survival};
 use crate::run::estimate;
 use crate::run::estimate::Pace;
-use crate::{chart, report, results};
+use crate::{report, results};
 
-/// After the block at `index`: brings the page up to date, and says what there is and what comes.
+/// Updates the page after the block at `index`, and returns the progress message.
 pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> Result<String, ReportError> {
     report::write(out)?;
     results::point_latest_at(out);
     let (done, rest) = plan.blocks.split_at(index + 1);
     let mut text = String::new();
     if index == 0 {
-        text = format!("\n{}\n", crate::report::terminal::burst(&Results::load(out)?.groups()));
+        text = format!("\n{}\n", report::terminal::burst(&Results::load(out)?.groups()));
     }
     let page = out.join(report::PAGE_FILE);
     text.push_str(&format!("{} of {} blocks: {}", done.len(), plan.blocks.len(), page.display()));
-    // Crashes come right after the headline.
+    // The crash tests run right after the first block.
     let crashes = (index == 0 && !plan.survival.is_empty()).then(|| survival::NAME.to_owned());
     if let Some(next) = crashes.or_else(|| rest.first().map(title)) {
         let mut seconds = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
@@ -32,7 +31,7 @@ pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> 
     Ok(text + "\n")
 }
 
-/// All blocks in the order in which they will run, a line each, with their minutes.
+/// Lists the blocks in execution order with their estimated minutes, one per line.
 pub(crate) fn outline(plan: &Plan) -> String {
     let line = |seconds: f64, name: &str, rows: &str| format!("{:>6.1} min  {name:<28} {rows}\n", seconds / 60.0);
     let mut lines: Vec<String> = Vec::new();
@@ -50,7 +49,7 @@ pub(crate) fn outline(plan: &Plan) -> String {
     lines.concat()
 }
 
-/// A block in words.
+/// Returns a block's label.
 pub(crate) fn title(block: &Block) -> String {
     let rate = block.case.rate_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
     format!("{}{rate}", block.workload)
@@ -61,12 +60,12 @@ pub(crate) fn title(block: &Block) -> String {
 mod tests {
     use super::*;
     use crate::host::Throttle;
-    use crate::plan::Wishes;
+    use crate::plan::RunOptions;
 
     #[test]
     fn the_outline_has_a_line_for_each_block_and_the_crashes_after_the_headline() {
         let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-        let plan = Plan::make(&Wishes { profile: "quick".into(), ..Wishes::default() }, throttle).unwrap();
+        let plan = Plan::make(&RunOptions { profile: "quick".into(), ..RunOptions::default() }, throttle).unwrap();
         let outline = outline(&plan);
         assert_eq!(outline.lines().count(), plan.blocks.len() + 1, "{outline}");
         assert!(outline.lines().nth(1).unwrap().contains(survival::NAME), "{outline}");

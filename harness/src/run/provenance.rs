@@ -1,4 +1,4 @@
-//! `env.json`: on what machine, with what versions and settings, by what command.
+//! Writes `env.json`, which records the machine, versions, settings and command line of a run.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
@@ -19,19 +19,19 @@ use crate::results::csv::SummaryRow;
 use crate::results::{ENV_FILE, ReportError, csv};
 use crate::run::Env;
 
-/// The filesystem below a directory.
+/// The file system that holds a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     /// `ext4`, `xfs`, `tmpfs` …
     pub kind: String,
-    /// What is mounted.
+    /// The mounted device or source.
     pub source: String,
     /// Options of mount and superblock.
     pub options: String,
 }
 
 impl Mount {
-    /// From `/proc/self/mountinfo`: the longest mount point that is a prefix of `dir`.
+    /// Finds the mount in `/proc/self/mountinfo` whose mount point is the longest prefix of `dir`.
     pub fn of(dir: &Path) -> Option<Mount> {
         let dir = fs::canonicalize(dir).ok()?;
         let text = fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -48,7 +48,7 @@ impl Mount {
     }
 }
 
-/// Free bytes for ordinary users on the filesystem of `dir`.
+/// Returns the bytes available to unprivileged users on the file system of `dir`.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
     let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
     // SAFETY: an all-zero `statvfs` is a valid value of that plain C struct.
@@ -58,7 +58,7 @@ pub fn free_bytes(dir: &Path) -> Option<u64> {
     (!failed).then(|| stat.f_bavail * stat.f_frsize)
 }
 
-/// Everything that a reader needs in order to judge or repeat the run.
+/// Collects everything needed to judge or reproduce the run.
 pub fn describe(env: &Env, plan: &Plan, profile: &str, throttle: Throttle, warnings: &[String]) -> Value {
     let settings = system_settings(env);
     json!({
@@ -85,9 +85,9 @@ pub fn describe(env: &Env, plan: &Plan, profile: &str, throttle: Throttle, warni
     })
 }
 
-/// Writes a description down. A run that goes on keeps its first one and adds the others; one of which there is no row
-/// yet begins anew.
-pub fn keep(out: &Path, now: &Value) -> std::io::Result<()> {
+/// Saves a description. A resumed run keeps its first description and appends the new one to `continued`. If there are
+/// no rows yet, the file is replaced.
+pub fn save(out: &Path, now: &Value) -> std::io::Result<()> {
     let before = results::has_rows(out).then(|| fs::read_to_string(out.join(ENV_FILE)).ok()).flatten();
     let before: Option<Value> = before.and_then(|text| serde_json::from_str(&text).ok());
     let mut all = before.unwrap_or_else(|| now.clone());
@@ -100,22 +100,22 @@ pub fn keep(out: &Path, now: &Value) -> std::io::Result<()> {
     write(out, &all)
 }
 
-/// What a run that goes on takes over, so that its rows do the same work under the same ceilings as those that are there.
+/// The state that a resumed run inherits, so that new rows use the same volume and ceilings as existing ones.
 #[derive(Debug, Default)]
-pub struct Earlier {
-    /// Rows that are there.
+pub struct ResumeState {
+    /// Number of existing rows.
     pub rows: usize,
-    /// Volume of a burst. Free memory, which it is derived from, may be another now.
+    /// Volume of a burst. It is derived from free memory, which may have changed since.
     pub burst_bytes: Option<u64>,
     /// The best settings of `raw` that were found.
     pub raw_settings: HashMap<(Durability, bool), toml::Table>,
 }
 
-impl Earlier {
-    /// Of a results directory; nothing if it is new.
-    pub fn of(out: &Path) -> Result<Earlier, ReportError> {
+impl ResumeState {
+    /// Loads the state from a results directory. Returns the default for a new directory.
+    pub fn of(out: &Path) -> Result<ResumeState, ReportError> {
         if !results::has_rows(out) {
-            return Ok(Earlier::default());
+            return Ok(ResumeState::default());
         }
         let env = results::read_env(&out.join(ENV_FILE))?;
         let parts = std::iter::once(&env).chain(env["continued"].as_array().into_iter().flatten());
@@ -124,7 +124,7 @@ impl Earlier {
             .map(|durability| [(durability, false), (durability, true)]);
         let key = |name: &str| keys.iter().flatten().copied().find(|key| raw_name(*key) == name);
         let setting = |(name, table): (&String, &Value)| Some((key(name)?, toml::Table::deserialize(table).ok()?));
-        Ok(Earlier {
+        Ok(ResumeState {
             rows: csv::read::<SummaryRow>(&out.join(csv::SUMMARY_FILE))?.len(),
             burst_bytes: env["page_cache"]["burst_bytes"].as_u64(),
             raw_settings: found.filter_map(setting).collect(),
@@ -132,19 +132,19 @@ impl Earlier {
     }
 }
 
-/// Adds the settings of `raw`, which are looked for when they are needed.
-pub fn note_raw(out: &Path, env: &Env) -> std::io::Result<()> {
+/// Records the `raw` settings, which are searched for on demand during the run.
+pub fn record_raw_settings(out: &Path, env: &Env) -> std::io::Result<()> {
     amend(out, "raw", json!(raw_settings(env)))
 }
 
-/// Adds when the run, or this part of it, has ended.
-pub fn note_end(out: &Path) -> std::io::Result<()> {
+/// Records the end time of the current invocation.
+pub fn record_end_time(out: &Path) -> std::io::Result<()> {
     amend(out, "ended_utc", json!(utc_now()))
 }
 
 fn amend(out: &Path, name: &str, value: Value) -> std::io::Result<()> {
     let mut all: Value = serde_json::from_str(&fs::read_to_string(out.join(ENV_FILE))?)?;
-    // The newest part is this run's.
+    // The last entry belongs to the current invocation.
     let continued = all.get("continued").and_then(Value::as_array).map_or(0, Vec::len);
     let part = if continued > 0 { &mut all["continued"][continued - 1] } else { &mut all };
     part[name] = value;
@@ -152,13 +152,13 @@ fn amend(out: &Path, name: &str, value: Value) -> std::io::Result<()> {
 }
 
 fn write(out: &Path, all: &Value) -> std::io::Result<()> {
-    // In one step, so that a run that is cut off can go on.
+    // Replace the file atomically, so that an interrupted run can be resumed.
     let temporary = out.join(ENV_FILE).with_extension("json.new");
     fs::write(&temporary, serde_json::to_string_pretty(all)?)?;
     fs::rename(&temporary, out.join(ENV_FILE))
 }
 
-/// As it was typed, with the program's name alone: where it lies is nobody's business.
+/// Returns the command line without the program's directory, which is private to the user.
 fn command_line() -> Vec<String> {
     let mut words: Vec<String> = std::env::args().collect();
     if let Some(program) = words.first_mut()
@@ -216,7 +216,7 @@ fn dirty_settings() -> BTreeMap<String, String> {
     names.iter().filter_map(|&name| Some((name.to_owned(), read(name)?.trim().to_owned()))).collect()
 }
 
-/// All systems; another build of the broker only if there was one.
+/// Returns all systems, including the baseline only if one was given.
 fn systems(env: &Env) -> Vec<Box<dyn System>> {
     let mut systems = registry::systems(&env.tools);
     systems.retain(|system| system.name() != BASELINE || env.tools.baseline_bin.is_some());
@@ -244,7 +244,7 @@ fn system_settings(env: &Env) -> BTreeMap<String, Value> {
         .collect()
 }
 
-/// The combinations that won the trials of `raw`.
+/// Returns the settings that won the `raw` trials.
 fn raw_settings(env: &Env) -> BTreeMap<String, Value> {
     env.raw_settings.iter().map(|(key, table)| (raw_name(*key), json!(table))).collect()
 }
@@ -253,20 +253,20 @@ fn raw_name((durability, is_one): (Durability, bool)) -> String {
     format!("{durability:?}, {}", if is_one { "one in flight" } else { "windowed" })
 }
 
-/// First line of what a program says (Java says it on stderr).
+/// Returns the first line of a program's stdout, or of its stderr if stdout is empty (as with `java -version`).
 fn output(program: &str, args: &[&str]) -> Option<String> {
     let output = Command::new(program).args(args).output().ok()?;
     let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
     String::from_utf8_lossy(&text).lines().next().map(str::to_owned)
 }
 
-/// `2026-01-31T12:00:00Z`.
+/// Returns the current time in the form `2026-01-31T12:00:00Z`.
 pub fn utc_now() -> String {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     utc(since.unwrap_or_default().as_secs())
 }
 
-/// Civil date from seconds since 1970 (proleptic Gregorian, years of 400-year eras from March).
+/// Formats a Unix timestamp, using 400-year Gregorian eras whose years start in March.
 fn utc(seconds: u64) -> String {
     let (days, second_of_day) = (seconds / 86_400 + 719_468, seconds % 86_400);
     let (era, day_of_era) = (days / 146_097, days % 146_097);
@@ -293,9 +293,9 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_goes_on_does_the_same_work_as_before() {
+    fn a_resumed_run_inherits_the_burst_volume_and_raw_settings() {
         let out = tempfile::tempdir().expect("a directory");
-        let of = || Earlier::of(out.path()).expect("it can be read");
+        let of = || ResumeState::of(out.path()).expect("a readable directory");
         assert_eq!((of().rows, of().burst_bytes), (0, None));
         let env = json!({
             "page_cache": { "burst_bytes": 5 },

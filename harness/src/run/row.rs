@@ -1,4 +1,4 @@
-//! From what the worker and the kernel said to the row of `summary.csv`.
+//! Builds a row of `summary.csv` from the worker's results and the kernel's counters.
 
 use walrus_drivers::Durability;
 
@@ -9,10 +9,10 @@ use crate::plan::workload::Kind;
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
 use crate::worker::histogram;
 use crate::worker::protocol::{Drained, Load};
-use crate::worker::verify::Proof;
+use crate::worker::verify::Verification;
 
 impl Run<'_> {
-    /// Fills the summary row from what the worker and the kernel said.
+    /// Fills in the summary row and the latency rows.
     pub(super) fn account(&self, drained: &Drained, settle_s: f64, reading: &Reading, outcome: &mut Outcome) {
         let task = self.task;
         let row = &mut outcome.summary;
@@ -20,7 +20,7 @@ impl Run<'_> {
         if drained.records == 0 && row.error.is_empty() {
             row.error = "no record was acknowledged".into();
         }
-        settled(row, settle_s);
+        record_settle_time(row, settle_s);
         row.p50_us = histogram::at(&drained.latency_us, 50.0);
         row.p99_us = histogram::at(&drained.latency_us, 99.0);
         row.p999_us = histogram::at(&drained.latency_us, 99.9);
@@ -29,20 +29,20 @@ impl Run<'_> {
         row.peak_records_per_s = peak(&outcome.throughput).map(|best| best.max(row.records_per_s));
         reading.fill(row, self.env.cores);
         if task.case.kind == Kind::Failover {
-            // The counters of the node that was killed have gone with it, so that sums before and after do not match.
+            // The killed node's counters are lost, so the totals before and after are not comparable.
             (row.cpu_s_per_million_server, row.disk_bytes_per_payload_byte, row.peak_rss_mb) = (None, None, None);
         }
-        if let Some(mark) = limit(&task.load, task.case.kind, drained) {
-            row.add_mark(mark);
+        if let Some(flag) = limit(&task.load, task.case.kind, drained) {
+            row.add_flag(flag);
         }
-        if drained.refused > 0 {
-            row.add_mark(&format!("refused={}", drained.refused));
+        if drained.rejected > 0 {
+            row.add_flag(&format!("refused={}", drained.rejected));
         }
         if let Some(ms) = drained.longest_pause_ms {
-            row.add_mark(&format!("gap_ms={ms:.0}"));
+            row.add_flag(&format!("gap_ms={ms:.0}"));
         }
         if let Some(late) = histogram::at(&drained.lateness_us, 99.0) {
-            row.add_mark(&format!("late_p99_us={late:.0}"));
+            row.add_flag(&format!("late_p99_us={late:.0}"));
         }
         if task.case.durability == Durability::Synced {
             self.require_flushes(row);
@@ -61,23 +61,23 @@ impl Run<'_> {
             .collect();
     }
 
-    /// Rule 2: a synced row without device flushes is a failed row.
+    /// Fails a synced row if the device saw no flush, provided that the device counts flushes reliably.
     fn require_flushes(&self, row: &mut SummaryRow) {
         let Some(flushes) = row.device_flushes else { return };
         let is_counted = self.env.device.as_ref().is_some_and(Device::counts_every_flush);
-        if flushes == 0 && (!is_counted || row.has_mark("external")) {
+        if flushes == 0 && (!is_counted || row.has_flag("external")) {
             return;
         }
         let per_1000 = flushes as f64 * 1000.0 / row.records_acked.max(1) as f64;
-        row.add_mark(&format!("flushes_per_1000={per_1000:.2}"));
+        row.add_flag(&format!("flushes_per_1000={per_1000:.2}"));
         if flushes == 0 && row.error.is_empty() && self.task.row.system != "null" {
-            row.error = "the device saw no flush, so nothing was synced".into();
-            row.add_mark("disproved");
+            row.error = "the device saw no flush, so the writes were not fsynced".into();
+            row.add_flag("disproved");
         }
     }
 }
 
-/// What was acknowledged, and how fast.
+/// Fills in the record counts and the throughput.
 fn rates(row: &mut SummaryRow, drained: &Drained) {
     row.duration_s = drained.duration_s;
     row.records_acked = drained.records;
@@ -87,7 +87,7 @@ fn rates(row: &mut SummaryRow, drained: &Drained) {
     row.payload_mb_per_s = row.payload_bytes_total as f64 / seconds / 1e6;
 }
 
-/// A loop ends by its volume or by its time. The mark if it was not the one that was meant.
+/// Returns a flag if a timed run hit its volume limit, or a fixed-volume run hit its time limit.
 fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<&'static str> {
     if kind.is_closed_by_time() {
         return load.seconds.is_some_and(|seconds| drained.duration_s < 0.95 * seconds).then_some("disk-limit");
@@ -95,16 +95,16 @@ fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<&'static str> {
     load.payload_bytes.is_some_and(|bytes| drained.bytes < bytes / 100 * 95).then_some("time-limit")
 }
 
-/// Notes how long a system flushed and compacted after its last acknowledgement. That is no part of the measured time:
-/// the others leave it to the kernel, whose writing back nobody waits for either.
-pub(super) fn settled(row: &mut SummaryRow, settle_s: f64) {
-    // Most systems have nothing to settle.
+/// Records how long the system flushed and compacted after its last acknowledgement. That time is not measured, because
+/// other systems leave the same work to kernel writeback, which is not waited for either.
+pub(super) fn record_settle_time(row: &mut SummaryRow, settle_s: f64) {
+    // Most systems have no background work.
     if settle_s >= 0.01 {
-        row.add_mark(&format!("settle_s={settle_s:.2}"));
+        row.add_flag(&format!("settle_s={settle_s:.2}"));
     }
 }
 
-/// Best interval between two samples (the last one may be short and does not count).
+/// Returns the highest rate between two samples, ignoring a short final interval.
 fn peak(curve: &[ThroughputRow]) -> Option<f64> {
     // The last acknowledgement may be older than the last sample.
     let full = |pair: &&[ThroughputRow]| pair[1].t_ms.saturating_sub(pair[0].t_ms) >= 400;
@@ -122,22 +122,22 @@ fn peak(curve: &[ThroughputRow]) -> Option<f64> {
         .fold(None, |best: Option<f64>, rate| Some(best.map_or(rate, |best| best.max(rate))))
 }
 
-/// Takes the findings into the row.
-pub(super) fn judge(row: &mut SummaryRow, proof: &Proof) {
-    row.duplicates = proof.duplicates;
-    if proof.unacked_stored > 0 {
-        row.add_mark(&format!("unacked-stored={}", proof.unacked_stored));
+/// Records the verification result in the row.
+pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verification) {
+    row.duplicates = verification.duplicates;
+    if verification.unacked_stored > 0 {
+        row.add_flag(&format!("unacked-stored={}", verification.unacked_stored));
     }
-    let Err(why) = proof.verdict() else {
+    let Err(why) = verification.verdict() else {
         row.verified = true;
         return;
     };
-    let is_killed = row.has_mark("killed");
-    row.error = if is_killed { format!("after SIGKILL and restart {why}: not the tier that it claims") } else { why };
-    row.add_mark("disproved");
+    let is_killed = row.has_flag("killed");
+    row.error = if is_killed { format!("durability violated after SIGKILL and restart: {why}") } else { why };
+    row.add_flag("disproved");
 }
 
-/// The row before anything was measured; it stays like this if the system cannot run.
+/// Returns a row without measurements, which is also the result if the system cannot run.
 pub(super) fn blank_row(task: &Task) -> SummaryRow {
     let case = &task.case;
     SummaryRow {
@@ -177,7 +177,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
         device_flushes: None,
         steal_pct: None,
         duplicates: 0,
-        marks: task.marks.join(" "),
+        flags: task.flags.join(" "),
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_that_did_not_end_as_meant_says_so() {
+    fn a_run_that_hits_the_wrong_limit_is_flagged() {
         let load = Load {
             record_bytes: RecordBytes { min: 500, max: 1024 },
             seconds: Some(8.0),
@@ -200,7 +200,7 @@ mod tests {
             warmup_s: 0.0,
             tail: false,
             kill_at_s: None,
-            ledger: None,
+            ack_log: None,
         };
         let ended = |kind, bytes, duration_s| limit(&load, kind, &Drained { duration_s, bytes, ..Drained::default() });
         assert_eq!(ended(Kind::Sustained, 1000, 5.0), Some("disk-limit"));
@@ -210,18 +210,18 @@ mod tests {
     }
 
     #[test]
-    fn flushing_after_the_last_acknowledgement_is_told_and_costs_no_speed() {
+    fn background_work_is_flagged_and_does_not_reduce_throughput() {
         let mut row = crate::results::fixture::plain_row("writes", "rocksdb", "batch-tuned", 1.0);
         rates(&mut row, &Drained { duration_s: 2.0, records: 1000, bytes: 4_000_000, ..Drained::default() });
-        settled(&mut row, 3.0);
+        record_settle_time(&mut row, 3.0);
         assert_eq!((row.duration_s, row.records_per_s, row.payload_mb_per_s), (2.0, 500.0, 2.0));
-        assert_eq!(row.marks, "settle_s=3.00");
-        settled(&mut row, 0.001);
-        assert_eq!(row.marks, "settle_s=3.00", "the clock's noise is no mark");
+        assert_eq!(row.flags, "settle_s=3.00");
+        record_settle_time(&mut row, 0.001);
+        assert_eq!(row.flags, "settle_s=3.00", "a negligible time adds no flag");
     }
 
     #[test]
-    fn the_peak_is_of_a_whole_interval_also_when_the_end_lies_before_the_last_sample() {
+    fn the_peak_uses_only_full_intervals() {
         let curve = [sample(500, 100), sample(1000, 400), sample(1500, 500), sample(1490, 500)];
         assert_eq!(peak(&curve).map(f64::round), Some(600.0));
         assert_eq!(peak(&[sample(300, 100), sample(301, 200)]), None);

@@ -1,10 +1,10 @@
-//! A whole `harness run`: blocks, repeats, noise, files.
+//! Executes a whole `harness run`: iterates over blocks and repeats, reruns noisy repeats and writes the CSV files.
 //!
 //! ```text
-//!  for each block (a point of a workload), for each repeat:
-//!      raw │ rows in rotated order (ABC, BCA, CAB) │ raw      ◀─┐ raw moved by more than 10 %, or
-//!      └── rows appended to the CSVs as they come   ───────────┘ steal above 2 %: run again, mark
-//!      ceilings known: percentages filled in
+//!  for each block, for each repeat:
+//!      raw │ rows in rotated order (ABC, BCA, CAB) │ raw      ◀─┐ raw changed by more than 10%, or
+//!      └── each row is saved as soon as it finishes ───────────┘ steal above 2%: flag and rerun
+//!      then fill in each row's percentage of the ceiling
 //! ```
 
 use std::collections::HashSet;
@@ -23,16 +23,16 @@ use crate::results::survival::SurvivalRow;
 use crate::results::{csv, survival};
 use crate::run;
 use crate::run::estimate::Pace;
-use crate::run::noise::{fill_ceilings, is_beyond_knee, mark, noise};
-use crate::run::warm_servers::Fleet;
+use crate::run::noise::{fill_ceilings, flag_rows, is_beyond_knee, noise};
+use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
 use crate::run::worker_process::{RunError, check_stop};
 use crate::run::{Env, Outcome, Task, estimate, progress, provenance, tune};
 
-/// Why a session ended early.
+/// An error that ends a session early.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// Ctrl-C, or the harness itself is broken.
+    /// The run was interrupted, or the harness itself failed.
     #[error(transparent)]
     Run(#[from] RunError),
     /// Results could not be written.
@@ -40,7 +40,7 @@ pub enum SessionError {
     Csv(#[from] CsvError),
 }
 
-/// A results directory that is being filled.
+/// One invocation of `harness run`, writing to a results directory.
 pub struct Session<'a> {
     env: Env,
     plan: &'a Plan,
@@ -51,13 +51,13 @@ pub struct Session<'a> {
     progress: ProgressBar,
     done_s: f64,
     pace: Pace,
-    /// Rows that this session has measured.
+    /// Number of rows measured by this invocation.
     ran: usize,
-    fleet: Fleet,
+    servers: WarmServers,
 }
 
 impl<'a> Session<'a> {
-    /// Goes on in `out` if it holds results already.
+    /// Opens `out`, resuming from any results it already holds.
     pub fn open(env: Env, plan: &'a Plan, out: &Path) -> Result<Session<'a>, SessionError> {
         let rows: Vec<SummaryRow> = csv::read(&out.join(csv::SUMMARY_FILE))?;
         let samples: Vec<ThroughputRow> = csv::read(&out.join(csv::THROUGHPUT_FILE))?;
@@ -69,7 +69,7 @@ impl<'a> Session<'a> {
         progress.set_style(style);
         let profile = &plan.profile;
         let warm_up = WarmUp { window_s: profile.warmup_window_s, s_max: profile.warmup_s_max };
-        let fleet = Fleet::new(&env.bench_dir, warm_up);
+        let servers = WarmServers::new(&env.bench_dir, warm_up);
         Ok(Session {
             env,
             plan,
@@ -80,25 +80,25 @@ impl<'a> Session<'a> {
             done_s: 0.0,
             pace: Pace::default(),
             ran: 0,
-            fleet,
+            servers,
         })
     }
 
-    /// Runs every block; what is there already is not run again. Returns all rows.
+    /// Runs every block, skipping completed repeats, and returns all rows.
     pub fn run(mut self) -> Result<Vec<SummaryRow>, SessionError> {
         if !self.rows.is_empty() {
             let left_s = self.left_s();
             self.progress.set_length(ticks(left_s));
-            self.say(&format!("about {:.0} min are left", (left_s / 60.0).ceil()));
+            self.log(&format!("about {:.0} min left", (left_s / 60.0).ceil()));
         }
         if self.plan.blocks.is_empty() {
             self.run_survival()?;
         }
         for (index, block) in self.plan.blocks.iter().enumerate() {
             if block.has_ceilings && !self.env.raw_settings.contains_key(&block.case.ceiling_key()) {
-                self.progress.set_message("looking for the best settings of raw");
+                self.progress.set_message("searching for the best raw settings");
                 tune::best_raw(&mut self.env, self.plan, &block.case)?;
-                provenance::note_raw(&self.out, &self.env).map_err(RunError::from)?;
+                provenance::record_raw_settings(&self.out, &self.env).map_err(RunError::from)?;
             }
             let ran_before = self.ran;
             for repeat in 1..=block.repeats {
@@ -106,11 +106,11 @@ impl<'a> Session<'a> {
             }
             if self.ran > ran_before {
                 match progress::after_block(self.plan, index, &self.out, self.pace) {
-                    Ok(text) => self.say(&text),
-                    Err(error) => self.say(&format!("the page cannot be drawn yet: {error}")),
+                    Ok(text) => self.log(&text),
+                    Err(error) => self.log(&format!("failed to update the report: {error}")),
                 }
             }
-            // What survives stands beside the headline, so it comes right after it.
+            // The report shows the crash tests next to the headline, so run them right after the first block.
             if index == 0 {
                 self.run_survival()?;
             }
@@ -119,9 +119,9 @@ impl<'a> Session<'a> {
         Ok(self.rows)
     }
 
-    /// Seconds for what is not there yet.
+    /// Estimates the seconds needed for the remaining runs.
     fn left_s(&self) -> f64 {
-        // A file that cannot be read is told of when it is to be written.
+        // An unreadable file is reported later, when the crash tests run.
         let survived: Vec<SurvivalRow> = csv::read(&self.out.join(survival::FILE)).unwrap_or_default();
         let is_of =
             |row: &SurvivalRow, subject: &Subject| row.system == subject.system && row.setting == subject.trial.setting;
@@ -131,8 +131,8 @@ impl<'a> Session<'a> {
         for block in &self.plan.blocks {
             for repeat in 1..=block.repeats {
                 let tasks = self.tasks(block, repeat, 0);
-                let is_cut_off = self.is_cut_off(&tasks);
-                let missing = tasks.iter().filter(|task| is_cut_off || !self.has_result(&task.run_id));
+                let is_incomplete = self.is_incomplete(&tasks);
+                let missing = tasks.iter().filter(|task| is_incomplete || !self.has_result(&task.run_id));
                 left_s += missing.map(|task| estimate::of_row(self.plan, block, &task.row).seconds).sum::<f64>();
             }
         }
@@ -142,14 +142,14 @@ impl<'a> Session<'a> {
     fn run_survival(&mut self) -> Result<(), SessionError> {
         for subject in &self.plan.survival {
             self.progress.set_message(format!("{} {}", survival::NAME, subject.system));
-            crate::run::survival::run(&self.env, subject, &self.out, |line| self.say(line))?;
+            super::survival::run(&self.env, subject, &self.out, |line| self.log(line))?;
             self.done_s += crate::plan::survival::seconds(std::slice::from_ref(subject));
             self.progress.set_position(ticks(self.done_s));
         }
         Ok(())
     }
 
-    /// One repeat of a block, again if it was noisy.
+    /// Runs one repeat of a block, and reruns it while it is noisy.
     fn run_repeat(&mut self, block: &Block, repeat: u32) -> Result<(), SessionError> {
         for attempt in 0..=self.plan.profile.block_reruns_max {
             let ids = self.run_rows(block, repeat, attempt)?;
@@ -158,8 +158,8 @@ impl<'a> Session<'a> {
             let is_last = attempt == self.plan.profile.block_reruns_max;
             if let Some(noise) = &noise {
                 let word = if is_last { "noisy" } else { "superseded" };
-                self.say(&format!("{} repeat {repeat}: {noise} ({word})", block.workload));
-                mark(&mut self.rows, &ids, word);
+                self.log(&format!("{} repeat {repeat}: {noise} ({word})", block.workload));
+                flag_rows(&mut self.rows, &ids, word);
             }
             csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?;
             if noise.is_none() {
@@ -172,29 +172,29 @@ impl<'a> Session<'a> {
     /// Runs all rows of one repeat, and returns their run ids.
     fn run_rows(&mut self, block: &Block, repeat: u32, attempt: u32) -> Result<HashSet<String>, SessionError> {
         let tasks = self.tasks(block, repeat, attempt);
-        self.begin_again_if_cut_off(&tasks);
+        self.discard_if_incomplete(&tasks);
         for task in &tasks {
             self.run_row(block, task)?;
         }
         Ok(tasks.into_iter().map(|task| task.run_id).collect())
     }
 
-    /// The rows of a repeat are compared with each other, and so are measured one after the other: if an earlier session
-    /// did not get to its end, or lacked one of its systems, all are measured again. What broke a promise stays as it is.
-    fn begin_again_if_cut_off(&mut self, tasks: &[Task]) {
-        if self.is_cut_off(tasks) {
+    /// Discards the rows of an incomplete repeat, so that all of them run again. Rows are compared within a repeat and
+    /// must be measured back to back. Rows that violated their guarantees are kept.
+    fn discard_if_incomplete(&mut self, tasks: &[Task]) {
+        if self.is_incomplete(tasks) {
             self.rows.retain(|row| row.is_disproved() || tasks.iter().all(|task| task.run_id != row.run_id));
         }
     }
 
-    fn is_cut_off(&self, tasks: &[Task]) -> bool {
+    fn is_incomplete(&self, tasks: &[Task]) -> bool {
         let has_row = |task: &Task| self.rows.iter().any(|row| row.run_id == task.run_id);
         tasks.iter().any(has_row) && tasks.iter().any(|task| !has_row(task) && self.is_due(task))
     }
 
-    /// All rows of one repeat in their turn, between two rows of `raw`.
+    /// Returns the tasks of one repeat in execution order, between two `raw` runs if the block has ceilings.
     fn tasks(&self, block: &Block, repeat: u32, attempt: u32) -> Vec<Task> {
-        let rows = in_turn(&block.rows, repeat, block.repeats);
+        let rows = rotated_order(&block.rows, repeat, block.repeats);
         let mut order: Vec<(RowName, &str)> = rows.into_iter().map(|row| (row, "")).collect();
         if block.has_ceilings {
             let raw = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
@@ -220,10 +220,10 @@ impl<'a> Session<'a> {
         if block.earlier > 0 && matches!(row.system.as_str(), "null" | "raw") {
             parts.push(format!("block{}", block.earlier + 1));
         }
-        let mut marks = Vec::new();
+        let mut flags = Vec::new();
         if attempt > 0 {
             parts.push(format!("try{}", attempt + 1));
-            marks.push(format!("rerun={attempt}"));
+            flags.push(format!("rerun={attempt}"));
         }
         parts.retain(|part| !part.is_empty());
         let run_id = parts.join(".");
@@ -235,20 +235,21 @@ impl<'a> Session<'a> {
             repeat,
             kill: repeat == block.repeats
                 && !matches!(row.system.as_str(), "null" | "raw")
-                && !self.goes_on_at_another_rate(block, row),
+                && !self.runs_at_a_higher_rate(block, row),
             load: self.plan.load(&block.case, row),
-            marks,
+            flags,
         }
     }
 
-    /// The rates of an open loop follow each other on a broker that stays warm, and is killed after the last one.
-    fn goes_on_at_another_rate(&self, block: &Block, row: &RowName) -> bool {
+    /// Returns true if the row also runs at a higher rate. The broker stays warm across rates and is killed only after
+    /// the highest.
+    fn runs_at_a_higher_rate(&self, block: &Block, row: &RowName) -> bool {
         let is_next = |other: &&Block| {
             (&other.workload, other.case.nodes) == (&block.workload, block.case.nodes)
                 && other.rows.contains(row)
                 && other.case.rate_per_s > block.case.rate_per_s
         };
-        is_ladder(block.case.kind) && self.plan.blocks.iter().any(|other| is_next(&other))
+        is_rate_series(block.case.kind) && self.plan.blocks.iter().any(|other| is_next(&other))
     }
 
     fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
@@ -261,10 +262,10 @@ impl<'a> Session<'a> {
         if self.is_due(task) {
             check_stop()?;
             let started = Instant::now();
-            let outcome = run::run(&self.env, &mut self.fleet, task)?;
-            self.pace.note(estimated_s, started.elapsed().as_secs_f64());
-            self.say(&told(&label, &outcome.summary));
-            self.keep(outcome)?;
+            let outcome = run::run(&self.env, &mut self.servers, task)?;
+            self.pace.record(estimated_s, started.elapsed().as_secs_f64());
+            self.log(&progress_line(&label, &outcome.summary));
+            self.save(outcome)?;
             self.ran += 1;
         }
         self.done_s += estimated_s;
@@ -272,20 +273,20 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Is it to be run? A rate that is too high for a broker tells nothing more, unless the broker is to be killed after it.
+    /// Returns true if the task still has to run. A rate beyond the system's knee is skipped, unless it is the run that
+    /// verifies durability after SIGKILL.
     fn is_due(&self, task: &Task) -> bool {
-        let is_proof = task.kill && is_ladder(task.case.kind);
-        !self.has_result(&task.run_id) && (is_proof || !is_beyond_knee(&self.rows, task))
+        let is_durability_check = task.kill && is_rate_series(task.case.kind);
+        !self.has_result(&task.run_id) && (is_durability_check || !is_beyond_knee(&self.rows, task))
     }
 
-    /// Was it run? What broke a promise is not tried until it keeps it.
+    /// Returns true if the run has a final result. A violated guarantee is final and is not retried.
     fn has_result(&self, run_id: &str) -> bool {
         self.rows.iter().any(|row| row.run_id == run_id && (row.error.is_empty() || row.is_disproved()))
     }
 
-    /// Writes a row down at once, so that an interruption loses nothing that was measured. It takes the place of an
-    /// earlier try that failed, or that was cut off before its row was written.
-    fn keep(&mut self, outcome: Outcome) -> Result<(), SessionError> {
+    /// Saves a run immediately, so that an interrupt loses nothing. Replaces any failed or interrupted earlier attempt.
+    fn save(&mut self, outcome: Outcome) -> Result<(), SessionError> {
         let run_id = &outcome.summary.run_id;
         self.rows.retain(|row| row.run_id != *run_id);
         if !self.sampled.insert(run_id.clone()) {
@@ -298,7 +299,7 @@ impl<'a> Session<'a> {
         Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
     }
 
-    fn say(&self, line: &str) {
+    fn log(&self, line: &str) {
         if self.progress.is_hidden() {
             eprintln!("{line}");
         } else {
@@ -307,30 +308,31 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Is this work done at one rate after the other?
-fn is_ladder(kind: Kind) -> bool {
+/// Returns true if this kind of case runs at a series of increasing rates.
+fn is_rate_series(kind: Kind) -> bool {
     matches!(kind, Kind::Open | Kind::Steady)
 }
 
-/// Steps of the progress bar.
+/// Converts seconds to progress bar ticks.
 fn ticks(seconds: f64) -> u64 {
     Duration::from_secs_f64(seconds).as_millis() as u64
 }
 
-/// One line about a finished run.
-fn told(label: &str, row: &SummaryRow) -> String {
+/// Formats the progress line for a finished run.
+fn progress_line(label: &str, row: &SummaryRow) -> String {
     if !row.error.is_empty() {
         return format!("{label}: FAILED: {}", row.error);
     }
     let p99 = row.p99_us.map_or_else(String::new, |us| format!(", p99 {:.2} ms", us / 1000.0));
-    let proof = if row.verified { "proved" } else { "not provable" };
+    let status = if row.verified { "verified" } else { "not verifiable" };
     let rate = row.records_per_s;
-    format!("{label}: {rate:.0} records/s in {:.2} s{p99}, {proof} {}", row.duration_s, row.marks)
+    format!("{label}: {rate:.0} records/s in {:.2} s{p99}, {status} {}", row.duration_s, row.flags)
 }
 
-/// The order of a repeat: a machine that gets slower meanwhile must not always do so under the same rows. The first place goes
-/// round; with fewer repeats than rows that hardly changes who runs before whom, so every second order is reversed.
-fn in_turn<R: Clone>(rows: &[R], repeat: u32, repeats: u32) -> Vec<R> {
+/// Returns the order of the rows in a repeat, so that drift in the machine's speed does not always hit the same rows.
+/// The order rotates. With fewer repeats than rows, rotation barely changes which row precedes which, so every second
+/// order is also reversed.
+fn rotated_order<R: Clone>(rows: &[R], repeat: u32, repeats: u32) -> Vec<R> {
     let (mut rows, turn) = (rows.to_vec(), repeat as usize - 1);
     let places = rows.len().max(1);
     if rows.len() <= repeats as usize {
@@ -353,7 +355,7 @@ mod tests {
 
     use super::*;
     use crate::host::Throttle;
-    use crate::plan::Wishes;
+    use crate::plan::RunOptions;
     use crate::results::fixture::plain_row;
 
     fn env(dir: &Path) -> Env {
@@ -369,10 +371,10 @@ mod tests {
 
     fn plan(profile: &str) -> Plan {
         let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-        Plan::make(&Wishes { profile: profile.into(), ..Wishes::default() }, throttle).unwrap()
+        Plan::make(&RunOptions { profile: profile.into(), ..RunOptions::default() }, throttle).unwrap()
     }
 
-    /// A run that acknowledged so many records, and waited so long.
+    /// Returns an outcome with the given record count and latency.
     fn outcome(run_id: &str, records_acked: u64, latency_us: f64) -> Outcome {
         let run_id = run_id.to_owned();
         let sample = ThroughputRow { run_id: run_id.clone(), t_ms: 500, records_acked, bytes_acked: 0, dirty_bytes: 0 };
@@ -389,13 +391,16 @@ mod tests {
 
     #[test]
     fn each_row_runs_before_and_after_each_other_one() {
-        let orders = [1, 2, 3].map(|repeat| in_turn(&["a", "b", "c", "d"], repeat, 3).concat());
+        let orders = [1, 2, 3].map(|repeat| rotated_order(&["a", "b", "c", "d"], repeat, 3).concat());
         assert_eq!(orders, ["abcd", "dcba", "bcda"]);
-        assert_eq!([1, 2, 3].map(|repeat| in_turn(&["ours", "baseline"], repeat, 9)[0]), ["ours", "baseline", "ours"]);
+        assert_eq!(
+            [1, 2, 3].map(|repeat| rotated_order(&["ours", "baseline"], repeat, 9)[0]),
+            ["ours", "baseline", "ours"]
+        );
     }
 
     #[test]
-    fn a_repeat_that_was_cut_off_is_measured_as_a_whole() {
+    fn an_interrupted_repeat_is_rerun_in_full() {
         let out = tempfile::tempdir().unwrap();
         let plan = plan("reference");
         let block = &plan.blocks[0];
@@ -403,31 +408,31 @@ mod tests {
         let whole_s = session.left_s();
         let repeats = [1, 2].map(|repeat| session.tasks(block, repeat, 0));
         for task in repeats[0].iter().chain(&repeats[1][..3]) {
-            session.keep(outcome(&task.run_id, 1, 1.0)).unwrap();
+            session.save(outcome(&task.run_id, 1, 1.0)).unwrap();
         }
-        session.rows.last_mut().unwrap().marks = "killed disproved".into();
+        session.rows.last_mut().unwrap().flags = "killed disproved".into();
         assert!(session.left_s() < whole_s);
         for tasks in &repeats {
-            session.begin_again_if_cut_off(tasks);
+            session.discard_if_incomplete(tasks);
         }
         let left = |tasks: &[Task]| tasks.iter().filter(|task| session.has_result(&task.run_id)).count();
         assert_eq!((left(&repeats[0]), left(&repeats[1])), (repeats[0].len(), 1));
     }
 
     #[test]
-    fn a_row_that_is_run_again_leaves_nothing_of_its_first_try() {
+    fn a_rerun_replaces_all_data_of_the_first_attempt() {
         let out = tempfile::tempdir().unwrap();
         let plan = plan("smoke");
         let open = || Session::open(env(out.path()), &plan, out.path()).unwrap();
         let mut first = open();
         let mut failed = outcome("a", 1, 1.0);
-        failed.summary.error = "it fell over".into();
+        failed.summary.error = "the worker crashed".into();
         let mut disproved = outcome("b", 2, 2.0);
-        (disproved.summary.error, disproved.summary.marks) = ("records are missing".into(), "killed disproved".into());
-        first.keep(failed).unwrap();
-        first.keep(disproved).unwrap();
+        (disproved.summary.error, disproved.summary.flags) = ("records are missing".into(), "killed disproved".into());
+        first.save(failed).unwrap();
+        first.save(disproved).unwrap();
         assert_eq!(["a", "b", "c"].map(|run_id| open().has_result(run_id)), [false, true, false]);
-        open().keep(outcome("a", 3, 3.0)).unwrap();
+        open().save(outcome("a", 3, 3.0)).unwrap();
 
         let samples: Vec<ThroughputRow> = csv::read(&out.path().join(csv::THROUGHPUT_FILE)).unwrap();
         assert_eq!(samples.iter().map(|row| row.records_acked).collect::<Vec<_>>(), [2, 3]);
@@ -452,9 +457,9 @@ mod tests {
         let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
         let tasks = session.tasks(&plan.blocks[0], 1, 0);
         for task in tasks.iter().filter(|task| task.row.system != "nats") {
-            session.keep(outcome(&task.run_id, 1, 1.0)).unwrap();
+            session.save(outcome(&task.run_id, 1, 1.0)).unwrap();
         }
-        session.begin_again_if_cut_off(&tasks);
+        session.discard_if_incomplete(&tasks);
         assert!(session.rows.is_empty());
     }
 }

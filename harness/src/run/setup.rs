@@ -1,4 +1,4 @@
-//! What a driver is told before a run: topics, settings, bounds.
+//! Builds the driver configuration for a run: topics, settings and in-flight limits.
 
 use walrus_drivers::{Deployment, Setup};
 
@@ -8,12 +8,12 @@ use crate::plan::settings;
 use crate::plan::workload::Kind;
 use crate::run::worker_process::RunError;
 
-/// The setup of a task; `endpoint` and topics of a server that is shared come later.
+/// Returns the setup for a task. For a shared server, the caller sets the endpoint and the topics afterwards.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let variant: Vec<String> = task.row.variant.split('-').filter(|word| !word.is_empty()).map(str::to_owned).collect();
     let is_latency = matches!(task.case.kind, Kind::Open | Kind::Steady | Kind::Tail | Kind::Failover);
     let best_raw = env.raw_settings.get(&task.case.ceiling_key()).filter(|_| is_embedded_raw(&task.row));
-    // The networked ceiling is driven by our client, with our client's settings.
+    // The networked ceiling uses the Walrus client and its settings.
     let is_networked_raw = task.row.system == "raw" && task.row.deployment == Deployment::Networked;
     let whose = if is_networked_raw { "walrus" } else { &task.row.system };
     let mut words = variant.clone();

@@ -1,4 +1,4 @@
-//! In the harness: one subject after the other, each in a worker whose mounts end with it.
+//! Runs the crash tests from the harness process. Each subject gets a worker with a private mount namespace.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,10 +14,11 @@ use crate::run::session::SessionError;
 use crate::run::worker_process::{RunError, Worker, check_stop};
 use crate::worker::protocol::{Event, Job, Spec};
 
-/// What a crash may take beside the writing before it.
-const PATIENCE: Duration = Duration::from_mins(10);
-/// Crashes one subject, unless its rows are in `out` already, and writes them there. `say` gets a line for each.
-pub fn run(env: &Env, subject: &Subject, out: &Path, say: impl Fn(&str)) -> Result<(), SessionError> {
+/// Timeout for one crash, including the writes before it.
+const WORKER_TIMEOUT: Duration = Duration::from_mins(10);
+/// Runs the crashes of one subject and saves the rows in `out`, unless they already exist. Calls `log` with one line
+/// per crash.
+pub fn run(env: &Env, subject: &Subject, out: &Path, log: impl Fn(&str)) -> Result<(), SessionError> {
     let path = out.join(FILE);
     let mut rows: Vec<SurvivalRow> = csv::read(&path)?;
     let is_ours = |row: &SurvivalRow| row.system == subject.system && row.setting == subject.trial.setting;
@@ -28,13 +29,13 @@ pub fn run(env: &Env, subject: &Subject, out: &Path, say: impl Fn(&str)) -> Resu
     rows.retain(|row| !is_ours(row));
     let dir = env.bench_dir.join("survival");
     let result = crash(env, subject, &dir, |row| {
-        say(&told(&row));
+        log(&progress_line(&row));
         rows.push(row);
     });
-    // What cannot be removed is gone with the directory of the whole run.
+    // Any leftovers are removed with the run's data directory.
     let _ = std::fs::remove_dir_all(&dir);
     if result.is_err() {
-        // The system may have been stopped together with the run.
+        // The interrupt may have stopped the system too.
         check_stop()?;
     }
     match result {
@@ -55,12 +56,12 @@ fn crash(env: &Env, subject: &Subject, dir: &Path, mut take: impl FnMut(Survival
         setup: setup(env, subject, dir)?,
         job: Job::Crash(subject.trial.clone()),
     };
-    // What the machine leaves there if the worker is killed vanishes with the directory.
+    // Redirect temporary files, so that those of a killed worker are removed with `dir`.
     let program = std::env::current_exe()?.display().to_string();
     let command = vec!["env".into(), format!("TMPDIR={}", temporary.display()), program, "worker".into()];
     let worker = Worker::spawn(&spec, Some(command))?;
     for _ in &subject.trial.crashes {
-        match worker.hear(PATIENCE, "it was crashed")? {
+        match worker.receive(WORKER_TIMEOUT, "running a crash test")? {
             Event::Survived { row } => take(*row),
             _ => return Err(RunError::WorkerDied),
         }
@@ -70,8 +71,8 @@ fn crash(env: &Env, subject: &Subject, dir: &Path, mut take: impl FnMut(Survival
 
 fn setup(env: &Env, subject: &Subject, dir: &Path) -> Result<Setup, RunError> {
     let durability = subject.trial.setting.durability();
-    // One record a request. The drivers' `synced` settings are what the makers advise.
-    let settings = if subject.trial.setting == Setting::Shipped { "vanilla" } else { "tuned" };
+    // Send one record per request. The drivers' `synced` settings follow the vendors' advice.
+    let settings = if subject.trial.setting == Setting::Defaults { "vanilla" } else { "tuned" };
     let variant = ["put", settings].map(str::to_owned).to_vec();
     let words: Vec<String> = variant.iter().cloned().chain([crate::results::survival::NAME.to_owned()]).collect();
     let settings = settings::for_row(env.tools.systems_dir.as_deref(), &subject.system, &words, durability, false)
@@ -91,7 +92,7 @@ fn setup(env: &Env, subject: &Subject, dir: &Path) -> Result<Setup, RunError> {
     })
 }
 
-/// Rows for the crashes that did not happen.
+/// Returns error rows for the crashes that did not run.
 fn failed(subject: &Subject, done: usize, error: &RunError) -> Vec<SurvivalRow> {
     let blank = |crash| SurvivalRow {
         error: error.to_string(),
@@ -100,17 +101,17 @@ fn failed(subject: &Subject, done: usize, error: &RunError) -> Vec<SurvivalRow> 
     subject.trial.crashes[done..].iter().map(|&crash| blank(crash)).collect()
 }
 
-/// One line about a crash.
-fn told(row: &SurvivalRow) -> String {
+/// Formats the progress line for a crash.
+fn progress_line(row: &SurvivalRow) -> String {
     let SurvivalRow { system, records_acked, lost, after_s, .. } = row;
-    let what = format!("survival {system}, {}, {} after {after_s:.1} s", row.setting.words(), row.event.words());
+    let what = format!("survival {system}, {}, {} after {after_s:.1} s", row.setting.label(), row.event.label());
     match row.lost_pct() {
-        Some(_) if row.is_dead() => format!("{what}: does not start again: {}", row.error),
+        Some(_) if row.is_dead() => format!("{what}: failed to restart: {}", row.error),
         None => format!("{what}: FAILED: {}", row.error),
         Some(pct) => {
             let again = row.serves_after_s.unwrap_or_default();
             format!(
-                "{what}: {lost} of {records_acked} acknowledged records lost ({pct:.1} %), serves again after {again:.1} s"
+                "{what}: {lost} of {records_acked} acknowledged records lost ({pct:.1} %), recovered in {again:.1} s"
             )
         }
     }

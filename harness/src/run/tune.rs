@@ -1,9 +1,9 @@
-//! Looks for the best settings: of `raw` at the start of each run, of every system on demand.
+//! Searches for the best settings: for `raw` during each run, and for other systems with `harness tune`.
 //!
-//! `harness tune` tries the combinations of a system's grid (each laid over the table it is for): the
-//! same number of trials and the same time for every system. `[grid.tuned]` is tried with a burst,
-//! `[grid.latency]` with an open loop, `[grid.synced]` with a flush for each acknowledgement. The results
-//! are kept as `drivers/systems/<system>/tune.csv`; a person decides what becomes a setting.
+//! `harness tune` overlays combinations from a system's grid on its settings. Every system gets the same number of
+//! trials and the same time. `[grid.tuned]` is tried with a burst, `[grid.latency]` with an open loop, and
+//! `[grid.synced]` with an fsync per acknowledgement. The results are appended to `drivers/systems/<system>/tune.csv`.
+//! They are not applied automatically.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,35 +18,35 @@ use crate::results::csv;
 use crate::results::csv::{CsvError, LoadMode, SummaryRow};
 use crate::run;
 use crate::run::provenance::utc_now;
-use crate::run::warm_servers::Fleet;
+use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
 use crate::run::worker_process::{RunError, check_stop};
 use crate::run::{Env, Task};
 use crate::worker::protocol::Load;
 
-/// A JVM is warmed before each trial, as in a run; nothing else is.
+/// The warm-up before each trial, for the systems that need one (those on a JVM).
 const TRIAL_WARM_UP: WarmUp = WarmUp { window_s: 1.0, s_max: 8.0 };
-/// Volume of a trial: small enough that the kernel throttles none.
+/// Volume of a trial, small enough to avoid kernel throttling.
 const TRIAL_BYTES: u64 = 1 << 30;
 
-/// Why tuning ended.
+/// An error that ends tuning.
 #[derive(Debug, thiserror::Error)]
 pub enum TuneError {
-    /// Interrupted, or the harness itself is broken.
+    /// The run was interrupted, or the harness itself failed.
     #[error(transparent)]
     Run(#[from] RunError),
     /// The results could not be written.
     #[error(transparent)]
     Csv(#[from] CsvError),
-    /// A profile is wrong.
+    /// A system's settings are invalid.
     #[error(transparent)]
     Settings(#[from] DriverError),
-    /// Anything else that the user can mend.
+    /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
 }
 
-/// One trial as it is kept.
+/// A row of `tune.csv`.
 #[derive(Debug, Clone, Serialize)]
 struct Trial {
     tried_utc: String,
@@ -64,7 +64,7 @@ struct Trial {
     error: String,
 }
 
-/// Finds the best embedded `raw` for the tier and the kind of window of a case.
+/// Finds the best embedded `raw` settings for the case's [`Case::ceiling_key`] and stores them in `env`.
 pub fn best_raw(env: &mut Env, plan: &Plan, case: &Case) -> Result<(), RunError> {
     let key = case.ceiling_key();
     let mut best: Option<(f64, toml::Table)> = None;
@@ -88,8 +88,8 @@ fn try_raw(env: &mut Env, plan: &Plan, case: &Case, table: &toml::Table) -> Resu
     env.raw_settings.insert(case.ceiling_key(), table.clone());
     let row = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
     let task = trial_task("raw-trial", case, row, plan.profile.raw_trial_s);
-    let mut fleet = Fleet::new(&env.bench_dir, WarmUp { window_s: 0.0, s_max: 0.0 });
-    Ok(run::run(env, &mut fleet, &task)?.summary.records_per_s)
+    let mut servers = WarmServers::new(&env.bench_dir, WarmUp { window_s: 0.0, s_max: 0.0 });
+    Ok(run::run(env, &mut servers, &task)?.summary.records_per_s)
 }
 
 fn trial_task(workload: &str, case: &Case, row: RowName, seconds: f64) -> Task {
@@ -108,36 +108,36 @@ fn trial_task(workload: &str, case: &Case, row: RowName, seconds: f64) -> Task {
             warmup_s: if case.rate_per_s.is_some() { seconds / 4.0 } else { 0.0 },
             tail: false,
             kill_at_s: None,
-            ledger: None,
+            ack_log: None,
         },
-        marks: Vec::new(),
+        flags: Vec::new(),
     }
 }
 
-/// What `harness tune` was asked for.
+/// The options of `harness tune`.
 #[derive(Debug, Clone)]
 pub struct Sweep {
     /// `system/variant` rows.
     pub rows: Vec<RowName>,
-    /// Workloads of which one case each is run.
+    /// The workloads to tune for. One case of each is run.
     pub workloads: Vec<String>,
-    /// Trials of every row and workload.
+    /// Number of trials per row and workload.
     pub trials: usize,
-    /// Longest trial in seconds.
+    /// Maximum duration of a trial in seconds.
     pub seconds: f64,
 }
 
 impl Sweep {
-    /// Seconds under load, if every trial takes as long as it may.
+    /// Returns the total seconds under load if every trial reaches its time limit.
     pub fn seconds_max(&self) -> f64 {
         (self.rows.len() * self.workloads.len() * self.trials) as f64 * self.seconds
     }
 }
 
-/// Offered rate of the trials for latency, in records a second: every system keeps up with it.
+/// Records per second in latency trials. Every system sustains this rate.
 const OPEN_PER_S: f64 = 10_000.0;
 
-/// Runs the sweep and keeps its results beside the profiles in `dir`.
+/// Runs the sweep and saves the results next to each system's settings in `dir`.
 pub fn sweep(env: &Env, sweep: &Sweep, dir: &Path) -> Result<(), TuneError> {
     for workload in &sweep.workloads {
         let case = case_of(workload)?;
@@ -148,14 +148,14 @@ pub fn sweep(env: &Env, sweep: &Sweep, dir: &Path) -> Result<(), TuneError> {
     Ok(())
 }
 
-/// The workload's first case with more than one record in flight: only that leaves anything to tune.
+/// Returns the workload's first single-node case with a window. With one record in flight there is nothing to tune.
 fn case_of(workload: &str) -> Result<Case, TuneError> {
     let found = workload::find(workload, &[OPEN_PER_S]).map_err(|e| TuneError::Usage(e.to_string()))?;
     let case = found.cases.into_iter().find(|case| case.window_bytes.is_some() && case.nodes == 1);
-    case.ok_or_else(|| TuneError::Usage(format!("{workload} has no case of one node that can be tuned")))
+    case.ok_or_else(|| TuneError::Usage(format!("{workload} has no single-node case that can be tuned")))
 }
 
-/// One row under one load.
+/// The row and the load of a series of trials.
 struct Trials<'a> {
     workload: &'a str,
     case: &'a Case,
@@ -169,7 +169,7 @@ fn sweep_row(env: &Env, sweep: &Sweep, trials: &Trials<'_>) -> Result<(), TuneEr
     let file = settings::read(Some(dir), &row.system)?;
     let table = settings::table_name(&file, &variant, case.durability, is_latency);
     let Some(grid) = file.get("grid").and_then(|grid| grid.get(table)?.as_table()) else {
-        println!("{}: its profile has no [grid.{table}], nothing to sweep", row.system);
+        println!("{}: skipped, because its settings have no [grid.{table}]", row.system);
         return Ok(());
     };
     let base = settings::for_row(Some(dir), &row.system, &variant, case.durability, is_latency)?;
@@ -186,19 +186,19 @@ fn sweep_row(env: &Env, sweep: &Sweep, trials: &Trials<'_>) -> Result<(), TuneEr
         }
     }
     if let Some((summary, words)) = best {
-        println!("{} {table}: best of these: {}  {words}", row.system, outcome(&summary));
+        println!("{} {table}: best trial: {}  {words}", row.system, outcome(&summary));
     }
     Ok(())
 }
 
-/// What a trial gave, in words.
+/// Formats the result of a trial.
 fn outcome(summary: &SummaryRow) -> String {
     let p99 = summary.p99_us.map_or_else(String::new, |us| format!(", p99 {:.2} ms", us / 1000.0));
     let failure = if summary.is_valid() { "" } else { ", NOT VALID" };
     format!("{:>9.0} records/s{p99}{failure}", summary.records_per_s)
 }
 
-/// In an open loop all rates are the same, and latency decides.
+/// Returns true if `one` beats `other`. Open loops all run at the same rate, so latency decides there.
 fn is_better(one: &SummaryRow, other: &SummaryRow) -> bool {
     if one.is_valid() != other.is_valid() {
         return one.is_valid();
@@ -211,11 +211,11 @@ fn is_better(one: &SummaryRow, other: &SummaryRow) -> bool {
 
 fn try_settings(env: &Env, trials: &Trials<'_>, seconds: f64, settings: &str) -> Result<SummaryRow, TuneError> {
     let Trials { workload, case, row, dir } = *trials;
-    let mut fleet = Fleet::new(&env.bench_dir, TRIAL_WARM_UP);
+    let mut servers = WarmServers::new(&env.bench_dir, TRIAL_WARM_UP);
     let task = trial_task(workload, case, row.clone(), seconds);
-    let summary = run::run(env, &mut fleet, &task)?.summary;
-    // The next trial's server has other settings, and the same directory.
-    fleet.end()?;
+    let summary = run::run(env, &mut servers, &task)?.summary;
+    // The next trial starts a server with different settings in the same directory.
+    servers.end()?;
     let trial = Trial {
         tried_utc: utc_now(),
         workload: workload.to_owned(),
@@ -238,13 +238,13 @@ fn words(variant: &str) -> Vec<String> {
     variant.split('-').map(str::to_owned).collect()
 }
 
-/// The grid's lists in one order, whichever the table keeps: the trials are a part of all combinations.
+/// Returns the grid's lists sorted by name, so that the chosen trials do not depend on the table's iteration order.
 fn lists(grid: &toml::Table) -> BTreeMap<&String, Vec<toml::Value>> {
     let list = |values: &toml::Value| values.as_array().cloned().unwrap_or_else(|| vec![values.clone()]);
     grid.iter().map(|(name, values)| (name, list(values))).collect()
 }
 
-/// Every combination of the grid's lists.
+/// Returns every combination of the grid's values.
 fn combinations(grid: &toml::Table) -> Vec<toml::Table> {
     let mut all = vec![toml::Table::new()];
     for (name, values) in lists(grid) {
@@ -261,9 +261,9 @@ fn combinations(grid: &toml::Table) -> Vec<toml::Table> {
     all
 }
 
-/// `count` different combinations, evenly spread; all of them if there are no more. The n-th one is where
-/// the n-th point of the sequence `R_d` lies (M. Roberts, "The Unreasonable Effectiveness of Quasirandom
-/// Sequences", 2018): whichever lists one looks at, its points lie far apart.
+/// Returns `count` distinct combinations spread evenly over the grid, or all of them if there are no more. The points
+/// come from the low-discrepancy sequence `R_d` (M. Roberts, "The Unreasonable Effectiveness of Quasirandom Sequences",
+/// 2018), which stays well spread in every subset of the dimensions.
 fn spread(grid: &toml::Table, count: usize) -> Vec<toml::Table> {
     let all = combinations(grid);
     if all.len() <= count {
@@ -290,7 +290,7 @@ fn spread(grid: &toml::Table, count: usize) -> Vec<toml::Table> {
     chosen
 }
 
-/// The positive root of x^(d+1) = x + 1; of one dimension the golden ratio.
+/// Returns the positive root of x^(d+1) = x + 1, which is the golden ratio for one dimension.
 fn golden_ratio(dimensions: usize) -> f64 {
     let exponent = 1.0 / (dimensions as f64 + 1.0);
     (0..32).fold(2.0, |x: f64, _| (1.0 + x).powf(exponent))
@@ -320,9 +320,9 @@ mod tests {
         for system in ["walrus", "walrus-embedded", "kafka", "kafka-java", "rocksdb", "upstream"] {
             let profile = settings::read(None, system).unwrap();
             for (table, grid) in profile["grid"].as_table().unwrap() {
-                assert!(profile.contains_key(table), "{system}: [grid.{table}] is for no table");
+                assert!(profile.contains_key(table), "{system}: [grid.{table}] has no matching settings table");
                 let tried = spread(grid.as_table().unwrap(), 12);
-                assert_eq!(tried.len(), 12, "{system}, {table}: every system has as many trials");
+                assert_eq!(tried.len(), 12, "{system}, {table}: every system must get the same number of trials");
                 for (name, values) in grid.as_table().unwrap() {
                     for value in values.as_array().unwrap() {
                         assert!(tried.iter().any(|trial| &trial[name] == value), "{system}, {table}: {name} = {value}");
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_tuned_has_a_window() {
+    fn tuning_uses_a_case_with_a_window() {
         assert_eq!(case_of("latency").unwrap().rate_per_s, Some(OPEN_PER_S));
         assert!(case_of("writes-synced").unwrap().window_bytes.is_some());
     }

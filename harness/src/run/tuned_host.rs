@@ -1,4 +1,4 @@
-//! On which machine a system's settings were tuned: the `[machine]` table of its file.
+//! Warns if a system's settings were tuned on a different machine, as recorded in their `[machine]` table.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::host::proc;
 use crate::plan::settings;
 use crate::run::provenance::Mount;
 
-/// What the best settings depend on most.
+/// The machine properties that affect the best settings most.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Machine {
@@ -19,15 +19,15 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// This one; systems put their data into `dir`.
+    /// Describes this machine. `dir` is where the systems store their data.
     pub fn here(dir: &Path, cores: u32) -> Self {
         let filesystem = Mount::of(dir).map_or_else(String::new, |mount| mount.kind);
-        // What the kernel keeps for itself is not in the total.
+        // Round up, because the total excludes memory reserved by the kernel.
         let memory_gib = proc::meminfo_bytes("MemTotal").div_ceil(1 << 30);
         Machine { cores, memory_gib, filesystem }
     }
 
-    /// Memory counts as the same within a quarter.
+    /// Returns true if the cores and the file system match and the memory differs by at most a quarter.
     fn is_like(&self, other: &Machine) -> bool {
         self.cores == other.cores
             && self.filesystem == other.filesystem
@@ -41,13 +41,13 @@ impl std::fmt::Display for Machine {
     }
 }
 
-/// What to say if a system's profile comes from another machine than `here`. Without `[machine]` it depends
-/// on none.
+/// Returns a warning if the system's settings were tuned on a machine unlike `here`. Settings without a `[machine]`
+/// table apply to any machine.
 pub fn warning(dir: Option<&Path>, system: &str, here: &Machine) -> Result<Option<String>, DriverError> {
     let Some(table) = settings::read(dir, system)?.remove("machine") else { return Ok(None) };
     let tuned: Machine = table.try_into().map_err(|error: toml::de::Error| DriverError::Unavailable {
         cause: format!("{system}/system.toml, [machine]: {error}"),
-        remedy: "mend the table, or take it out".into(),
+        remedy: "fix or remove the table".into(),
     })?;
     Ok((!tuned.is_like(here)).then(|| {
         format!("the settings of {system} were tuned on another machine ({tuned}; here {here}); see `make bench-tune`")

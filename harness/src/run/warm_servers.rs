@@ -1,55 +1,54 @@
-//! Servers that outlive one run: those that need minutes of load before they are fast (a JVM).
+//! Keeps servers running between runs if they need a long warm-up, as a JVM does.
 //!
-//! They are started once for all runs with the same settings, warmed once, and at rest before each run
-//! and while other systems run. All others are started for each run.
+//! Such a server is started and warmed once for all runs with the same settings, and idles while other systems run. All
+//! other servers are restarted for each run.
 
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 use walrus_drivers::{Server, Setup, System};
 
-use crate::run::warm_up::{Figure, WarmUp, Warmed, remove_topics};
+use crate::run::warm_up::{Metric, WarmUp, Warmed, remove_topics};
 use crate::run::worker_process::RunError;
 use crate::worker::protocol::Load;
 
-/// Idle servers cost memory; more than this many are not kept.
-const KEPT_MAX: usize = 2;
+/// Maximum number of idle servers, which cost memory.
+const IDLE_MAX: usize = 2;
 
 /// A running server with its data directory.
 pub struct Running {
-    /// Which setups can share it.
+    /// Setups with the same key can share the server.
     pub key: String,
-    /// The server itself.
     pub server: Box<dyn Server>,
-    /// Its data, which go with it, also after an error.
+    /// Removed on drop, including after an error.
     pub data_dir: TempDir,
-    /// What it has had before its first run.
+    /// The warm-up before the server's first run.
     pub warmed: Warmed,
 }
 
-/// The servers that are kept, the one used last at the end.
-pub struct Fleet {
+/// The idle warm servers, least recently used first.
+pub struct WarmServers {
     dir: PathBuf,
-    kept: Vec<Running>,
-    /// What all servers get that need it.
+    idle: Vec<Running>,
+    /// The warm-up parameters for the servers that need one.
     pub warm_up: WarmUp,
     runs: u32,
 }
 
-impl Fleet {
-    /// Keeps data below `dir`.
-    pub fn new(dir: &Path, warm_up: WarmUp) -> Fleet {
-        Fleet { dir: dir.to_owned(), kept: Vec::new(), warm_up, runs: 0 }
+impl WarmServers {
+    /// Creates an empty set whose servers store their data under `dir`.
+    pub fn new(dir: &Path, warm_up: WarmUp) -> WarmServers {
+        WarmServers { dir: dir.to_owned(), idle: Vec::new(), warm_up, runs: 0 }
     }
 
-    /// Names that no run before had.
+    /// Returns topic names that no earlier run has used.
     pub fn fresh_topics(&mut self, topics: u32) -> Vec<String> {
         self.runs += 1;
         (0..topics).map(|topic| format!("bench-{}-{topic}", self.runs)).collect()
     }
 
-    /// The kept server for this setup, or a new one that is warmed so. Sets `data_dir` and `endpoint`.
-    /// `None`: the endpoint of the setup names a server that is not ours.
+    /// Takes the idle server for this setup, or starts and warms a new one, and sets `data_dir` and `endpoint` in
+    /// `setup`. Returns `None` if the setup refers to an external server.
     pub fn take(
         &mut self,
         system: &dyn System,
@@ -58,8 +57,8 @@ impl Fleet {
         warm_up: WarmUp,
     ) -> Result<Option<Running>, RunError> {
         let key = system.server_key(setup);
-        if let Some(index) = self.kept.iter().position(|running| running.key == key) {
-            let running = self.kept.remove(index);
+        if let Some(index) = self.idle.iter().position(|running| running.key == key) {
+            let running = self.idle.remove(index);
             setup.data_dir = running.data_dir.path().to_owned();
             setup.endpoint = Some(running.server.endpoint().to_owned());
             return Ok(Some(running));
@@ -71,14 +70,14 @@ impl Fleet {
             return Ok(None);
         };
         setup.endpoint = Some(server.endpoint().to_owned());
-        let warmed = warm_up.run(system, &WarmUp::at_full_load(setup), server.as_ref(), load, Figure::Records)?;
-        self.warm_up.rest(server.as_ref());
+        let warmed = warm_up.run(system, &WarmUp::at_full_load(setup), server.as_ref(), load, Metric::Records)?;
+        self.warm_up.wait_idle(server.as_ref());
         Ok(Some(Running { key, server, data_dir, warmed }))
     }
 
-    /// Takes a server back after a run: its topics are removed. A server that was killed in the
-    /// run, or that cannot remove topics, is stopped.
-    pub fn give_back(
+    /// Removes the run's topics and keeps the server for later. Stops it instead if it was killed during the run or
+    /// cannot remove topics.
+    pub fn release(
         &mut self,
         running: Running,
         setup: &Setup,
@@ -86,24 +85,24 @@ impl Fleet {
         is_cold: bool,
     ) -> Result<(), RunError> {
         if is_cold || remove_topics(system, setup).is_err() {
-            return retire(running);
+            return stop_server(running);
         }
-        self.warm_up.rest(running.server.as_ref());
-        self.kept.push(running);
-        if self.kept.len() > KEPT_MAX {
-            return retire(self.kept.remove(0));
+        self.warm_up.wait_idle(running.server.as_ref());
+        self.idle.push(running);
+        if self.idle.len() > IDLE_MAX {
+            return stop_server(self.idle.remove(0));
         }
         Ok(())
     }
 
-    /// Stops what is kept, and removes its data.
+    /// Stops all idle servers and removes their data.
     pub fn end(self) -> Result<(), RunError> {
-        self.kept.into_iter().try_for_each(retire)
+        self.idle.into_iter().try_for_each(stop_server)
     }
 }
 
 /// Stops a server and removes its data.
-pub fn retire(mut running: Running) -> Result<(), RunError> {
+pub fn stop_server(mut running: Running) -> Result<(), RunError> {
     running.server.stop()?;
     drop(running.server);
     Ok(running.data_dir.close()?)

@@ -1,8 +1,8 @@
-//! Load before the measured part of a run, until a server is as it will stay.
+//! Warms a server up by loading it until its performance is stable.
 //!
 //! ```text
-//!  samples ──▶ windows ──▶ one figure a window ──▶ the last three agree? measure
-//!  each 500 ms             (records, or CPU a record)
+//!  samples ──▶ windows ──▶ one metric per window ──▶ done when the last three agree
+//!  every 500 ms            (records, or CPU per record)
 //! ```
 
 use std::time::{Duration, Instant};
@@ -13,49 +13,49 @@ use crate::host::proc::ProcessUse;
 use crate::run::worker_process::{RunError, Worker};
 use crate::worker::protocol::{Event, Job, Load, Spec};
 
-/// Windows that must agree.
+/// Number of consecutive windows that must agree.
 const WINDOWS: u64 = 3;
-/// The share within which they must.
-const AGREE: f64 = 0.05;
-/// How often a server is looked at that should come to rest.
-const LOOK: Duration = Duration::from_millis(500);
-/// Of a core, for each process of a server: one that takes less is at rest.
-const AT_REST: f64 = 0.1;
-/// Windows after which what was written is removed, and the load begins anew: a minute of it would fill a small disk.
+/// Maximum relative difference between those windows.
+const TOLERANCE: f64 = 0.05;
+/// How often a server is polled while waiting for it to become idle.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A server is idle below this fraction of a core per process.
+const IDLE_CORES: f64 = 0.1;
+/// Windows per round. The data is deleted after each round, because a minute of full load would fill a small disk.
 const ROUND: f64 = 6.0;
-/// Disk that a round may fill in each of its seconds; a server that is faster has shorter rounds.
+/// Disk budget per second of a round. A faster server gets shorter rounds.
 const ROUND_BYTES_PER_S: f64 = 1.5e9;
-/// How long a worker may take to open or to remove topics.
-const PATIENCE: Duration = Duration::from_mins(3);
+/// Timeout for each message from the worker.
+const WORKER_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// How long servers are warmed.
+/// The warm-up parameters.
 #[derive(Debug, Clone, Copy)]
 pub struct WarmUp {
-    /// Length of a window in seconds; 0: no warm-up.
+    /// Length of a window in seconds. 0 disables the warm-up.
     pub window_s: f64,
-    /// Longest warm-up in seconds.
+    /// Maximum duration in seconds.
     pub s_max: f64,
 }
 
-/// How a server was warmed.
+/// The result of a warm-up.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Warmed {
     /// Seconds under load.
     pub seconds: f64,
-    /// The longest time was over before the windows agreed.
-    pub is_cut: bool,
+    /// Whether the time limit was reached before the windows agreed.
+    pub hit_time_limit: bool,
 }
 
-/// What must stay the same from window to window.
+/// The metric that must stabilize.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Figure {
-    /// Acknowledged records; the load has no limit.
+pub enum Metric {
+    /// Acknowledged records at full load.
     Records,
-    /// CPU time of the server for each record, at the rate of the load.
+    /// Server CPU time per record at the load's rate.
     CpuPerRecord,
 }
 
-/// Sums since the load began.
+/// Cumulative totals since the load started.
 #[derive(Debug, Clone, Copy, Default)]
 struct Sample {
     t_ms: u64,
@@ -64,7 +64,7 @@ struct Sample {
 }
 
 impl WarmUp {
-    /// The settings for full load, which comes first whatever is measured.
+    /// Returns the setup for the full-load phase, with which every warm-up starts.
     #[must_use]
     pub fn at_full_load(setup: &Setup) -> Setup {
         let mut setup = setup.clone();
@@ -72,107 +72,106 @@ impl WarmUp {
         setup
     }
 
-    /// For everyday load. At a low rate a compiler that learns while it runs would go on for minutes, and take more time
-    /// than all records.
+    /// Extends the time limit for the `everyday` workload. At a low rate a JIT compiler would otherwise keep working
+    /// for minutes and use more CPU than the records do.
     #[must_use]
     pub fn thorough(self) -> WarmUp {
         WarmUp { s_max: 5.0 * self.s_max, ..self }
     }
 
-    /// The part of it that follows at the rate itself.
+    /// Extends the time limit for the second phase, which runs at the measured rate.
     #[must_use]
     pub fn at_a_rate(self) -> WarmUp {
         WarmUp { s_max: 2.0 * self.s_max, ..self }
     }
 
-    /// Waits until a server without load is at rest, but no longer than it would be warmed at a rate. A compiler that learns
-    /// while the server runs still works off what it has put aside under full load: that is no cost of the records that come
-    /// next, nor of the system that is measured next.
-    pub fn rest(self, server: &dyn Server) {
+    /// Waits until an unloaded server is idle, for at most the time limit of the second phase. A JIT compiler works off
+    /// its backlog after the load ends, and that CPU time must not be charged to the next run.
+    pub fn wait_idle(self, server: &dyn Server) {
         let (started, pids) = (Instant::now(), server.pids());
         let mut before = ProcessUse::read_all(&pids).cpu;
         while started.elapsed().as_secs_f64() < self.at_a_rate().s_max {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
             let now = ProcessUse::read_all(&pids).cpu;
-            if now.saturating_sub(before) < LOOK.mul_f64(AT_REST * pids.len() as f64) {
+            if now.saturating_sub(before) < POLL_INTERVAL.mul_f64(IDLE_CORES * pids.len() as f64) {
                 return;
             }
             before = now;
         }
     }
 
-    /// Seconds that it takes, about.
+    /// Estimates the duration in seconds.
     pub fn likely_s(self) -> f64 {
         (2.0 * WINDOWS as f64 * self.window_s).min(self.s_max)
     }
 
-    /// Most bytes that are on the disk at one time, all copies together.
+    /// Returns the peak disk usage in bytes over all replicas.
     pub fn disk_bytes(self) -> f64 {
         (ROUND * self.window_s).min(self.s_max) * ROUND_BYTES_PER_S
     }
 
-    /// Loads the server until the figure has settled, or the longest time has passed, in rounds.
+    /// Loads the server in rounds until the metric is stable or the time limit is reached.
     pub fn run(
         self,
         system: &dyn System,
         setup: &Setup,
         server: &dyn Server,
         load: &Load,
-        figure: Figure,
+        metric: Metric,
     ) -> Result<Warmed, RunError> {
-        let mut warmed = Warmed { seconds: 0.0, is_cut: self.window_s > 0.0 };
-        while warmed.is_cut && warmed.seconds + WINDOWS as f64 * self.window_s <= self.s_max {
+        let mut warmed = Warmed { seconds: 0.0, hit_time_limit: self.window_s > 0.0 };
+        while warmed.hit_time_limit && warmed.seconds + WINDOWS as f64 * self.window_s <= self.s_max {
             let left = WarmUp { s_max: self.s_max - warmed.seconds, ..self };
-            let round = left.round(system, setup, server, load, figure)?;
+            let round = left.round(system, setup, server, load, metric)?;
             warmed = Warmed { seconds: warmed.seconds + round.seconds, ..round };
         }
         Ok(warmed)
     }
 
-    /// One round, with topics of its own, which are removed.
+    /// Runs one round on temporary topics.
     fn round(
         self,
         system: &dyn System,
         setup: &Setup,
         server: &dyn Server,
         load: &Load,
-        figure: Figure,
+        metric: Metric,
     ) -> Result<Warmed, RunError> {
         let mut setup = setup.clone();
         setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{topic}")).collect();
         let load = Load {
             seconds: Some(self.s_max),
             payload_bytes: Some((self.disk_bytes() / f64::from(setup.replicas())) as u64),
-            rate_per_s: load.rate_per_s.filter(|_| figure == Figure::CpuPerRecord),
+            rate_per_s: load.rate_per_s.filter(|_| metric == Metric::CpuPerRecord),
             tail: false,
             kill_at_s: None,
-            ledger: None,
+            ack_log: None,
             ..load.clone()
         };
         let mut worker = Worker::spawn(&spec(system, &setup, Job::Load(load)), system.worker_command(&setup)?)?;
-        while !matches!(worker.hear(PATIENCE, "it opened the system")?, Event::Ready) {}
+        while !matches!(worker.receive(WORKER_TIMEOUT, "opening the system")?, Event::Ready) {}
         let (started, pids) = (Instant::now(), server.pids());
         let cpu_before = ProcessUse::read_all(&pids).cpu;
-        worker.say("go")?;
-        let (mut samples, mut is_cut) = (vec![Sample::default()], true);
-        while let Event::Sample { t_ms, records, .. } = worker.hear(PATIENCE, "it warmed the server")? {
+        worker.send("go")?;
+        let (mut samples, mut hit_time_limit) = (vec![Sample::default()], true);
+        while let Event::Sample { t_ms, records, .. } = worker.receive(WORKER_TIMEOUT, "warming up the server")? {
             let server_cpu = ProcessUse::read_all(&pids).cpu.saturating_sub(cpu_before);
             samples.push(Sample { t_ms, records, server_cpu });
-            if figure.has_settled(&samples, Duration::from_secs_f64(self.window_s)) {
-                is_cut = false;
+            if metric.is_stable(&samples, Duration::from_secs_f64(self.window_s)) {
+                hit_time_limit = false;
                 break;
             }
         }
-        let warmed = Warmed { seconds: started.elapsed().as_secs_f64(), is_cut };
+        let warmed = Warmed { seconds: started.elapsed().as_secs_f64(), hit_time_limit };
         drop(worker);
         remove_topics(system, &setup)?;
         Ok(warmed)
     }
 }
 
-impl Figure {
-    /// Do the last windows of these samples agree?
-    fn has_settled(self, samples: &[Sample], window: Duration) -> bool {
+impl Metric {
+    /// Returns true if the last [`WINDOWS`] windows agree.
+    fn is_stable(self, samples: &[Sample], window: Duration) -> bool {
         let window_ms = window.as_millis() as u64;
         let Some(end) = samples.last() else { return false };
         let Some(start_ms) = end.t_ms.checked_sub(WINDOWS * window_ms) else { return false };
@@ -181,19 +180,19 @@ impl Figure {
             let (from, to) = (at(start_ms + window * window_ms), at(start_ms + (window + 1) * window_ms));
             let records = to.records.saturating_sub(from.records) as f64;
             match self {
-                Figure::Records => records,
-                Figure::CpuPerRecord => to.server_cpu.saturating_sub(from.server_cpu).as_secs_f64() / records.max(1.0),
+                Metric::Records => records,
+                Metric::CpuPerRecord => to.server_cpu.saturating_sub(from.server_cpu).as_secs_f64() / records.max(1.0),
             }
         });
         let (low, high) = values.fold((f64::MAX, 0.0_f64), |(low, high), value| (low.min(value), high.max(value)));
-        low > 0.0 && high <= low * (1.0 + AGREE)
+        low > 0.0 && high <= low * (1.0 + TOLERANCE)
     }
 }
 
 /// Removes the topics of the setup from the running server.
 pub fn remove_topics(system: &dyn System, setup: &Setup) -> Result<(), RunError> {
     let worker = Worker::spawn(&spec(system, setup, Job::Remove), None)?;
-    worker.hear(PATIENCE, "it removed topics")?;
+    worker.receive(WORKER_TIMEOUT, "removing topics")?;
     worker.quit()
 }
 
@@ -205,7 +204,7 @@ fn spec(system: &dyn System, setup: &Setup, job: Job) -> Spec {
 mod tests {
     use super::*;
 
-    /// Half a second for each pair of records and milliseconds of CPU time.
+    /// Builds samples 500 ms apart from `(records, CPU milliseconds)` increments.
     fn samples(steps: &[(u64, u64)]) -> Vec<Sample> {
         let mut sum = Sample::default();
         let later = steps.iter().map(|(records, cpu_ms)| {
@@ -218,15 +217,15 @@ mod tests {
     }
 
     #[test]
-    fn settled_means_three_windows_that_agree() {
+    fn stable_means_three_windows_that_agree() {
         let window = Duration::from_millis(500);
-        let has_settled = |figure: Figure, steps: &[(u64, u64)]| figure.has_settled(&samples(steps), window);
+        let is_stable = |metric: Metric, steps: &[(u64, u64)]| metric.is_stable(&samples(steps), window);
         let records = |rates: &[u64]| rates.iter().map(|rate| (*rate, 1)).collect::<Vec<_>>();
-        assert!(has_settled(Figure::Records, &records(&[10, 50, 100, 100, 102])));
-        assert!(!has_settled(Figure::Records, &records(&[10, 50, 100, 110, 121])));
-        assert!(!has_settled(Figure::Records, &records(&[100, 100])));
-        assert!(!has_settled(Figure::Records, &records(&[0, 0, 0, 0])));
-        assert!(has_settled(Figure::CpuPerRecord, &[(100, 90), (100, 50), (200, 100), (100, 51)]));
-        assert!(!has_settled(Figure::CpuPerRecord, &[(100, 90), (100, 50), (100, 100), (100, 50)]));
+        assert!(is_stable(Metric::Records, &records(&[10, 50, 100, 100, 102])));
+        assert!(!is_stable(Metric::Records, &records(&[10, 50, 100, 110, 121])));
+        assert!(!is_stable(Metric::Records, &records(&[100, 100])));
+        assert!(!is_stable(Metric::Records, &records(&[0, 0, 0, 0])));
+        assert!(is_stable(Metric::CpuPerRecord, &[(100, 90), (100, 50), (200, 100), (100, 51)]));
+        assert!(!is_stable(Metric::CpuPerRecord, &[(100, 90), (100, 50), (100, 100), (100, 50)]));
     }
 }

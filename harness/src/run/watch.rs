@@ -1,4 +1,4 @@
-//! The worker during a run: ready, under load (while a node may be killed), settled.
+//! Follows a worker through a run: waits until it is ready, collects its samples and injects the failover fault.
 
 use std::time::{Duration, Instant};
 
@@ -9,18 +9,18 @@ use crate::results::csv::ThroughputRow;
 use crate::run::worker_process::{RunError, Worker};
 use crate::worker::protocol::{Drained, Event};
 
-/// A worker that says nothing for so long is stuck.
-pub(super) const PATIENCE: Duration = Duration::from_mins(3);
+/// A worker that sends nothing for this long is considered stuck.
+pub(super) const WORKER_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Waits until the worker has opened the system.
-pub(super) fn hear_ready(worker: &Worker) -> Result<(), RunError> {
-    match worker.hear(PATIENCE, "it opened the system")? {
+pub(super) fn wait_ready(worker: &Worker) -> Result<(), RunError> {
+    match worker.receive(WORKER_TIMEOUT, "opening the system")? {
         Event::Ready => Ok(()),
         _ => Err(RunError::WorkerDied),
     }
 }
 
-/// What is done to a cluster in the middle of a failover run.
+/// The fault of a failover run: kill the leader of `topic` at `at_ms`.
 pub(super) struct Fault<'a> {
     pub(super) server: &'a mut dyn Server,
     pub(super) topic: &'a str,
@@ -36,7 +36,7 @@ pub(super) fn watch(
     mut fault: Option<Fault<'_>>,
 ) -> Result<Drained, RunError> {
     loop {
-        match worker.hear(PATIENCE, "it was under load")? {
+        match worker.receive(WORKER_TIMEOUT, "running the load")? {
             Event::Sample { t_ms, records, bytes } => {
                 meter.sample();
                 if let Some(Fault { server, topic, .. }) = fault.take_if(|fault| t_ms >= fault.at_ms) {
@@ -65,11 +65,11 @@ pub(super) fn watch(
     }
 }
 
-/// Lets the system flush and compact what it still holds; how long that took.
+/// Lets the system finish flushing and compacting, and returns the seconds that took.
 pub(super) fn settle(worker: &mut Worker) -> Result<f64, RunError> {
-    worker.say("settle")?;
+    worker.send("settle")?;
     let asked = Instant::now();
-    match worker.hear(PATIENCE * 2, "it flushed and compacted")? {
+    match worker.receive(WORKER_TIMEOUT * 2, "flushing and compacting")? {
         Event::Settled { seconds } => Ok(seconds),
         _ => Ok(asked.elapsed().as_secs_f64()),
     }

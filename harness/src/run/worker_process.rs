@@ -1,4 +1,4 @@
-//! A worker as the harness sees it: spawn, talk, kill.
+//! The harness's handle to a worker process: spawns it, exchanges messages with it and kills it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -12,22 +12,22 @@ use crate::worker::protocol::{Event, Spec};
 /// Set by SIGINT and SIGTERM.
 pub static STOP: AtomicBool = AtomicBool::new(false);
 
-/// Why a run did not work out.
+/// An error that ends a run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Ctrl-C or SIGTERM.
     #[error("interrupted")]
     Interrupted,
-    /// A driver's or worker's own words: cause and remedy.
+    /// An error reported by a driver or worker, with its cause and remedy.
     #[error("{0}")]
     System(String),
-    /// The worker ended without a word.
-    #[error("the worker ended without a result; its messages are above, on stderr")]
+    /// The worker exited without reporting a result.
+    #[error("the worker exited without a result; see its messages on stderr above")]
     WorkerDied,
-    /// Nothing was heard for too long.
-    #[error("nothing was heard of the worker for {0:?} while {1}")]
-    Silent(Duration, &'static str),
-    /// The worker could not be started or talked to.
+    /// The worker sent nothing within the timeout.
+    #[error("the worker timed out after {0:?} while {1}")]
+    Timeout(Duration, &'static str),
+    /// Spawning the worker or another I/O operation failed.
     #[error("worker: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -38,12 +38,12 @@ impl From<walrus_drivers::DriverError> for RunError {
     }
 }
 
-/// Fails if the user wants to stop.
+/// Fails if SIGINT or SIGTERM has been received.
 pub fn check_stop() -> Result<(), RunError> {
     if STOP.load(Ordering::Relaxed) { Err(RunError::Interrupted) } else { Ok(()) }
 }
 
-/// A running worker. Dropping it kills it; it also dies with the harness.
+/// A running worker process. It is killed on drop, and when the harness exits.
 #[derive(Debug)]
 pub struct Worker {
     child: Child,
@@ -52,8 +52,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts `command` (default: this program's own worker) on the job. Call it from the main
-    /// thread: the kernel kills the worker when the *thread* that started it ends.
+    /// Starts `command` (by default `harness worker`) and sends it `spec`. Call this from the main thread, because the
+    /// kernel kills the worker when the *thread* that started it exits.
     pub fn spawn(spec: &Spec, command: Option<Vec<String>>) -> Result<Worker, RunError> {
         let own = || -> Result<Vec<String>, std::io::Error> {
             Ok(vec![std::env::current_exe()?.display().to_string(), "worker".into()])
@@ -61,7 +61,7 @@ impl Worker {
         let words = command.map_or_else(own, Ok)?;
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        // A group of its own: Ctrl-C reaches the harness, which then stops its children in order.
+        // In its own process group the worker does not receive Ctrl-C, so the harness can stop its children in order.
         command.process_group(0);
         #[cfg(target_os = "linux")]
         // SAFETY: runs in the forked child before exec; `prctl` is async-signal-safe, and the
@@ -80,33 +80,33 @@ impl Worker {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
                 match serde_json::from_str(&line) {
                     Ok(event) => drop(sender.send(event)),
-                    Err(error) => eprintln!("worker said something odd ({error}): {line}"),
+                    Err(error) => eprintln!("failed to parse a message from the worker ({error}): {line}"),
                 }
             }
         });
         let mut worker = Worker { child, stdin, events };
-        worker.say(&serde_json::to_string(spec).map_err(std::io::Error::from)?)?;
+        worker.send(&serde_json::to_string(spec).map_err(std::io::Error::from)?)?;
         Ok(worker)
     }
 
-    /// Process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Sends one line.
-    pub fn say(&mut self, line: &str) -> Result<(), RunError> {
+    pub fn send(&mut self, line: &str) -> Result<(), RunError> {
         let Some(stdin) = &mut self.stdin else { return Err(RunError::WorkerDied) };
-        // A worker that failed has closed its end; its reason is among the events.
+        // A failed worker has closed its stdin. Its error arrives as an event.
         match stdin.write_all(format!("{line}\n").as_bytes()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
             result => Ok(result?),
         }
     }
 
-    /// Next event; fails after `patience` without one, when the worker failed, or on a stop.
-    pub fn hear(&self, patience: Duration, doing: &'static str) -> Result<Event, RunError> {
-        let deadline = Instant::now() + patience;
+    /// Receives the next event. Fails on a timeout, a worker failure or an interrupt. `doing` names the current step
+    /// for the timeout error.
+    pub fn receive(&self, timeout: Duration, doing: &'static str) -> Result<Event, RunError> {
+        let deadline = Instant::now() + timeout;
         loop {
             check_stop()?;
             match self.events.recv_timeout(Duration::from_millis(50)) {
@@ -114,23 +114,23 @@ impl Worker {
                 Ok(event) => return Ok(event),
                 Err(RecvTimeoutError::Disconnected) => return Err(RunError::WorkerDied),
                 Err(RecvTimeoutError::Timeout) if Instant::now() > deadline => {
-                    return Err(RunError::Silent(patience, doing));
+                    return Err(RunError::Timeout(timeout, doing));
                 }
                 Err(RecvTimeoutError::Timeout) => {}
             }
         }
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<(), RunError> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// Lets it close its system and end by itself; kills it if it does not.
+    /// Asks the worker to close its system and exit, and kills it if that takes more than a minute.
     pub fn quit(mut self) -> Result<(), RunError> {
-        self.say("quit")?;
+        self.send("quit")?;
         self.stdin = None;
         let deadline = Instant::now() + Duration::from_mins(1);
         while self.child.try_wait()?.is_none() {
@@ -145,7 +145,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // Nobody is left to hear of a failure, and the worker dies with this process at the latest.
+        // An error cannot be reported here, and the worker dies with this process anyway.
         let _ = self.kill();
     }
 }

@@ -1,39 +1,40 @@
-//! Which tickets of one producer are acknowledged: a watermark and a bitmap above it.
+//! Tracks which of a producer's records are acknowledged, using a watermark and a bitmap above it.
 
 use std::collections::VecDeque;
 
-/// Ranges of tickets, half open, sorted, not touching.
+/// Sorted, half-open, non-adjacent ranges of sequence numbers.
 pub type Ranges = Vec<(u64, u64)>;
 
-/// Collects acknowledgements that come mostly in order. Costs memory only for what is in flight.
+/// Collects acknowledgements that arrive mostly in order. Memory use is proportional to the records in flight.
 #[derive(Debug, Default)]
-pub struct AckSet {
-    /// Every ticket below is settled: acknowledged, or in `refused`.
+pub struct AckTracker {
+    /// All sequence numbers below this are complete: either acknowledged or rejected.
     watermark: u64,
-    /// Settled tickets from `watermark` rounded down to 64, a bit each.
+    /// One completion bit per sequence number, starting at `watermark` rounded down to a multiple of 64.
     bits: VecDeque<u64>,
-    /// Tickets that the system refused.
-    refused: Ranges,
+    /// Sequence numbers that the system rejected.
+    rejected: Ranges,
 }
 
-impl AckSet {
-    /// Takes the tickets `first..first + count` as settled; each may be settled once.
-    pub fn settle(&mut self, first: u64, count: u64, ok: bool) {
+impl AckTracker {
+    /// Marks `first..first + count` as acknowledged if `ok`, or else as rejected. Each number may be completed only
+    /// once.
+    pub fn complete(&mut self, first: u64, count: u64, ok: bool) {
         if !ok {
-            self.refused.push((first, first + count));
+            self.rejected.push((first, first + count));
         }
         if first == self.watermark && self.bits.is_empty() {
             self.watermark += count;
             return;
         }
-        for ticket in first..first + count {
-            self.set(ticket);
+        for sequence_number in first..first + count {
+            self.set(sequence_number);
         }
         self.advance();
     }
 
-    fn set(&mut self, ticket: u64) {
-        let word = (ticket / 64 - self.watermark / 64) as usize;
+    fn set(&mut self, sequence_number: u64) {
+        let word = (sequence_number / 64 - self.watermark / 64) as usize;
         if self.bits.is_empty() {
             // The fast path moved the watermark into the middle of this word.
             self.bits.push_back((1u64 << (self.watermark % 64)) - 1);
@@ -41,7 +42,7 @@ impl AckSet {
         if word >= self.bits.len() {
             self.bits.resize(word + 1, 0);
         }
-        self.bits[word] |= 1 << (ticket % 64);
+        self.bits[word] |= 1 << (sequence_number % 64);
     }
 
     fn advance(&mut self) {
@@ -58,39 +59,39 @@ impl AckSet {
         }
     }
 
-    /// Every ticket below is settled.
+    /// Returns the first sequence number that is not complete.
     pub fn watermark(&self) -> u64 {
         self.watermark
     }
 
-    /// Every ticket below is acknowledged.
+    /// Returns the first sequence number that is not acknowledged.
     pub fn prefix(&self) -> u64 {
-        self.refused.iter().map(|(start, _)| *start).fold(self.watermark, u64::min)
+        self.rejected.iter().map(|(start, _)| *start).fold(self.watermark, u64::min)
     }
 
-    /// Tickets that the system refused.
-    pub fn refused(&self) -> u64 {
-        self.refused.iter().map(|(start, end)| end - start).sum()
+    /// Returns the number of rejected records.
+    pub fn rejected(&self) -> u64 {
+        self.rejected.iter().map(|(start, end)| end - start).sum()
     }
 
-    /// The acknowledged tickets.
+    /// Returns the acknowledged sequence numbers.
     pub fn acked(&self) -> Ranges {
-        let mut settled = Ranges::new();
-        push(&mut settled, 0, self.watermark);
+        let mut completed = Ranges::new();
+        push(&mut completed, 0, self.watermark);
         let base = self.watermark / 64 * 64;
-        for ticket in self.watermark..base + self.bits.len() as u64 * 64 {
-            let offset = ticket - base;
+        for sequence_number in self.watermark..base + self.bits.len() as u64 * 64 {
+            let offset = sequence_number - base;
             if self.bits[(offset / 64) as usize] >> (offset % 64) & 1 == 1 {
-                push(&mut settled, ticket, ticket + 1);
+                push(&mut completed, sequence_number, sequence_number + 1);
             }
         }
-        let mut refused = self.refused.clone();
-        refused.sort_unstable();
-        subtract(&settled, &refused)
+        let mut rejected = self.rejected.clone();
+        rejected.sort_unstable();
+        subtract(&completed, &rejected)
     }
 }
 
-/// Appends `start..end`, joined to the last range if they touch.
+/// Appends `start..end`, merging it with the last range if they are adjacent.
 fn push(ranges: &mut Ranges, start: u64, end: u64) {
     match ranges.last_mut() {
         Some(last) if last.1 == start => last.1 = end,
@@ -99,7 +100,7 @@ fn push(ranges: &mut Ranges, start: u64, end: u64) {
     }
 }
 
-/// `ranges` without `holes`; both sorted.
+/// Returns `ranges` minus `holes`. Both must be sorted.
 fn subtract(ranges: &[(u64, u64)], holes: &[(u64, u64)]) -> Ranges {
     let mut left = Ranges::new();
     for &(mut start, end) in ranges {
@@ -115,13 +116,13 @@ fn subtract(ranges: &[(u64, u64)], holes: &[(u64, u64)]) -> Ranges {
     left
 }
 
-/// Is `ticket` in one of the sorted ranges?
-pub fn contains(ranges: &[(u64, u64)], ticket: u64) -> bool {
-    let after = ranges.partition_point(|&(start, _)| start <= ticket);
-    after > 0 && ticket < ranges[after - 1].1
+/// Returns true if one of the sorted ranges contains `sequence_number`.
+pub fn contains(ranges: &[(u64, u64)], sequence_number: u64) -> bool {
+    let after = ranges.partition_point(|&(start, _)| start <= sequence_number);
+    after > 0 && sequence_number < ranges[after - 1].1
 }
 
-/// How many tickets the ranges hold.
+/// Returns the total length of the ranges.
 pub fn count(ranges: &[(u64, u64)]) -> u64 {
     ranges.iter().map(|(start, end)| end - start).sum()
 }
@@ -132,40 +133,40 @@ mod tests {
 
     #[test]
     fn in_order_acks_only_move_the_watermark() {
-        let mut acks = AckSet::default();
-        acks.settle(0, 100, true);
-        acks.settle(100, 1, true);
+        let mut acks = AckTracker::default();
+        acks.complete(0, 100, true);
+        acks.complete(100, 1, true);
         assert_eq!(acks.acked(), [(0, 101)]);
         assert!(acks.bits.is_empty());
     }
 
     #[test]
-    fn acks_out_of_order_meet_in_the_end() {
-        // Every ticket mod 7 arrives as its own wave, as from seven partitions.
-        let mut acks = AckSet::default();
-        acks.settle(0, 30, true);
+    fn out_of_order_acks_merge_into_one_range() {
+        // Each residue mod 7 arrives as a separate wave, as if from seven partitions.
+        let mut acks = AckTracker::default();
+        acks.complete(0, 30, true);
         for wave in (0..7).rev() {
-            for ticket in (30..1000).filter(|ticket| ticket % 7 == wave) {
-                assert!(!contains(&acks.acked(), ticket));
-                acks.settle(ticket, 1, true);
+            for sequence_number in (30..1000).filter(|sequence_number| sequence_number % 7 == wave) {
+                assert!(!contains(&acks.acked(), sequence_number));
+                acks.complete(sequence_number, 1, true);
             }
         }
         assert_eq!(acks.watermark(), 1000);
         assert_eq!(acks.acked(), [(0, 1000)]);
         assert!(acks.bits.is_empty());
-        acks.settle(1000, 5, true);
+        acks.complete(1000, 5, true);
         assert_eq!(acks.watermark(), 1005);
     }
 
     #[test]
-    fn refused_and_missing_tickets_are_not_acked() {
-        let mut acks = AckSet::default();
-        acks.settle(0, 10, true);
-        acks.settle(10, 5, false);
-        acks.settle(15, 5, true);
-        acks.settle(70, 2, true);
+    fn rejected_and_missing_records_are_not_acked() {
+        let mut acks = AckTracker::default();
+        acks.complete(0, 10, true);
+        acks.complete(10, 5, false);
+        acks.complete(15, 5, true);
+        acks.complete(70, 2, true);
         assert_eq!(acks.acked(), [(0, 10), (15, 20), (70, 72)]);
-        assert_eq!((acks.refused(), acks.prefix()), (5, 10));
+        assert_eq!((acks.rejected(), acks.prefix()), (5, 10));
         assert_eq!(count(&acks.acked()), 17);
         assert!(contains(&acks.acked(), 71) && !contains(&acks.acked(), 12));
     }

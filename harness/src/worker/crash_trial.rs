@@ -1,4 +1,4 @@
-//! In the worker: one system on one machine, crash after crash.
+//! Runs a series of crash tests on one system, inside a worker process.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,109 +11,115 @@ use crate::results::survival::{Crash, Event, SurvivalRow, Trial};
 use crate::run::worker_process::{RunError, Worker};
 use crate::worker::load::ack_log;
 use crate::worker::protocol::{Job, Load, Spec};
-use crate::worker::verify::{Claim, Proof};
-use crate::worker::{WorkerError, protocol, say};
+use crate::worker::verify::{AckedSet, Verification};
+use crate::worker::{WorkerError, protocol, send_event};
 
-/// Room for everything that a trial writes. It takes memory for what was written only.
+/// Size of the simulated disk. Only written blocks use memory.
 const DISK: DiskSize = DiskSize::bytes(4 << 30);
-/// Most kernels write data back that are dirty for so long; a few wait for minutes. So that it is the same
-/// everywhere, it is done here. (It is no flush. File systems flush every few seconds, on their own account.)
+/// Age at which the harness forces writeback. Most kernels write dirty pages back after 30 s, but some wait for
+/// minutes, so forcing it makes results comparable. It does not flush the disk cache; file systems do that every few
+/// seconds on their own.
 const WRITE_BACK_AFTER: Duration = Duration::from_secs(30);
-/// Whoever says nothing for so long is stuck.
-const PATIENCE: Duration = Duration::from_mins(3);
-/// The load goes on until the crash; it would end so long after it.
+/// A client that sends nothing for this long is considered stuck.
+const WORKER_TIMEOUT: Duration = Duration::from_mins(3);
+/// Extra seconds of load beyond the planned crash time, so that the load is still running at the crash.
 const SPARE_S: f64 = 60.0;
 
-/// For who may not mount anything.
+/// The error for a user who may not mount file systems.
 const NEEDS_ROOT: &str =
-    "power cuts need root; type: sudo env \"PATH=$PATH\" \"HOME=$HOME\" make bench-all WORKLOAD=survival";
+    "power cuts need root; run: sudo env \"PATH=$PATH\" \"HOME=$HOME\" make bench-all WORKLOAD=survival";
 
-/// Runs a `crash` job. `setup.data_dir` is an empty directory: for the machine's disk, and for what must outlive it.
+/// Runs a `crash` job. `setup.data_dir` must be empty; it will hold the simulated disk and the ack log.
 pub(crate) fn run(spec: &Spec, trial: &Trial, system: &dyn System) -> Result<(), WorkerError> {
     let dir = &spec.setup.data_dir;
     let disk = dir.join("disk");
     std::fs::create_dir_all(&disk)?;
     let machine = Machine::start(&disk, DISK).and_then(|mut machine| {
-        machine.move_in()?;
+        machine.enter()?;
         Ok(machine)
     });
-    let mut subject = Subject { spec, system, machine, disk, ledger: dir.join("acks"), server: None };
+    let mut subject = Subject { spec, system, machine, disk, ack_log: dir.join("acks"), server: None };
     for (number, crash) in trial.crashes.iter().enumerate() {
         let mut row = SurvivalRow::blank(&spec.system, spec.deployment, trial.setting, *crash);
-        if let Err(error) = subject.suffer(number, *crash, &mut row) {
+        if let Err(error) = subject.run_crash(number, *crash, &mut row) {
             row.error = error.to_string();
-            // The next crash finds a new one.
+            // Start a new server for the next crash.
             subject.server = None;
         }
-        say(&protocol::Event::Survived { row: Box::new(row) })?;
+        send_event(&protocol::Event::Survived { row: Box::new(row) })?;
     }
     Ok(())
 }
 
-/// A system, and what it runs on.
+/// A system under test and its simulated machine.
 struct Subject<'a> {
     spec: &'a Spec,
     system: &'a dyn System,
-    /// Without one there are no power cuts.
+    /// If this is an error, power cuts are unavailable.
     machine: Result<Machine, walrus_faults::Error>,
-    /// Of the machine, or just a directory.
+    /// The mount point of the simulated disk, or a plain directory without one.
     disk: PathBuf,
-    /// What was acknowledged.
-    ledger: PathBuf,
-    /// Lives on from crash to crash, as servers do. Embedded systems begin anew.
+    /// Path of the ack log.
+    ack_log: PathBuf,
+    /// Reused across crashes. `None` for embedded systems, which get a new data directory each time.
     server: Option<Box<dyn Server>>,
 }
 
 impl Subject<'_> {
-    fn suffer(&mut self, number: usize, crash: Crash, row: &mut SurvivalRow) -> Result<(), RunError> {
+    fn run_crash(&mut self, number: usize, crash: Crash, row: &mut SurvivalRow) -> Result<(), RunError> {
         match &self.machine {
             Err(walrus_faults::Error::NotAllowed) if crash.event != Event::Kill => {
                 return Err(RunError::System(NEEDS_ROOT.to_owned()));
             }
-            Err(error) if crash.event != Event::Kill => return Err(RunError::System(format!("no power cut: {error}"))),
+            Err(error) if crash.event != Event::Kill => {
+                return Err(RunError::System(format!("failed to set up power cuts: {error}")));
+            }
             _ => {}
         }
         let setup = self.start(number)?;
         let mut client = self.client(&setup, Job::Load(self.load(crash)))?;
-        expect(&client, "it opened the system", |event| matches!(event, protocol::Event::Ready).then_some(()))?;
+        expect(&client, "opening the system", |event| matches!(event, protocol::Event::Ready).then_some(()))?;
         if let Ok(machine) = &self.machine {
-            // A server has been installed and set up long before: only records are at stake.
+            // Flush the installation and the topics first, as on a long-running server, so that only records are at
+            // risk.
             let ready = if crash.event == Event::LyingDisk { machine.lie_about_flushes() } else { machine.flush() };
             ready.map_err(failed)?;
         }
-        client.say("go")?;
+        client.send("go")?;
         let writing = Instant::now();
         self.wait_until(&client, writing, Duration::from_secs_f64(crash.after_s))?;
 
-        // What is acknowledged later does not count: it may or may not be there.
-        let acked = ack_log::read(&self.ledger, setup.producers)?;
+        // Records acknowledged after this point are not checked, and may or may not survive.
+        let acked = ack_log::read(&self.ack_log, setup.producers)?;
         row.after_s = writing.elapsed().as_secs_f64();
         row.records_acked = acked.iter().sum();
-        self.strike(crash.event, client)?;
+        self.inject(crash.event, client)?;
         row.starts = Some(false);
 
         let restarted = Instant::now();
         if let Some(server) = &mut self.server {
             server.restart()?;
         }
-        let claims = claims(&acked, restarted - writing);
-        let reader = self.client(&setup, Job::Inspect { claims })?;
-        expect(&reader, "it was to serve again", |event| matches!(event, protocol::Event::Serving).then_some(()))?;
+        let acked_sets = acked_sets(&acked, restarted - writing);
+        let reader = self.client(&setup, Job::Inspect { acked_sets })?;
+        expect(&reader, "waiting for the system to recover", |event| {
+            matches!(event, protocol::Event::Serving).then_some(())
+        })?;
         row.starts = Some(true);
         row.serves_after_s = Some(restarted.elapsed().as_secs_f64());
-        let (proof, reported_loss) = expect(&reader, "it read what is left", |event| match event {
-            protocol::Event::Inspected { proof, reported_loss } => Some((proof, reported_loss)),
+        let (verification, reported_loss) = expect(&reader, "reading the surviving records", |event| match event {
+            protocol::Event::Inspected { verification, reported_loss } => Some((verification, reported_loss)),
             _ => None,
         })?;
-        fill(row, &proof, reported_loss);
+        fill(row, &verification, reported_loss);
         reader.quit()?;
         check_control(row)
     }
 
-    /// New topics, and a server if there is none; the setup for its clients.
+    /// Chooses new topics, starts a server if none is running, and returns the setup for its clients.
     fn start(&mut self, number: usize) -> Result<Setup, RunError> {
-        if self.ledger.exists() {
-            std::fs::remove_file(&self.ledger)?;
+        if self.ack_log.exists() {
+            std::fs::remove_file(&self.ack_log)?;
         }
         let topics = (0..self.spec.setup.producers).map(|topic| format!("survival-{number}-{topic}")).collect();
         let mut setup = Setup { topics, ..self.spec.setup.clone() };
@@ -135,7 +141,7 @@ impl Subject<'_> {
             warmup_s: 0.0,
             tail: false,
             kill_at_s: None,
-            ledger: Some(self.ledger.clone()),
+            ack_log: Some(self.ack_log.clone()),
         }
     }
 
@@ -143,7 +149,7 @@ impl Subject<'_> {
         Worker::spawn(&Spec { setup: setup.clone(), job, ..self.spec.clone() }, None)
     }
 
-    /// Writing goes on until so long after it began.
+    /// Lets the load run until `moment` after its start, forcing writeback on the way if it is due.
     fn wait_until(&self, client: &Worker, writing: Instant, moment: Duration) -> Result<(), RunError> {
         if let (true, Ok(machine)) = (moment > WRITE_BACK_AFTER, &self.machine) {
             listen(client, writing + WRITE_BACK_AFTER)?;
@@ -152,8 +158,8 @@ impl Subject<'_> {
         listen(client, writing + moment)
     }
 
-    /// The event. Afterwards all processes are gone, and the machine has its power back.
-    fn strike(&mut self, event: Event, mut client: Worker) -> Result<(), RunError> {
+    /// Executes the crash. Afterwards all processes are dead and power is restored.
+    fn inject(&mut self, event: Event, mut client: Worker) -> Result<(), RunError> {
         let machine = self.machine.as_mut().ok().filter(|_| event != Event::Kill);
         if let Some(machine) = &machine {
             cut_power([&**machine], DiskCache::Lost).map_err(failed)?;
@@ -166,45 +172,46 @@ impl Subject<'_> {
     }
 }
 
-/// Takes samples until then; fails if the client does.
+/// Discards samples until `until`. Fails if the client fails.
 fn listen(client: &Worker, until: Instant) -> Result<(), RunError> {
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        match client.hear(left, "it was under load") {
+        match client.receive(left, "running the load") {
             Ok(_) => {}
-            Err(RunError::Silent(..)) => return Ok(()),
+            Err(RunError::Timeout(..)) => return Ok(()),
             Err(error) => return Err(error),
         }
     }
 }
 
-/// The next event that is wanted.
+/// Receives the next event, and fails unless `wanted` accepts it.
 fn expect<T>(
     worker: &Worker,
     doing: &'static str,
     wanted: impl Fn(protocol::Event) -> Option<T>,
 ) -> Result<T, RunError> {
-    wanted(worker.hear(PATIENCE, doing)?).ok_or(RunError::WorkerDied)
+    wanted(worker.receive(WORKER_TIMEOUT, doing)?).ok_or(RunError::WorkerDied)
 }
 
-/// From the list of acknowledgements to claims. How much was sent is known from the schedule.
-fn claims(acked: &[u64], writing: Duration) -> Vec<Claim> {
+/// Converts the ack log's prefixes to acked sets. The number of records sent is bounded using the schedule.
+fn acked_sets(acked: &[u64], writing: Duration) -> Vec<AckedSet> {
     let due = (writing.as_secs_f64() * RATE_PER_S / acked.len().max(1) as f64).ceil() as u64 + 1;
-    (0..).zip(acked).map(|(producer, &end)| Claim { producer, sent: due, acked: vec![(0, end)] }).collect()
+    (0..).zip(acked).map(|(producer, &end)| AckedSet { producer, sent: due, acked: vec![(0, end)] }).collect()
 }
 
-fn fill(row: &mut SurvivalRow, proof: &Proof, reported_loss: Option<String>) {
-    row.lost = proof.missing;
-    row.holes = proof.holes;
-    row.altered = proof.altered;
-    row.invented = proof.never_sent;
+fn fill(row: &mut SurvivalRow, verification: &Verification, reported_loss: Option<String>) {
+    row.lost = verification.missing;
+    row.holes = verification.holes;
+    row.altered = verification.altered;
+    row.invented = verification.never_sent;
     row.reported_loss = reported_loss.unwrap_or_default();
 }
 
-/// Where a kernel flushes all the same, power cuts find nothing in any system.
+/// Fails if the control experiment lost nothing. The setup then cannot detect data loss in any system.
 fn check_control(row: &SurvivalRow) -> Result<(), RunError> {
     if row.event == Event::LyingDisk && row.lost == 0 {
-        let text = "the control lost nothing, though its disk had lied about flushes: no power cut of this run proves anything";
+        let text = "the control experiment lost no records although its disk ignored flushes, so the power cuts of \
+            this run are inconclusive";
         return Err(RunError::System(text.to_owned()));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Histograms of latencies.
+//! Latency histograms.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use hdrhistogram::Histogram;
 pub const PERCENTILES: [f64; 14] =
     [0.0, 10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.5, 99.9, 99.95, 99.99, 99.999, 100.0];
 
-/// An hour; longer latencies count as this.
+/// One hour. Longer latencies are clamped to it.
 const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
 
-/// Latencies of many records, to three digits.
+/// A latency histogram with three significant digits.
 #[derive(Debug, Clone)]
 pub struct Latencies(Histogram<u64>);
 
@@ -23,18 +23,17 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Takes one latency.
     pub fn record(&mut self, latency: Duration) {
         self.0.saturating_record(latency.as_nanos().min(u128::from(LATENCY_NS_MAX)) as u64);
     }
 
-    /// Takes over all of `other`.
+    /// Merges `other` into this histogram.
     pub fn add(&mut self, other: &Latencies) {
         // Cannot fail: both have the same bounds.
         self.0.add(&other.0).expect("same bounds");
     }
 
-    /// (percentile, µs) at [`PERCENTILES`]; nothing if nothing was recorded.
+    /// Returns `(percentile, µs)` for each of [`PERCENTILES`], or an empty list if nothing was recorded.
     pub fn percentiles_us(&self) -> Vec<(f64, f64)> {
         if self.0.is_empty() {
             return Vec::new();
@@ -44,7 +43,7 @@ impl Latencies {
     }
 }
 
-/// The value at `percentile` in a list as [`Latencies::percentiles_us`] makes it.
+/// Looks up `percentile` in a list returned by [`Latencies::percentiles_us`].
 pub fn at(list: &[(f64, f64)], percentile: f64) -> Option<f64> {
     list.iter().find(|(p, _)| (p - percentile).abs() < 1e-6).map(|(_, us)| *us)
 }

@@ -1,57 +1,57 @@
-//! After a crash: does the system take records again, and what is left of the old ones?
+//! Checks after a crash that the system accepts writes again, and which records survived.
 //!
-//! One new record is written to each topic. Once all of them are acknowledged, the system serves; and where they
-//! come back, the old records end. So nothing has to be guessed from silence.
+//! The job writes a marker record to each topic. The system has recovered once all markers are acknowledged. When a
+//! topic is read back, the marker shows where the old records end, so no timeout has to guess that.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use walrus_drivers::{Ack, DriverError, Session, Setup};
 
-use super::read::{FETCH_WAIT, SILENCE_MAX, for_each_topic};
-use super::{WorkerError, say};
+use super::read::{FETCH_WAIT, IDLE_TIMEOUT, for_each_topic};
+use super::{WorkerError, send_event};
 use crate::worker::protocol::Event;
 use crate::worker::record;
 use crate::worker::record::{Assignment, Checker, HEADER_BYTES, Header, Pool, RecordBytes};
-use crate::worker::verify::{Claim, Proof, TopicProof};
+use crate::worker::verify::{AckedSet, TopicVerifier, Verification};
 
-/// Producer of the new records: nobody's.
+/// The producer id of marker records. No real producer has it.
 const MARKER: u32 = u32::MAX;
-/// Longest time until a new record must be acknowledged.
+/// Timeout for a marker to be acknowledged.
 const SERVES_WITHIN: Duration = Duration::from_mins(2);
 
-/// Tells when the system serves, then returns what is left.
-pub(super) fn run(setup: &Setup, session: &dyn Session, claims: &[Claim]) -> Result<Proof, WorkerError> {
+/// Reports when the system has recovered, then verifies the surviving records.
+pub(super) fn run(setup: &Setup, session: &dyn Session, acked_sets: &[AckedSet]) -> Result<Verification, WorkerError> {
     let (topics, threads) = (setup.topics.len(), setup.producers);
     let assignment = Assignment { producers: setup.producers, topics: topics as u32 };
     session.create_topics()?;
     for_each_topic(topics, threads, |topic| {
-        // Where a topic's records are sorted by producer, the last one's are at the end.
+        // Write as the last producer, so that the marker is last even if the system sorts records by producer.
         let producer = assignment.producers_of(topic).last().unwrap_or_default();
         write_marker(session, producer, topic, &setup.topics[topic])
     })?;
-    say(&Event::Serving)?;
+    send_event(&Event::Serving)?;
     let (found, all) = mpsc::channel();
     for_each_topic(topics, threads, |topic| {
-        let mut proof = TopicProof::new(assignment, topic, &setup.topics[topic], claims);
-        read_to_marker(session, topic, &mut proof)?;
-        let _ = found.send(proof.finish());
+        let mut verifier = TopicVerifier::new(assignment, topic, &setup.topics[topic], acked_sets);
+        read_to_marker(session, topic, &mut verifier)?;
+        let _ = found.send(verifier.finish());
         Ok(())
     })?;
     drop(found);
-    let mut sum = Proof::default();
-    all.iter().for_each(|proof| sum.add(&proof));
+    let mut sum = Verification::default();
+    all.iter().for_each(|verification| sum.add(&verification));
     Ok(sum)
 }
 
-/// Writes the new record until it is acknowledged.
+/// Writes the marker, retrying until it is acknowledged.
 fn write_marker(session: &dyn Session, producer: u32, topic: usize, name: &str) -> Result<(), DriverError> {
     let mut pool = Pool::new(producer, RecordBytes { min: HEADER_BYTES, max: HEADER_BYTES });
     let marker = pool.record(0, Header { producer: MARKER, sequence: 0 }, &mut Checker::new(name));
     let mut producer = session.producer(producer)?;
     let deadline = Instant::now() + SERVES_WITHIN;
-    for ticket in 0.. {
-        producer.send(topic, ticket, marker)?;
+    for sequence_number in 0.. {
+        producer.send(topic, sequence_number, marker)?;
         producer.flush()?;
         let mut acks: Vec<Ack> = Vec::new();
         while acks.is_empty() && Instant::now() < deadline {
@@ -64,24 +64,24 @@ fn write_marker(session: &dyn Session, producer: u32, topic: usize, name: &str) 
             break;
         }
     }
-    Err(DriverError::System(format!("{name} takes no records for {SERVES_WITHIN:?} after the restart")))
+    Err(DriverError::System(format!("topic {name} accepted no records within {SERVES_WITHIN:?} of the restart")))
 }
 
-/// Hands everything before the new record to the proof.
-fn read_to_marker(session: &dyn Session, topic: usize, proof: &mut TopicProof) -> Result<(), DriverError> {
+/// Passes every record before the marker to the verifier.
+fn read_to_marker(session: &dyn Session, topic: usize, verifier: &mut TopicVerifier) -> Result<(), DriverError> {
     let mut consumer = session.consumer(topic, false)?;
-    let (mut heard, mut at_end) = (Instant::now(), false);
+    let (mut last_record_at, mut at_end) = (Instant::now(), false);
     while !at_end {
         let records = consumer.fetch(FETCH_WAIT, &mut |bytes| {
             at_end |= record::peek(bytes).is_some_and(|header| header.producer == MARKER);
             if !at_end {
-                proof.accept(bytes);
+                verifier.accept(bytes);
             }
         })?;
         if records > 0 {
-            heard = Instant::now();
-        } else if heard.elapsed() > SILENCE_MAX {
-            let cause = "a record that was acknowledged after the restart does not come back";
+            last_record_at = Instant::now();
+        } else if last_record_at.elapsed() > IDLE_TIMEOUT {
+            let cause = "failed to read back a record that was acknowledged after the restart";
             return Err(DriverError::System(cause.into()));
         }
     }

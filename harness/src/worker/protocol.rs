@@ -1,5 +1,4 @@
-//! What the harness and its workers say to each other, as types. The protocol itself is described
-//! in [`crate::worker`].
+//! The messages between the harness and its workers. [`crate::worker`] describes the protocol.
 
 use std::path::PathBuf;
 
@@ -8,18 +7,17 @@ use walrus_drivers::{Deployment, Setup};
 
 use crate::results::survival::{SurvivalRow, Trial};
 use crate::worker::record::RecordBytes;
-use crate::worker::verify::{Claim, Proof};
+use crate::worker::verify::{AckedSet, Verification};
 
-/// First line that a worker reads.
+/// The job description, sent as the first line of a worker's input.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Spec {
     /// Name of the system.
     pub system: String,
-    /// With the name, picks the driver.
+    /// Selects the driver, together with `system`.
     pub deployment: Deployment,
-    /// What the driver is told.
+    /// The driver's configuration.
     pub setup: Setup,
-    /// What to do.
     pub job: Job,
 }
 
@@ -27,64 +25,65 @@ pub struct Spec {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Job {
-    /// Write.
+    /// Write records.
     Load(Load),
-    /// Read everything back and prove the claims.
+    /// Read everything back and check it against the acknowledged records.
     Verify {
-        /// What the load did.
-        claims: Vec<Claim>,
-        /// Topics read at the same time.
+        /// The acknowledged records of each producer.
+        #[serde(rename = "claims")]
+        acked_sets: Vec<AckedSet>,
+        /// Number of topics read concurrently.
         threads: u32,
     },
-    /// Read everything, measured: counts records and bytes.
+    /// Read everything back and measure the throughput.
     Read {
-        /// Records that are there; reading ends when they were all seen.
+        /// Number of stored records. The job ends when all have been read.
         records: u64,
-        /// Topics read at the same time.
+        /// Number of topics read concurrently.
         threads: u32,
     },
     /// Remove the topics of the setup from the running server.
     Remove,
-    /// Write one record to each topic after a crash, then read what is left.
+    /// After a crash, write one record to each topic and verify the surviving records.
     Inspect {
-        /// What the load did.
-        claims: Vec<Claim>,
+        /// The acknowledged records of each producer.
+        #[serde(rename = "claims")]
+        acked_sets: Vec<AckedSet>,
     },
-    /// Crash the system, again and again: see [`crate::results::survival`].
+    /// Run a series of crash tests. See [`crate::results::survival`].
     Crash(Trial),
 }
 
-/// How to write.
+/// The parameters of a write load.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Load {
-    /// Sizes of the records.
     pub record_bytes: RecordBytes,
-    /// Stop after so many seconds …
+    /// Stop after this many seconds.
     pub seconds: Option<f64>,
-    /// … or once so many bytes were sent by all producers together, whatever comes first.
+    /// Stop after all producers together have sent this many bytes. The first limit reached applies.
     pub payload_bytes: Option<u64>,
-    /// Records a second over all producers: open loop. Without it: closed loop.
+    /// Total records per second for an open loop, or `None` for a closed loop.
     pub rate_per_s: Option<f64>,
-    /// Open loop: leave the first seconds out of the latencies.
+    /// Initial seconds of an open loop whose latencies are discarded.
     pub warmup_s: f64,
-    /// Also read all topics at their tails, and take the latency at the reader.
+    /// Whether to run consumers at the end of each topic and measure latency there.
     pub tail: bool,
-    /// A node is killed after so many seconds: samples come each 100 ms, and the longest time without
-    /// an acknowledgement of one topic that ends later is told.
+    /// Seconds until the harness kills a node. If set, the worker samples every 100 ms and reports the longest pause in
+    /// acknowledgements that ends after the kill.
     #[serde(default)]
     pub kill_at_s: Option<f64>,
-    /// File in which acknowledgements are written down as they come, for a worker that will be killed.
-    #[serde(default)]
-    pub ledger: Option<PathBuf>,
+    /// Path of the ack log, for a worker that will be killed.
+    #[serde(default, rename = "ledger")]
+    pub ack_log: Option<PathBuf>,
 }
 
-/// A line that a worker writes.
+/// A message from a worker, sent as one line of JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum Event {
     /// Everything is open and prepared; waiting for `go`.
     Ready,
-    /// Each 500 ms (100 ms when a node is to be killed), cumulative.
+    /// Cumulative progress, sent every 500 ms (100 ms in a failover run).
     Sample {
         /// Milliseconds since `go`.
         t_ms: u64,
@@ -95,15 +94,15 @@ pub enum Event {
     },
     /// The last acknowledgement has arrived (or the last record was read).
     Drained(Box<Drained>),
-    /// Answer to `settle`.
+    /// The response to `settle`.
     Settled {
         /// Seconds that it took.
         seconds: f64,
     },
     /// End of a `verify` job.
     Verified {
-        /// What was found.
-        proof: Proof,
+        #[serde(rename = "proof")]
+        verification: Verification,
         /// Seconds for opening the system again.
         open_s: f64,
     },
@@ -111,17 +110,17 @@ pub enum Event {
     Serving,
     /// End of an `inspect` job.
     Inspected {
-        /// What was found.
-        proof: Proof,
-        /// What the system says about records that it has lost.
+        #[serde(rename = "proof")]
+        verification: Verification,
+        /// The data loss that the system itself reports.
         reported_loss: Option<String>,
     },
-    /// What came of one crash.
+    /// The result of one crash.
     Survived {
         /// Its row of `survival.csv`.
         row: Box<SurvivalRow>,
     },
-    /// The worker gives up; this is its last line.
+    /// The job failed. This is the worker's last message.
     Failed {
         /// Cause and remedy.
         error: String,
@@ -137,19 +136,19 @@ pub struct Drained {
     pub records: u64,
     /// Their payload bytes.
     pub bytes: u64,
-    /// Records that the system refused.
-    #[serde(default)]
-    pub refused: u64,
-    /// What the proof has to confirm (loads only).
-    #[serde(default)]
-    pub claims: Vec<Claim>,
-    /// (percentile 0–100, µs) of the latency of the acknowledged records.
+    /// Number of records that the system rejected.
+    #[serde(default, rename = "refused")]
+    pub rejected: u64,
+    /// The records that verification must find (load jobs only).
+    #[serde(default, rename = "claims")]
+    pub acked_sets: Vec<AckedSet>,
+    /// Latency distribution of the acknowledged records, as pairs of percentile (0–100) and µs.
     #[serde(default)]
     pub latency_us: Vec<(f64, f64)>,
-    /// With `kill_at_s`: the longest time that a producer's topic was without an acknowledgement.
+    /// With `kill_at_s`, the longest time that a producer's topic went without an acknowledgement.
     #[serde(default)]
     pub longest_pause_ms: Option<f64>,
-    /// Open loop: how late the generator itself was, the same way.
+    /// How late the generator sent records in an open loop, in the format of `latency_us`.
     #[serde(default)]
     pub lateness_us: Vec<(f64, f64)>,
 }

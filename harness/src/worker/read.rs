@@ -1,4 +1,4 @@
-//! Jobs that read: the proof, the measured read, and the readers at the tail.
+//! The jobs that read: verification, the timed read, and consumers that follow the end of the log.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
@@ -14,16 +14,16 @@ use crate::worker::load::{Progress, Schedule};
 use crate::worker::protocol::Drained;
 use crate::worker::record;
 use crate::worker::record::Assignment;
-use crate::worker::verify::{Claim, Proof, TopicProof};
+use crate::worker::verify::{AckedSet, TopicVerifier, Verification};
 
-/// So long nothing may come before the rest counts as missing.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// A topic that gave records and then nothing for so long has no more. (The clock stops at the last
-/// record, so waiting costs nobody anything.)
-const END_SILENCE: Duration = Duration::from_secs(3);
-/// One wait for data.
+/// If no record arrives for this long, the remaining ones count as missing.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A topic that has returned records is exhausted after this long without more. The wait is not measured, because the
+/// clock stops at the last record.
+const END_OF_TOPIC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for one fetch.
 pub(super) const FETCH_WAIT: Duration = Duration::from_millis(100);
-/// After the last expected record: is there anything that was never sent?
+/// How long to wait for unexpected records after the last expected one.
 const EXTRA_WAIT: Duration = Duration::from_millis(20);
 
 /// Runs `job(topic)` for every topic on a few threads; stops at the first error.
@@ -50,41 +50,41 @@ where
     })
 }
 
-/// Reads every topic to its end and proves the claims.
+/// Reads every topic to its end and checks it against the acknowledged records.
 pub(super) fn verify(
     setup: &Setup,
     session: &dyn Session,
-    claims: &[Claim],
+    acked_sets: &[AckedSet],
     threads: u32,
-) -> Result<Proof, WorkerError> {
+) -> Result<Verification, WorkerError> {
     let assignment = Assignment { producers: setup.producers, topics: setup.topics.len() as u32 };
     let (found, all) = mpsc::channel();
     for_each_topic(setup.topics.len(), threads, |topic| {
-        let mut proof = TopicProof::new(assignment, topic, &setup.topics[topic], claims);
+        let mut verifier = TopicVerifier::new(assignment, topic, &setup.topics[topic], acked_sets);
         let mut consumer = session.consumer(topic, false)?;
-        let mut heard = Instant::now();
+        let mut last_record_at = Instant::now();
         loop {
-            let complete = proof.is_complete();
+            let complete = verifier.is_complete();
             let wait = if complete { EXTRA_WAIT } else { FETCH_WAIT };
-            let records = consumer.fetch(wait, &mut |record| proof.accept(record))?;
+            let records = consumer.fetch(wait, &mut |record| verifier.accept(record))?;
             if records > 0 {
-                heard = Instant::now();
-            } else if complete || heard.elapsed() > SILENCE_MAX {
+                last_record_at = Instant::now();
+            } else if complete || last_record_at.elapsed() > IDLE_TIMEOUT {
                 break;
             }
         }
-        let _ = found.send(proof.finish());
+        let _ = found.send(verifier.finish());
         Ok(())
     })?;
     drop(found);
-    let mut sum = Proof::default();
-    for proof in all {
-        sum.add(&proof);
+    let mut sum = Verification::default();
+    for verification in all {
+        sum.add(&verification);
     }
     Ok(sum)
 }
 
-/// Reads `records` records as fast as the system gives them; says ready first.
+/// Signals readiness, then reads `records` records as fast as possible.
 pub(super) fn measure(
     setup: &Setup,
     session: &dyn Session,
@@ -93,12 +93,12 @@ pub(super) fn measure(
 ) -> Result<Drained, WorkerError> {
     let progress = [Progress::default()];
     let (done, over) = mpsc::channel::<()>();
-    // Connecting, and asking where a topic begins, is no part of reading.
+    // Connecting and looking up the start offsets are not part of the measurement.
     let consumers: Vec<Mutex<Box<dyn Consumer + '_>>> = (0..setup.topics.len())
         .map(|topic| session.consumer(topic, false).map(Mutex::new))
         .collect::<Result<_, _>>()?;
     if !ready()? {
-        return Err(std::io::Error::other("no `go`").into());
+        return Err(std::io::Error::other("expected `go`").into());
     }
     let start = Instant::now();
     let last_ns = AtomicU64::new(0);
@@ -110,7 +110,7 @@ pub(super) fn measure(
             }
         });
         let result = for_each_topic(setup.topics.len(), threads, |topic| {
-            // Each is taken once.
+            // The lock is uncontended, because each topic is read by one thread.
             let mut consumer = consumers[topic].lock().unwrap_or_else(PoisonError::into_inner);
             drain_topic(consumer.as_mut(), records, start, &progress[0], &last_ns)
         });
@@ -122,12 +122,12 @@ pub(super) fn measure(
         duration_s: Duration::from_nanos(last_ns.into_inner()).as_secs_f64(),
         records: read,
         bytes: progress[0].bytes.load(Ordering::Relaxed),
-        refused: records.saturating_sub(read),
+        rejected: records.saturating_sub(read),
         ..Drained::default()
     })
 }
 
-/// Reads one topic until all topics together gave `expected`, or this one has no more.
+/// Reads one topic until it is exhausted or all topics together have returned `expected` records.
 fn drain_topic(
     consumer: &mut dyn Consumer,
     expected: u64,
@@ -136,30 +136,30 @@ fn drain_topic(
     last_ns: &AtomicU64,
 ) -> Result<(), DriverError> {
     let mut any = false;
-    let mut heard = Instant::now();
+    let mut last_record_at = Instant::now();
     while progress.records.load(Ordering::Relaxed) < expected {
         let mut bytes = 0;
         let records = consumer.fetch(FETCH_WAIT, &mut |record| bytes += record.len() as u64)?;
         if records > 0 {
             any = true;
-            heard = Instant::now();
+            last_record_at = Instant::now();
             progress.records.fetch_add(records as u64, Ordering::Relaxed);
             progress.bytes.fetch_add(bytes, Ordering::Relaxed);
             last_ns.fetch_max(start.elapsed().as_nanos() as u64, Ordering::Relaxed);
-        } else if heard.elapsed() > if any { END_SILENCE } else { SILENCE_MAX } {
+        } else if last_record_at.elapsed() > if any { END_OF_TOPIC_TIMEOUT } else { IDLE_TIMEOUT } {
             return Ok(());
         }
     }
     Ok(())
 }
 
-/// Readers at the tails of all topics, while others write.
+/// Consumers that follow the end of every topic while producers write.
 pub(super) struct Tails<'scope> {
     shared: Arc<TailState>,
     threads: Vec<ScopedJoinHandle<'scope, Result<Latencies, DriverError>>>,
 }
 
-/// What the readers share.
+/// State shared by the consumers.
 #[derive(Default)]
 struct TailState {
     schedule: OnceLock<Schedule>,
@@ -168,7 +168,7 @@ struct TailState {
 }
 
 impl<'scope> Tails<'scope> {
-    /// Opens a reader a topic; returns when all stand at the end.
+    /// Starts one consumer per topic and returns once all are positioned at the end.
     pub(super) fn start<'env>(
         scope: &'scope Scope<'scope, 'env>,
         setup: &'env Setup,
@@ -194,19 +194,19 @@ impl<'scope> Tails<'scope> {
         Err(WorkerError::Panic)
     }
 
-    /// The clock runs.
+    /// Passes the schedule to the consumers when the load starts.
     pub(super) fn set_schedule(&self, schedule: Schedule) {
         let _ = self.shared.schedule.set(schedule);
     }
 
     /// Waits until everything acknowledged was read, and returns the end-to-end latencies.
     pub(super) fn finish(self, acked: u64) -> Result<Latencies, WorkerError> {
-        let (mut seen, mut heard) = (0, Instant::now());
-        while seen < acked && heard.elapsed() < SILENCE_MAX {
+        let (mut seen, mut last_record_at) = (0, Instant::now());
+        while seen < acked && last_record_at.elapsed() < IDLE_TIMEOUT {
             std::thread::sleep(Duration::from_millis(5));
             let now = self.shared.records.load(Ordering::Relaxed);
             if now > seen {
-                (seen, heard) = (now, Instant::now());
+                (seen, last_record_at) = (now, Instant::now());
             }
         }
         let all = self.stop()?;
@@ -217,7 +217,7 @@ impl<'scope> Tails<'scope> {
         Ok(all)
     }
 
-    /// Ends the readers.
+    /// Stops the consumers and returns their merged latencies.
     pub(super) fn stop(self) -> Result<Latencies, WorkerError> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut all = Latencies::default();
@@ -228,7 +228,7 @@ impl<'scope> Tails<'scope> {
     }
 }
 
-/// One reader: takes the latency of each record from its intended send time.
+/// Runs one consumer, measuring each record's latency from its scheduled send time.
 fn tail(
     session: &dyn Session,
     topic: usize,
@@ -238,7 +238,7 @@ fn tail(
 ) -> Result<Latencies, DriverError> {
     let mut consumer = session.consumer(topic, true)?;
     let _ = opened.send(());
-    // The count of those who are ready ends when the last sender is gone.
+    // `start` counts the ready consumers until every sender has been dropped.
     drop(opened);
     let slot = assignment.slot_of(topic);
     let mut latencies = Latencies::default();
@@ -248,8 +248,8 @@ fn tail(
             let (Some(schedule), Some(header)) = (shared.schedule.get(), record::peek(bytes)) else {
                 return;
             };
-            let ticket = header.sequence * assignment.topics_of(header.producer) + slot;
-            if let Some(latency) = schedule.latency(header.producer, ticket, now) {
+            let sequence_number = header.sequence * assignment.topics_of(header.producer) + slot;
+            if let Some(latency) = schedule.latency(header.producer, sequence_number, now) {
                 latencies.record(latency);
             }
         })?;
@@ -264,22 +264,22 @@ mod tests {
     use walrus_drivers::{Ack, Durability, Producer, Tools};
 
     use super::*;
-    use crate::worker::load::{Lane, Limit};
+    use crate::worker::load::{Limit, ProducerLoop};
     use crate::worker::record::RecordBytes;
 
-    /// Keeps records in memory, acknowledges all of them, and loses one that it was told to lose.
-    struct Forgetful {
+    /// An in-memory store that acknowledges every record but can drop one.
+    struct LossyStore {
         topics: Vec<Mutex<Vec<Vec<u8>>>>,
-        loses_ticket: Option<u64>,
+        drops_record: Option<u64>,
     }
 
-    impl Forgetful {
-        fn new(loses_ticket: Option<u64>) -> Forgetful {
-            Forgetful { topics: (0..3).map(|_| Mutex::default()).collect(), loses_ticket }
+    impl LossyStore {
+        fn new(drops_record: Option<u64>) -> LossyStore {
+            LossyStore { topics: (0..3).map(|_| Mutex::default()).collect(), drops_record }
         }
     }
 
-    impl Session for Forgetful {
+    impl Session for LossyStore {
         fn create_topics(&self) -> Result<(), DriverError> {
             Ok(())
         }
@@ -294,22 +294,22 @@ mod tests {
     }
 
     struct Writer<'a> {
-        store: &'a Forgetful,
+        store: &'a LossyStore,
         sent: u64,
         acked: u64,
     }
 
     impl Producer for Writer<'_> {
-        fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
-            if self.store.loses_ticket != Some(ticket) {
+        fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
+            if self.store.drops_record != Some(sequence_number) {
                 self.store.topics[topic].lock().unwrap().push(record.to_vec());
             }
-            self.sent = ticket + 1;
+            self.sent = sequence_number + 1;
             Ok(())
         }
 
         fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-            acks.push(Ack { first_ticket: self.acked, count: self.sent - self.acked, ok: true });
+            acks.push(Ack { first_sequence: self.acked, count: self.sent - self.acked, ok: true });
             self.acked = self.sent;
             Ok(())
         }
@@ -319,7 +319,7 @@ mod tests {
         }
     }
 
-    /// Gives all records in one go, then none.
+    /// Returns all records in the first fetch.
     struct Reader(Vec<Vec<u8>>);
 
     impl Consumer for Reader {
@@ -330,7 +330,7 @@ mod tests {
         }
     }
 
-    fn load_and_verify(loses_ticket: Option<u64>) -> Proof {
+    fn load_and_verify(drops_record: Option<u64>) -> Verification {
         let setup = Setup {
             data_dir: "unused".into(),
             topics: vec!["a".into(), "b".into(), "c".into()],
@@ -344,26 +344,26 @@ mod tests {
             endpoint: None,
             nodes: 1,
         };
-        let store = Forgetful::new(loses_ticket);
+        let store = LossyStore::new(drops_record);
         let assignment = Assignment { producers: 1, topics: 3 };
-        let lane = Lane::new(0, assignment, &setup.topics, RecordBytes { min: 16, max: 200 });
+        let producer_loop = ProducerLoop::new(0, assignment, &setup.topics, RecordBytes { min: 16, max: 200 });
         let limit = Limit::new(Instant::now(), None, Some(200_000));
         let mut producer = store.producer(0).unwrap();
-        let result = lane.run_closed(producer.as_mut(), Some(10_000), &limit, &Progress::default()).unwrap();
-        verify(&setup, &store, &[result.claim], 2).unwrap()
+        let result = producer_loop.run_closed(producer.as_mut(), Some(10_000), &limit, &Progress::default()).unwrap();
+        verify(&setup, &store, &[result.acked_set], 2).unwrap()
     }
 
     #[test]
-    fn an_honest_system_passes() {
-        let proof = load_and_verify(None);
-        assert_eq!(proof.verdict(), Ok(()));
-        assert!(proof.records > 1000);
+    fn a_system_that_loses_nothing_passes() {
+        let verification = load_and_verify(None);
+        assert_eq!(verification.verdict(), Ok(()));
+        assert!(verification.records > 1000);
     }
 
     #[test]
     fn one_lost_record_in_the_middle_fails() {
-        let proof = load_and_verify(Some(100));
-        assert_eq!(proof.missing, 1);
-        assert!(proof.verdict().is_err());
+        let verification = load_and_verify(Some(100));
+        assert_eq!(verification.missing, 1);
+        assert!(verification.verdict().is_err());
     }
 }

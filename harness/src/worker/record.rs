@@ -1,4 +1,4 @@
-//! What a record of the benchmark looks like, and the pool it comes from.
+//! The format of benchmark records, and the pool that generates them.
 //!
 //! ```text
 //!  0        4                 12      16                    len
@@ -8,16 +8,16 @@
 //!  check = CRC32C( topic name ‖ producer ‖ sequence ‖ CRC32C(body) as u32 )
 //! ```
 //!
-//! So a record proves by itself who sent it, when in the order of its (producer, topic), to which
-//! topic, and that no byte changed. Sequences are dense from 0 in each (producer, topic).
-//! Bodies, with their checksums, are prepared before the clock starts; only the header is new.
+//! Each record identifies its producer, its topic and its position, and shows whether any byte changed. The `sequence`
+//! field counts from 0 without gaps for each producer and topic. Bodies and their checksums are prepared before the
+//! clock starts, so only the header is computed per record.
 
-/// Bytes of producer, sequence and check.
+/// Size of the producer, sequence and check fields.
 pub const HEADER_BYTES: usize = 16;
 
-/// Memory that one producer's pool may take.
+/// Maximum memory of one producer's pool.
 const POOL_BYTES_MAX: usize = 8 << 20;
-/// Records in a pool, if they fit.
+/// Number of records in a pool, if they fit.
 const POOL_RECORDS: usize = 1024;
 
 /// Sizes of records, uniformly distributed between both ends (inclusive).
@@ -30,7 +30,7 @@ pub struct RecordBytes {
 }
 
 impl RecordBytes {
-    /// Mean of the distribution.
+    /// Returns the mean size in bytes.
     pub fn mean(self) -> f64 {
         (self.min + self.max) as f64 / 2.0
     }
@@ -47,8 +47,8 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// How many topics producer `producer` writes to, in turn: ticket t goes to its topic number
-    /// t mod this, with sequence t div this.
+    /// Returns the number of topics, k, that `producer` writes to round-robin. Its record with sequence number n goes
+    /// to slot n mod k, with the per-topic sequence n div k.
     pub fn topics_of(self, producer: u32) -> u64 {
         if producer >= self.topics {
             return 1;
@@ -56,19 +56,19 @@ impl Assignment {
         u64::from((self.topics - producer).div_ceil(self.producers))
     }
 
-    /// Topic of the `slot`-th topic of `producer`.
+    /// Returns the topic index in the given slot of `producer`.
     pub fn topic(self, producer: u32, slot: u64) -> usize {
         (u64::from(producer % self.topics) + slot * u64::from(self.producers)) as usize
     }
 
-    /// The producers that write to `topic`.
+    /// Returns the producers that write to `topic`.
     pub fn producers_of(self, topic: usize) -> impl Iterator<Item = u32> {
         let first = topic as u32 % self.producers;
         let step = if self.producers > self.topics { self.topics } else { self.producers };
         (first..self.producers).step_by(step as usize)
     }
 
-    /// Which of its topics, in turn, `topic` is for its producers.
+    /// Returns the slot of `topic` in its producers' round-robin order.
     pub fn slot_of(self, topic: usize) -> u64 {
         topic as u64 / u64::from(self.producers)
     }
@@ -77,22 +77,20 @@ impl Assignment {
 /// The header of a record that was read back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Who sent it.
     pub producer: u32,
-    /// Its place among the records of this producer and topic.
+    /// Position among the records of this producer and topic.
     pub sequence: u64,
 }
 
 /// Computes `check` for one topic.
 #[derive(Debug, Clone)]
 pub struct Checker {
-    /// Topic name, then room for producer, sequence and the body's checksum.
+    /// The topic name, followed by space for the producer, the sequence and the body's checksum.
     scratch: Vec<u8>,
     name_bytes: usize,
 }
 
 impl Checker {
-    /// For records of this topic.
     pub fn new(topic: &str) -> Checker {
         let mut scratch = topic.as_bytes().to_vec();
         scratch.resize(topic.len() + 16, 0);
@@ -106,7 +104,7 @@ impl Checker {
         crc32c(&self.scratch)
     }
 
-    /// The header, if the record belongs to this topic and no byte of it changed.
+    /// Returns the header if the record belongs to this topic and is unaltered.
     pub fn open(&mut self, record: &[u8]) -> Option<Header> {
         let header = peek(record)?;
         let mut start = [0; 12];
@@ -116,7 +114,7 @@ impl Checker {
     }
 }
 
-/// Producer and sequence as they stand, unchecked.
+/// Parses the header without verifying the checksum.
 pub fn peek(record: &[u8]) -> Option<Header> {
     let (producer, rest) = record.split_first_chunk::<4>()?;
     let (sequence, rest) = rest.split_first_chunk::<8>()?;
@@ -129,7 +127,7 @@ pub fn peek(record: &[u8]) -> Option<Header> {
 pub struct Pool {
     bytes: Vec<u8>,
     slots: Vec<Slot>,
-    /// `bytes_before[i]`: bytes of the records 0..i; the last entry is one whole round.
+    /// Entry `i` is the total size of the records `0..i`. The last entry is the size of the whole pool.
     bytes_before: Vec<u64>,
 }
 
@@ -141,14 +139,14 @@ struct Slot {
 }
 
 impl Pool {
-    /// Bodies differ between producers; the same producer always gets the same.
+    /// Generates the records. Bodies are deterministic and differ between producers.
     pub fn new(producer: u32, sizes: RecordBytes) -> Pool {
         let mut random = Random::new(u64::from(producer) + 1);
         let records = (POOL_BYTES_MAX / sizes.max.max(1)).clamp(4, POOL_RECORDS);
         let span = (sizes.max - sizes.min + 1) as u64;
         let mut pool = Pool { bytes: Vec::new(), slots: Vec::new(), bytes_before: vec![0] };
         for index in 0..records {
-            // Strata instead of independent draws: every pool has the same mean.
+            // Stratified sizes, unlike random ones, give every pool the same mean.
             let step = (index as u64 * 2 + 1) * span / (records as u64 * 2);
             pool.push(sizes.min + step as usize, &mut random);
         }
@@ -180,22 +178,22 @@ impl Pool {
         }
     }
 
-    /// Size of the record with this ticket.
-    pub fn record_bytes(&self, ticket: u64) -> u64 {
-        let slot = self.slots[(ticket % self.slots.len() as u64) as usize];
+    /// Returns the size of the record with this sequence number.
+    pub fn record_bytes(&self, sequence_number: u64) -> u64 {
+        let slot = self.slots[(sequence_number % self.slots.len() as u64) as usize];
         (slot.end - slot.start) as u64
     }
 
-    /// Bytes of the records with tickets `0..ticket`.
-    pub fn bytes_before(&self, ticket: u64) -> u64 {
+    /// Returns the total size of all records before this sequence number.
+    pub fn bytes_before(&self, sequence_number: u64) -> u64 {
         let records = self.slots.len() as u64;
         let round_bytes = self.bytes_before[self.slots.len()];
-        ticket / records * round_bytes + self.bytes_before[(ticket % records) as usize]
+        sequence_number / records * round_bytes + self.bytes_before[(sequence_number % records) as usize]
     }
 
-    /// The record with this ticket; its header is written in place.
-    pub fn record(&mut self, ticket: u64, header: Header, checker: &mut Checker) -> &[u8] {
-        let slot = self.slots[(ticket % self.slots.len() as u64) as usize];
+    /// Returns the record with this sequence number, after writing its header in place.
+    pub fn record(&mut self, sequence_number: u64, header: Header, checker: &mut Checker) -> &[u8] {
+        let slot = self.slots[(sequence_number % self.slots.len() as u64) as usize];
         let mut start = [0; 12];
         start[..4].copy_from_slice(&header.producer.to_le_bytes());
         start[4..].copy_from_slice(&header.sequence.to_le_bytes());
@@ -211,7 +209,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
-/// `SplitMix64`: bytes that do not compress, the same on every run.
+/// A `SplitMix64` generator for incompressible, reproducible bytes.
 #[derive(Debug)]
 struct Random(u64);
 
@@ -237,7 +235,7 @@ mod tests {
     const SIZES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 
     #[test]
-    fn a_record_proves_who_sent_it_and_where() {
+    fn the_checksum_covers_the_topic_and_every_byte() {
         let header = Header { producer: 3, sequence: 77 };
         let mut pool = Pool::new(3, SIZES);
         let record = pool.record(5, header, &mut Checker::new("topic")).to_vec();
@@ -265,14 +263,14 @@ mod tests {
     #[test]
     fn sizes_are_uniform_and_add_up() {
         let pool = Pool::new(9, SIZES);
-        let sum: u64 = (0..3000).map(|ticket| pool.record_bytes(ticket)).sum();
+        let sum: u64 = (0..3000).map(|sequence_number| pool.record_bytes(sequence_number)).sum();
         assert_eq!(pool.bytes_before(3000), sum);
         let mean = pool.bytes_before(1024) as f64 / 1024.0;
         assert!((mean - SIZES.mean()).abs() < 1.0, "{mean}");
     }
 
     #[test]
-    fn every_topic_has_its_producers_and_every_ticket_its_topic() {
+    fn the_producer_to_topic_mapping_matches_its_inverse() {
         for (producers, topics) in [(10, 10), (10, 1000), (64, 10), (3, 10), (1, 1), (10, 1)] {
             let assignment = Assignment { producers, topics };
             let mut pairs = Vec::new();

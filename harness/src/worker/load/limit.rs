@@ -1,12 +1,12 @@
-//! When the load ends, and how far it is: what all lanes share.
+//! The stop condition and the progress counters of a load.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Producers take the fixed volume in portions of this, so that they all end together.
+/// Producers reserve the fixed volume in portions of this size, so that they all finish together.
 const PORTION_BYTES: u64 = 256 << 10;
 
-/// When the load ends, shared by all lanes.
+/// The stop condition shared by all producers.
 #[derive(Debug)]
 pub struct Limit {
     pub(super) deadline: Option<Instant>,
@@ -15,7 +15,7 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// After `seconds`, or after `payload_bytes`, whatever comes first.
+    /// Creates a limit of `seconds` or `payload_bytes`, whichever is reached first.
     pub fn new(start: Instant, seconds: Option<f64>, payload_bytes: Option<u64>) -> Limit {
         Limit {
             deadline: seconds.map(|s| start + Duration::from_secs_f64(s)),
@@ -24,7 +24,7 @@ impl Limit {
         }
     }
 
-    /// Ends the load now: another lane has failed.
+    /// Stops the load immediately, because a producer has failed.
     pub fn abort(&self) {
         self.abort.store(true, Ordering::Relaxed);
     }
@@ -37,7 +37,8 @@ impl Limit {
         self.is_aborted() || self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
-    /// Takes a portion of the volume that holds a record of `record_bytes`, or what is left; 0 when it is used up.
+    /// Reserves a portion large enough for a record of `record_bytes`, or the remainder. Returns 0 when the volume is
+    /// used up.
     pub(super) fn take_portion(&self, record_bytes: u64) -> u64 {
         let Some(left) = &self.bytes_left else { return u64::MAX };
         let portion = PORTION_BYTES.max(record_bytes);
@@ -48,12 +49,12 @@ impl Limit {
     }
 }
 
-/// What a lane has achieved so far; read by the sampler.
+/// One producer's progress, read by the sampling thread.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Progress {
     /// Records acknowledged.
     pub records: AtomicU64,
-    /// Their bytes.
+    /// Payload bytes acknowledged.
     pub bytes: AtomicU64,
 }

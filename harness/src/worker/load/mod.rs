@@ -1,8 +1,7 @@
-//! The generator: one lane per producer, each on its own thread.
+//! The load generator. Each producer runs a [`ProducerLoop`] on its own thread.
 //!
-//! *Closed loop*: the next record goes out as soon as the window has room. *Open loop*: records go
-//! out at the times of a fixed [`Schedule`]; a late one is sent at once, and its latency counts from
-//! the time at which it should have gone out.
+//! In a *closed loop*, the next record is sent as soon as the window allows. In an *open loop*, records are sent on a
+//! fixed [`Schedule`]. A late record is sent immediately, and its latency counts from its scheduled time.
 
 pub mod ack_log;
 mod limit;
@@ -14,56 +13,56 @@ use std::time::{Duration, Instant};
 
 use walrus_drivers::{Ack, DriverError, Producer};
 
-use self::ack_log::Ledger;
+use self::ack_log::AckLog;
 pub use self::limit::{Limit, Progress};
 pub use self::open_loop::Schedule;
 use self::pauses::Pauses;
-use crate::worker::acks::AckSet;
+use crate::worker::acks::AckTracker;
 use crate::worker::histogram::Latencies;
 use crate::worker::record::{Assignment, Checker, Header, Pool, RecordBytes};
-use crate::worker::verify::Claim;
+use crate::worker::verify::AckedSet;
 
-/// How long a drained window may take before the rest counts as unacknowledged.
+/// Timeout for outstanding acknowledgements at the end of the load.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// A poll never blocks longer, so that a stop is noticed.
+/// Maximum duration of a poll, so that a stop is noticed promptly.
 const POLL_MAX: Duration = Duration::from_millis(100);
-/// Records sent between two looks at the clock.
+/// Number of records sent between two reads of the clock.
 const CLOCK_STRIDE: u64 = 64;
-/// Closed loop with a window: one record in so many is timed.
+/// In a closed loop with a window, one record in this many is timed.
 const SAMPLE_STRIDE: u64 = 64;
-/// Send times kept for timed records in flight.
+/// Capacity of the ring buffer of send times.
 const SAMPLES: usize = 8192;
-/// Open loop: bound on what a system may hold unacknowledged per producer.
+/// Maximum unacknowledged bytes per producer in an open loop.
 pub(crate) const OPEN_LOOP_BYTES_MAX: u64 = 64 << 20;
 
-/// What one lane did.
+/// The result of one producer's load.
 #[derive(Debug)]
-pub struct LaneResult {
-    /// What has to be proved.
-    pub claim: Claim,
-    /// Records that the system refused.
-    pub refused: u64,
-    /// Send (or intended send) to acknowledgement.
+pub struct ProducerResult {
+    /// The records that verification must find.
+    pub acked_set: AckedSet,
+    /// Number of records that the system rejected.
+    pub rejected: u64,
+    /// Time from the send (in an open loop, the scheduled send) to the acknowledgement.
     pub latencies: Latencies,
-    /// Open loop: intended send to send.
+    /// Time from the scheduled send to the actual send (open loop only).
     pub lateness: Latencies,
     /// When the last acknowledgement came.
     pub last_ack: Instant,
-    /// The longest time that one of its topics was without an acknowledgement, if a node was killed.
+    /// In a failover run, the longest time that one of the producer's topics went without an acknowledgement.
     pub longest_pause: Option<Duration>,
 }
 
-/// One producer: makes records, hands them to the driver, collects acknowledgements.
+/// One producer: generates records, sends them through the driver and collects acknowledgements.
 #[derive(Debug)]
-pub struct Lane {
+pub struct ProducerLoop {
     id: u32,
     assignment: Assignment,
     checkers: Vec<Checker>,
     pool: Pool,
-    acks: AckSet,
+    acks: AckTracker,
     ack_buffer: Vec<Ack>,
-    next_ticket: u64,
-    settled_records: u64,
+    next_sequence_number: u64,
+    completed_records: u64,
     acked_records: u64,
     acked_bytes: u64,
     in_flight_bytes: u64,
@@ -73,22 +72,22 @@ pub struct Lane {
     lateness: Latencies,
     last_ack: Instant,
     pauses: Option<Pauses>,
-    ledger: Option<Ledger>,
+    ack_log: Option<AckLog>,
 }
 
-impl Lane {
+impl ProducerLoop {
     /// Prepares the records of producer `id`.
-    pub fn new(id: u32, assignment: Assignment, names: &[String], sizes: RecordBytes) -> Lane {
+    pub fn new(id: u32, assignment: Assignment, names: &[String], sizes: RecordBytes) -> ProducerLoop {
         let topic = |slot| Checker::new(&names[assignment.topic(id, slot)]);
-        Lane {
+        ProducerLoop {
             id,
             assignment,
             checkers: (0..assignment.topics_of(id)).map(topic).collect(),
             pool: Pool::new(id, sizes),
-            acks: AckSet::default(),
+            acks: AckTracker::default(),
             ack_buffer: Vec::with_capacity(4096),
-            next_ticket: 0,
-            settled_records: 0,
+            next_sequence_number: 0,
+            completed_records: 0,
             acked_records: 0,
             acked_bytes: 0,
             in_flight_bytes: 0,
@@ -98,24 +97,24 @@ impl Lane {
             lateness: Latencies::default(),
             last_ack: Instant::now(),
             pauses: None,
-            ledger: None,
+            ack_log: None,
         }
     }
 
-    /// Writes acknowledgements down as they come.
+    /// Records acknowledgements in an ack log as they arrive.
     #[must_use]
-    pub fn with_ledger(self, ledger: Option<Ledger>) -> Lane {
-        Lane { ledger, ..self }
+    pub fn with_ack_log(self, ack_log: Option<AckLog>) -> ProducerLoop {
+        ProducerLoop { ack_log, ..self }
     }
 
-    /// Closed loop with at most `window` unacknowledged bytes (`None`: one record).
+    /// Runs a closed loop with at most `window` unacknowledged bytes, or one record if `None`.
     pub fn run_closed(
         mut self,
         producer: &mut dyn Producer,
         window: Option<u64>,
         limit: &Limit,
         progress: &Progress,
-    ) -> Result<LaneResult, DriverError> {
+    ) -> Result<ProducerResult, DriverError> {
         if window.is_none() {
             self.sample_stride = 1;
         }
@@ -134,7 +133,7 @@ impl Lane {
         self.drain(producer, limit, None, progress)
     }
 
-    /// Sends until the window is full; true when the load is over.
+    /// Sends until the window is full. Returns true when the load is finished.
     fn fill(
         &mut self,
         producer: &mut dyn Producer,
@@ -144,7 +143,7 @@ impl Lane {
         progress: &Progress,
     ) -> Result<bool, DriverError> {
         loop {
-            let bytes = self.pool.record_bytes(self.next_ticket);
+            let bytes = self.pool.record_bytes(self.next_sequence_number);
             if self.in_flight_bytes > 0 && self.in_flight_bytes + bytes > window {
                 return Ok(false);
             }
@@ -155,14 +154,14 @@ impl Lane {
                 }
             }
             *portion = portion.saturating_sub(bytes);
-            if self.next_ticket.is_multiple_of(self.sample_stride) {
-                let slot = (self.next_ticket / self.sample_stride) as usize % SAMPLES;
+            if self.next_sequence_number.is_multiple_of(self.sample_stride) {
+                let slot = (self.next_sequence_number / self.sample_stride) as usize % SAMPLES;
                 self.sent_at[slot] = Instant::now();
             }
-            // Right after a record that is timed: an acknowledgement that is there at once must not wait for the next look.
-            let looks = self.next_ticket.is_multiple_of(CLOCK_STRIDE);
+            // Poll right after a timed record, so that an immediate acknowledgement is not timed late.
+            let is_check_due = self.next_sequence_number.is_multiple_of(CLOCK_STRIDE);
             self.send(producer, bytes)?;
-            if looks {
+            if is_check_due {
                 if producer.has_acks() {
                     self.collect(producer, Duration::ZERO, None, progress)?;
                 }
@@ -173,30 +172,30 @@ impl Lane {
         }
     }
 
-    /// Open loop; every record goes out at its time, or as soon after it as the system takes it.
+    /// Runs an open loop. Each record is sent at its scheduled time, or as soon after it as the system accepts it.
     pub fn run_open(
         mut self,
         producer: &mut dyn Producer,
         schedule: &Schedule,
         limit: &Limit,
         progress: &Progress,
-    ) -> Result<LaneResult, DriverError> {
+    ) -> Result<ProducerResult, DriverError> {
         self.pauses = schedule.kill_at.map(|after| Pauses::new(schedule.start, after, self.checkers.len()));
         loop {
             let mut now = Instant::now();
             if limit.is_over(now) {
                 break;
             }
-            let mut due = schedule.due(self.id, self.next_ticket);
+            let mut due = schedule.due(self.id, self.next_sequence_number);
             let mut sent = 0;
             while due <= now && sent < CLOCK_STRIDE && self.in_flight_bytes < OPEN_LOOP_BYTES_MAX {
-                if schedule.latency(self.id, self.next_ticket, now).is_some() {
+                if schedule.latency(self.id, self.next_sequence_number, now).is_some() {
                     self.lateness.record(now - due);
                 }
-                self.send(producer, self.pool.record_bytes(self.next_ticket))?;
+                self.send(producer, self.pool.record_bytes(self.next_sequence_number))?;
                 sent += 1;
                 now = Instant::now();
-                due = schedule.due(self.id, self.next_ticket);
+                due = schedule.due(self.id, self.next_sequence_number);
             }
             let wait = due.saturating_duration_since(now).min(POLL_MAX);
             if self.in_flight_bytes == 0 {
@@ -210,17 +209,17 @@ impl Lane {
     }
 
     fn send(&mut self, producer: &mut dyn Producer, bytes: u64) -> Result<(), DriverError> {
-        let ticket = self.next_ticket;
+        let sequence_number = self.next_sequence_number;
         let topics = self.checkers.len() as u64;
-        let (slot, sequence) = (ticket % topics, ticket / topics);
+        let (slot, sequence) = (sequence_number % topics, sequence_number / topics);
         let header = Header { producer: self.id, sequence };
-        let record = self.pool.record(ticket, header, &mut self.checkers[slot as usize]);
-        self.next_ticket += 1;
+        let record = self.pool.record(sequence_number, header, &mut self.checkers[slot as usize]);
+        self.next_sequence_number += 1;
         self.in_flight_bytes += bytes;
-        producer.send(self.assignment.topic(self.id, slot), ticket, record)
+        producer.send(self.assignment.topic(self.id, slot), sequence_number, record)
     }
 
-    /// Takes the acknowledgements that are there, waiting up to `wait` for the first.
+    /// Processes the available acknowledgements, waiting up to `wait` for the first.
     fn collect(
         &mut self,
         producer: &mut dyn Producer,
@@ -232,32 +231,32 @@ impl Lane {
         acks.clear();
         let result = producer.poll(wait, &mut acks);
         if !acks.is_empty() {
-            self.settle(&acks, schedule);
+            self.complete(&acks, schedule);
             progress.records.store(self.acked_records, Ordering::Relaxed);
             progress.bytes.store(self.acked_bytes, Ordering::Relaxed);
-            if let Some(ledger) = &mut self.ledger {
-                let failed = |source| DriverError::Io { what: "writing acknowledgements down".into(), source };
-                ledger.note(self.acks.prefix()).map_err(failed)?;
+            if let Some(ack_log) = &mut self.ack_log {
+                let failed = |source| DriverError::Io { what: "writing the ack log".into(), source };
+                ack_log.record(self.acks.prefix()).map_err(failed)?;
             }
         }
         self.ack_buffer = acks;
         result
     }
 
-    fn settle(&mut self, acks: &[Ack], schedule: Option<&Schedule>) {
+    fn complete(&mut self, acks: &[Ack], schedule: Option<&Schedule>) {
         let now = Instant::now();
         for ack in acks {
-            let end = ack.first_ticket + ack.count;
-            let bytes = self.pool.bytes_before(end) - self.pool.bytes_before(ack.first_ticket);
+            let end = ack.first_sequence + ack.count;
+            let bytes = self.pool.bytes_before(end) - self.pool.bytes_before(ack.first_sequence);
             self.in_flight_bytes -= bytes;
-            self.settled_records += ack.count;
-            self.acks.settle(ack.first_ticket, ack.count, ack.ok);
+            self.completed_records += ack.count;
+            self.acks.complete(ack.first_sequence, ack.count, ack.ok);
             if ack.ok {
                 self.acked_records += ack.count;
                 self.acked_bytes += bytes;
-                self.time(ack.first_ticket, end, now, schedule);
+                self.time(ack.first_sequence, end, now, schedule);
                 if let Some(pauses) = &mut self.pauses {
-                    pauses.acked(ack.first_ticket, end, now);
+                    pauses.acked(ack.first_sequence, end, now);
                 }
             }
         }
@@ -281,15 +280,15 @@ impl Lane {
         limit: &Limit,
         schedule: Option<&Schedule>,
         progress: &Progress,
-    ) -> Result<LaneResult, DriverError> {
+    ) -> Result<ProducerResult, DriverError> {
         producer.flush()?;
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        while self.settled_records < self.next_ticket && !limit.is_aborted() && Instant::now() < deadline {
+        while self.completed_records < self.next_sequence_number && !limit.is_aborted() && Instant::now() < deadline {
             self.collect(producer, POLL_MAX, schedule, progress)?;
         }
-        Ok(LaneResult {
-            claim: Claim { producer: self.id, sent: self.next_ticket, acked: self.acks.acked() },
-            refused: self.acks.refused(),
+        Ok(ProducerResult {
+            acked_set: AckedSet { producer: self.id, sent: self.next_sequence_number, acked: self.acks.acked() },
+            rejected: self.acks.rejected(),
             latencies: self.latencies,
             lateness: self.lateness,
             last_ack: self.last_ack,
@@ -304,19 +303,19 @@ mod tests {
     use super::*;
     use crate::worker::acks;
 
-    /// Acknowledges at each poll half of what is in flight, and remembers the most that was.
+    /// Acknowledges half of the in-flight records per poll, and tracks the peak bytes in flight.
     #[derive(Default)]
     struct Half {
         sent: Vec<u64>,
         acked: usize,
         in_flight_bytes_max: u64,
-        refuse: Option<u64>,
+        reject: Option<u64>,
         at_once: bool,
     }
 
     impl Producer for Half {
-        fn send(&mut self, _topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
-            assert_eq!(ticket, self.sent.len() as u64);
+        fn send(&mut self, _topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
+            assert_eq!(sequence_number, self.sent.len() as u64);
             self.sent.push(record.len() as u64);
             let in_flight = self.sent[self.acked..].iter().sum();
             self.in_flight_bytes_max = self.in_flight_bytes_max.max(in_flight);
@@ -325,10 +324,10 @@ mod tests {
 
         fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
             let count = (self.sent.len() - self.acked).div_ceil(2);
-            for ticket in (self.acked..self.acked + count).rev() {
-                let ticket = ticket as u64;
-                let ok = self.refuse != Some(ticket);
-                acks.push(Ack { first_ticket: ticket, count: 1, ok });
+            for sequence_number in (self.acked..self.acked + count).rev() {
+                let sequence_number = sequence_number as u64;
+                let ok = self.reject != Some(sequence_number);
+                acks.push(Ack { first_sequence: sequence_number, count: 1, ok });
             }
             self.acked += count;
             Ok(())
@@ -345,8 +344,8 @@ mod tests {
 
     const SIZES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 
-    fn lane() -> Lane {
-        Lane::new(0, Assignment { producers: 1, topics: 3 }, &["a".into(), "b".into(), "c".into()], SIZES)
+    fn producer_loop() -> ProducerLoop {
+        ProducerLoop::new(0, Assignment { producers: 1, topics: 3 }, &["a".into(), "b".into(), "c".into()], SIZES)
     }
 
     #[test]
@@ -354,42 +353,43 @@ mod tests {
         let mut system = Half::default();
         let limit = Limit::new(Instant::now(), None, Some(2 << 20));
         let progress = Progress::default();
-        let result = lane().run_closed(&mut system, Some(64 << 10), &limit, &progress).unwrap();
+        let result = producer_loop().run_closed(&mut system, Some(64 << 10), &limit, &progress).unwrap();
         let sent: u64 = system.sent.iter().sum();
         assert!(system.in_flight_bytes_max <= 64 << 10);
         assert!(system.in_flight_bytes_max > 60 << 10, "the window was used");
         assert!(sent.abs_diff(2 << 20) < 8 * 1024, "{sent}");
-        assert_eq!(result.claim.acked, [(0, result.claim.sent)]);
+        assert_eq!(result.acked_set.acked, [(0, result.acked_set.sent)]);
         assert_eq!(progress.bytes.into_inner(), sent);
     }
 
     #[test]
     fn the_largest_records_keep_the_volume_too() {
         let sizes = RecordBytes { min: 1 << 20, max: 1 << 20 };
-        let lane = Lane::new(0, Assignment { producers: 1, topics: 1 }, &["a".into()], sizes);
+        let producer_loop = ProducerLoop::new(0, Assignment { producers: 1, topics: 1 }, &["a".into()], sizes);
         let limit = Limit::new(Instant::now(), None, Some(8 << 20));
-        let result = lane.run_closed(&mut Half::default(), Some(4 << 20), &limit, &Progress::default()).unwrap();
-        assert_eq!(result.claim.sent, 8);
+        let result =
+            producer_loop.run_closed(&mut Half::default(), Some(4 << 20), &limit, &Progress::default()).unwrap();
+        assert_eq!(result.acked_set.sent, 8);
     }
 
     #[test]
-    fn one_in_flight_is_one_in_flight() {
+    fn without_a_window_only_one_record_is_in_flight() {
         let mut system = Half::default();
         let limit = Limit::new(Instant::now(), None, Some(100_000));
-        lane().run_closed(&mut system, None, &limit, &Progress::default()).unwrap();
+        producer_loop().run_closed(&mut system, None, &limit, &Progress::default()).unwrap();
         assert!(system.in_flight_bytes_max <= 1024);
         assert!(system.sent.len() > 90);
     }
 
     #[test]
-    fn acknowledgements_that_come_at_once_do_not_wait_for_a_full_window() {
+    fn immediate_acknowledgements_do_not_wait_for_a_full_window() {
         let mut system = Half { at_once: true, ..Half::default() };
         let limit = Limit::new(Instant::now(), None, Some(2 << 20));
-        lane().run_closed(&mut system, Some(1 << 20), &limit, &Progress::default()).unwrap();
+        producer_loop().run_closed(&mut system, Some(1 << 20), &limit, &Progress::default()).unwrap();
         assert!(system.in_flight_bytes_max <= 2 * CLOCK_STRIDE * 1024, "{}", system.in_flight_bytes_max);
     }
 
-    /// Stores a record before `send` returns, which takes a millisecond, as an embedded database does.
+    /// Stores each record synchronously in `send`, like an embedded database, taking a millisecond.
     #[derive(Default)]
     struct AtOnce {
         acked: u64,
@@ -397,15 +397,15 @@ mod tests {
     }
 
     impl Producer for AtOnce {
-        fn send(&mut self, _topic: usize, _ticket: u64, _record: &[u8]) -> Result<(), DriverError> {
+        fn send(&mut self, _topic: usize, _sequence_number: u64, _record: &[u8]) -> Result<(), DriverError> {
             self.stored += 1;
             std::thread::sleep(Duration::from_millis(1));
             Ok(())
         }
 
         fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-            let (first_ticket, count) = (self.acked, self.stored - self.acked);
-            acks.extend((count > 0).then_some(Ack { first_ticket, count, ok: true }));
+            let (first_sequence, count) = (self.acked, self.stored - self.acked);
+            acks.extend((count > 0).then_some(Ack { first_sequence, count, ok: true }));
             self.acked = self.stored;
             Ok(())
         }
@@ -420,21 +420,22 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_stored_at_once_is_timed_alone() {
+    fn a_synchronous_write_is_timed_individually() {
         let limit = Limit::new(Instant::now(), None, Some(64 << 10));
-        let result = lane().run_closed(&mut AtOnce::default(), Some(1 << 20), &limit, &Progress::default()).unwrap();
+        let result =
+            producer_loop().run_closed(&mut AtOnce::default(), Some(1 << 20), &limit, &Progress::default()).unwrap();
         let median_us = crate::worker::histogram::at(&result.latencies.percentiles_us(), 50.0).unwrap();
         assert!((1_000.0..30_000.0).contains(&median_us), "{median_us} µs; 64 of them take 64 ms");
     }
 
     #[test]
-    fn refused_records_are_not_claimed() {
-        let mut system = Half { refuse: Some(10), ..Half::default() };
+    fn rejected_records_are_not_in_the_acked_set() {
+        let mut system = Half { reject: Some(10), ..Half::default() };
         let limit = Limit::new(Instant::now(), None, Some(100_000));
-        let result = lane().run_closed(&mut system, Some(10_000), &limit, &Progress::default()).unwrap();
-        assert_eq!(result.refused, 1);
-        assert!(!acks::contains(&result.claim.acked, 10));
-        assert_eq!(acks::count(&result.claim.acked), result.claim.sent - 1);
+        let result = producer_loop().run_closed(&mut system, Some(10_000), &limit, &Progress::default()).unwrap();
+        assert_eq!(result.rejected, 1);
+        assert!(!acks::contains(&result.acked_set.acked, 10));
+        assert_eq!(acks::count(&result.acked_set.acked), result.acked_set.sent - 1);
     }
 
     #[test]
@@ -443,8 +444,8 @@ mod tests {
         let schedule = Schedule::new(start, 1, 10_000.0, Duration::ZERO);
         let limit = Limit::new(start, Some(0.1), None);
         let mut system = Half::default();
-        let result = lane().run_open(&mut system, &schedule, &limit, &Progress::default()).unwrap();
-        assert!(result.claim.sent <= 1000 && result.claim.sent > 500, "{}", result.claim.sent);
+        let result = producer_loop().run_open(&mut system, &schedule, &limit, &Progress::default()).unwrap();
+        assert!(result.acked_set.sent <= 1000 && result.acked_set.sent > 500, "{}", result.acked_set.sent);
         assert_eq!(schedule.due_after(0, 100), Duration::from_millis(10));
     }
 }

@@ -1,4 +1,4 @@
-//! The open loop: when each record should go out.
+//! The send schedule of an open loop.
 
 use std::time::{Duration, Instant};
 
@@ -8,32 +8,32 @@ pub struct Schedule {
     pub(super) start: Instant,
     producers: u32,
     rate_per_s: f64,
-    /// Records due earlier than this after the start are not timed.
+    /// Records scheduled within this time after the start are not timed.
     pub warmup: Duration,
-    /// When a node is killed, after the start.
+    /// Time from the start until a node is killed.
     pub kill_at: Option<Duration>,
 }
 
 impl Schedule {
-    /// All producers together offer `rate_per_s`; they take turns.
+    /// Creates a schedule in which the producers take turns and together offer `rate_per_s`.
     pub fn new(start: Instant, producers: u32, rate_per_s: f64, warmup: Duration) -> Schedule {
         Schedule { start, producers, rate_per_s, warmup, kill_at: None }
     }
 
-    /// When `producer` should send its record number `ticket`, counted from the start.
-    pub fn due_after(&self, producer: u32, ticket: u64) -> Duration {
-        let turn = ticket as f64 * f64::from(self.producers) + f64::from(producer);
+    /// Returns the time from the start at which `producer` should send record `sequence_number`.
+    pub fn due_after(&self, producer: u32, sequence_number: u64) -> Duration {
+        let turn = sequence_number as f64 * f64::from(self.producers) + f64::from(producer);
         Duration::from_secs_f64(turn / self.rate_per_s)
     }
 
-    /// The same as a point in time.
-    pub fn due(&self, producer: u32, ticket: u64) -> Instant {
-        self.start + self.due_after(producer, ticket)
+    /// Like [`Self::due_after`], as an instant.
+    pub fn due(&self, producer: u32, sequence_number: u64) -> Instant {
+        self.start + self.due_after(producer, sequence_number)
     }
 
-    /// Latency of a record that was acknowledged (or read) at `now`; `None` during the warm-up.
-    pub fn latency(&self, producer: u32, ticket: u64, now: Instant) -> Option<Duration> {
-        let after = self.due_after(producer, ticket);
+    /// Returns the latency of a record that was acknowledged (or read) at `now`, or `None` during the warm-up.
+    pub fn latency(&self, producer: u32, sequence_number: u64, now: Instant) -> Option<Duration> {
+        let after = self.due_after(producer, sequence_number);
         (after >= self.warmup).then(|| now.saturating_duration_since(self.start + after))
     }
 }

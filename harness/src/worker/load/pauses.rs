@@ -1,8 +1,8 @@
-//! How long a topic takes no writes while a node is lost.
+//! Measures how long a topic accepts no writes during a failover.
 
 use std::time::{Duration, Instant};
 
-/// How long each topic of a lane was without an acknowledgement.
+/// Tracks the longest gap between acknowledgements on any of a producer's topics.
 #[derive(Debug)]
 pub(super) struct Pauses {
     /// Pauses that end earlier do not count.
@@ -12,16 +12,16 @@ pub(super) struct Pauses {
 }
 
 impl Pauses {
-    /// A lane that writes to so many topics in turn.
+    /// Creates a tracker for a producer that writes to `topics` topics round-robin.
     pub(super) fn new(start: Instant, after: Duration, topics: usize) -> Pauses {
         Pauses { after: start + after, acked_at: vec![start; topics], longest: Duration::ZERO }
     }
 
-    /// Tickets `first..end` are acknowledged.
+    /// Records that the sequence numbers `first..end` were acknowledged.
     pub(super) fn acked(&mut self, first: u64, end: u64, now: Instant) {
         let topics = self.acked_at.len() as u64;
-        for ticket in first..end.min(first + topics) {
-            self.ended((ticket % topics) as usize, now);
+        for sequence_number in first..end.min(first + topics) {
+            self.ended((sequence_number % topics) as usize, now);
         }
     }
 
@@ -33,7 +33,7 @@ impl Pauses {
         self.acked_at[slot] = self.acked_at[slot].max(now);
     }
 
-    /// A topic that is silent at the end of the load has been so until then.
+    /// Returns the longest pause. A pause that is still open counts until `end`.
     pub(super) fn finish(mut self, end: Option<Instant>) -> Duration {
         if let Some(end) = end {
             (0..self.acked_at.len()).for_each(|slot| self.ended(slot, end));
@@ -47,12 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_without_acknowledgements_is_noticed_beside_those_that_have_them() {
+    fn a_stalled_topic_is_detected_while_others_progress() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut pauses = Pauses::new(start, Duration::from_millis(100), 2);
         pauses.acked(0, 2, at(90));
-        // Topic 1 is silent from 90 to 400, topic 0 is not.
+        // Topic 1 stalls from 90 ms to 400 ms while topic 0 progresses.
         (100..400).step_by(10).for_each(|ms| pauses.acked(2, 3, at(ms)));
         assert!(pauses.longest <= Duration::from_millis(10));
         pauses.acked(3, 4, at(400));
