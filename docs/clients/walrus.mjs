@@ -3,7 +3,7 @@ import net from "node:net";
 
 const [, host, port] = /^\[?(.*?)\]?:(\d+)$/.exec(process.argv[2] ?? "127.0.0.1:9091");
 const broker = net.connect(Number(port), host);
-const waiting = []; // replies come in the order of the requests
+const waiting = []; // replies arrive in request order
 let input = Buffer.alloc(0);
 broker.on("data", (chunk) => {
   input = Buffer.concat([input, chunk]);

@@ -7,7 +7,7 @@ exec 3<>"/dev/tcp/${host//[\[\]]/}/${addr##*:}"
 body=$(mktemp)
 trap 'rm -f "$body"' EXIT
 
-call() { # request on stdin, reply on stdout; any bytes, zeros included
+call() { # sends stdin as a request and prints the reply; binary-safe
   cat >"$body"
   local n; n=$(wc -c <"$body")
   printf "$(printf '\\x%02x' $((n & 255)) $((n >> 8 & 255)) $((n >> 16 & 255)) $((n >> 24)))" >&3
