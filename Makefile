@@ -1,42 +1,43 @@
-# Walrus. `make help` lists what there is.
+# `make help` lists the targets.
 
-# Build outputs. Set TARGET (or CARGO_TARGET_DIR) to keep them elsewhere, in a cache for instance.
+# Build outputs. Set TARGET (or CARGO_TARGET_DIR) to keep them elsewhere, for example in a cache.
 TARGET ?= $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
-# A space ends a name for make, and some recipes work in other directories.
+# make splits paths at spaces. The path is made absolute because some recipes change directory.
 ifneq ($(word 2,$(TARGET)),)
-$(error make cannot build in "$(TARGET)", which has a space in its name. Type: make TARGET=/var/tmp/walrus-target $(MAKECMDGOALS))
+$(error make cannot build in "$(TARGET)", because the path contains a space. Run: make TARGET=/var/tmp/walrus-target $(MAKECMDGOALS))
 endif
 override TARGET := $(abspath $(TARGET))
-# The harness is built for this CPU, in a folder of its own.
+# Builds that target this CPU get their own directory.
 NATIVE := $(TARGET)/native-$(shell sh scripts/cpu-tag.sh)
 
-# What to compare, how thoroughly, where: make bench-all SYSTEMS=walrus,kafka PROFILE=smoke BENCH_DIR=/mnt/data
+# Benchmark options: make bench-all SYSTEMS=walrus,kafka PROFILE=smoke BENCH_DIR=/mnt/data
 SYSTEMS ?=
 PROFILE ?= quick
 BENCH_DIR ?=
 OUT ?=
 WORKLOAD ?=
 
-# What to compare this revision's broker with: make bench-baseline REV=main~20
+# The revision to compare against: make bench-baseline REV=main~20
 REV ?= 3861fd3
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
-# A cluster on this machine: make cluster-bootstrap NODES=5, make cluster-kill N=2
+# Local cluster options: make cluster-bootstrap NODES=5, make cluster-kill N=2
 NODES ?=
 N ?=
 PORT_OFFSET ?=
 
-# How often the power is cut, and from which seed on: make power-cuts CUTS=100 SEED=7
+# Number of power cuts, first seed and durability: make power-cuts CUTS=100 SEED=7
 CUTS ?=
 SEED ?=
-TIER ?=
+# TIER is the former name of DURABILITY.
+DURABILITY ?= $(TIER)
 
-# How long one bad day follows the other: make soak MINUTES=120 SEED=7
+# Length of the soak test: make soak MINUTES=120 SEED=7
 MINUTES ?=
 
-# RocksDB comes ready-made, for Linux on x86_64, in the version that the binding in Cargo.lock is made for.
-# Elsewhere, with ROCKSDB=source, and for figures to quote it is compiled for this CPU, which takes some twenty
-# minutes on two cores.
+# On x86_64 Linux, a prebuilt RocksDB is used, in the version that the binding in Cargo.lock expects. On other platforms,
+# with ROCKSDB=source, and for the profiles `reference` and `full`, it is compiled for this CPU, which takes about
+# twenty minutes on two cores.
 HOST := $(shell rustc -vV 2> /dev/null | sed -n 's/^host: //p')
 ROCKSDB ?= $(if $(filter reference full,$(PROFILE)),source,$(if $(filter x86_64-unknown-linux-gnu,$(HOST)),ready-made,source))
 ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
@@ -49,135 +50,135 @@ $(ROCKSDB_LIB): | setup
 	scripts/rocksdb.sh $(ROCKSDB_VERSION) $@
 endif
 
-# Only what the chosen systems need is compiled.
+# Compile only the drivers of the selected systems.
 comma := ,
 chosen = $(if $(SYSTEMS),$(findstring $(comma)$(1),$(comma)$(SYSTEMS)),yes)
 speaks_kafka = $(shell grep -ls '^protocol = "kafka"' $(patsubst %,drivers/systems/%/system.toml,$(subst $(comma), ,$(SYSTEMS))))
 FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb))
 
 PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
-# Figures to quote come from programs that are optimised as a whole and for this CPU. An impatient newcomer waits for
-# the compiler: for any other profile, harness and broker are built together, and each crate by itself.
+# The profiles whose results are published use link-time optimisation and target this CPU. The other profiles favour
+# a short first build.
 QUOTED := $(filter reference full,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
-# Optimised, for many seeds: `make test` has few, and would wait longer for the compiler.
+# An optimised build pays off only for many seeds.
 SIM_LONG = $(SIM) --profile sim
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build test test-sim sim sim-bugs test-tla test-drivers test-harness test-kafka-clients bench-all bench-baseline bench-rocksdb bench-tune bench-micro harness publish \
-  cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle power-cuts power-cuts-control soak needs-root raft-entries rollover-pause lint clean trace-check tlc tlc-small tlc-deep tlc-mutants
+.PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
+  sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
+  harness bench-all bench-baseline bench-tune bench-micro publish \
+  cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
+  power-cuts power-cuts-control soak needs-root raft-entries rollover-pause
 
-help: ## this list
-	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' Makefile
+help: ## Show this list
+	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
 
-setup: ## install what the benchmark needs beside Rust (or print the command to type)
+setup: ## Install what the benchmark needs besides Rust, or print the command that does
 	@SYSTEMS=$(or $(SYSTEMS),all) ROCKSDB=$(ROCKSDB) scripts/setup.sh
 
-build: ## the server and its command line client, in target/release (needs only Rust)
+build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
 
-# The specification is checked where Python and Java are.
-test: ## all tests of the engine and of the clients in docs/clients (needs only Rust); the specification, where Java is
+test: ## Run the unit tests and the single-node tests (needs only Rust)
 	$(PLAIN) test
+
+# engine/Cargo.toml sets `test = false` for these test programs, which keeps them out of `make test`.
+test-slow: ## Run the multi-node tests, the simulation and the small TLA+ models (needs Python 3.11 and Java)
+	$(PLAIN) test -p walrus-engine --test metadata --test replication --test cluster
 	@$(MAKE) --no-print-directory test-sim
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
-	else echo "SKIPPED: the TLA+ specifications are not checked: there is no Python 3.11 here"; fi
+	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
 
-# The simulation has the files' names from /proc.
+# The simulated disk resolves file names through /proc.
 test-sim:
 	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux"; fi
 
-sim: ## simulate three nodes, one run a seed: SEEDS=1000, or one: SEED=42 TRACE=1, or BUG=lease-from-reply
+sim: ## Simulate a three-node cluster: SEEDS=1000, or SEED=42 TRACE=1, or BUG=<name>
 	$(SIM_LONG) -- $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)) $(if $(BUG),--bug $(BUG)) $(if $(TRACE),--trace)
 
-sim-bugs: ## switch on one bug after the other: the simulation must find each within 1,000 seeds
+sim-bugs: ## Inject each known bug in turn; the simulation must find it within 1,000 seeds
 	$(SIM_LONG) -- --bugs
 
 test-tla:
 	cd scripts && python3 -m unittest -q test_tlc
 	python3 scripts/tlc.py small --skip-if-missing
 
-test-drivers: setup harness ## tests of the drivers, with a real Kafka and a real RocksDB
+test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB
 	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb
 
-test-harness: setup harness ## tests of the harness, with a small cluster
+test-harness: setup harness ## Test the benchmark harness
 	$(PLAIN) test --profile measure -p walrus-harness
 
-# librdkafka with its Python binding, against real processes that are killed; then the suites of other people.
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
-test-kafka-clients: build ## Kafka's clients while leaders are killed, and the test suites of two of them (needs Go, Python, a C++ compiler)
+test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++)
 	python3 -m venv $(KAFKA_CLIENTS)/python
 	$(KAFKA_CLIENTS)/python/bin/pip install -q confluent-kafka==2.12.1
 	for scenario in producer plain-producer group; do \
 	  $(KAFKA_CLIENTS)/python/bin/python scripts/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
 	python3 scripts/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
 
-cluster-bootstrap: build ## start NODES=3 local nodes as one cluster (clients 9091.., data in .cluster/)
+cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes (client ports from 9091, data in .cluster/)
 	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES))
 
-cluster-status: ## its nodes, leases, leaders and segments
+cluster-status: ## Show the nodes, leases, leaders and segments of the local cluster
 	@$(CLUSTER) status
 
-cluster-kill: ## kill node N=2 as a crash would
+cluster-kill: ## Kill node N=2 with SIGKILL
 	@$(CLUSTER) kill $(or $(N),$(error which node? make cluster-kill N=2))
 
-cluster-restart: ## start node N=2 again, with its data
+cluster-restart: ## Restart node N=2 with its data
 	@$(CLUSTER) restart $(or $(N),$(error which node? make cluster-restart N=2))
 
-cluster-down: ## end all nodes; the data stay
+cluster-down: ## Stop the local cluster and keep its data
 	@$(CLUSTER) down
 
-cluster-test: build ## every scenario with real clusters, the long ones too (partitions need root)
+cluster-test: build ## Run all cluster scenarios, including the long ones (network partitions need root)
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --include-ignored --nocapture --test-threads=1
 	$(PLAIN) test --release -p walrus-engine --test replication -- --ignored --nocapture
 
-# Two file systems, one on the other, so that only a flush reaches the medium: faults/src/machine.rs has the drawing.
-power-cuts: needs-root build ## real clusters lose their power, CUTS=20 times, seeds from SEED=1 on (TIER=synced: not the other one)
-	CUTS=$(CUTS) SEED=$(SEED) TIER=$(TIER) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture power_cuts::again_and_again
+# Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
+power-cuts: needs-root build ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
+	CUTS=$(CUTS) SEED=$(SEED) TIER=$(DURABILITY) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
 
-# A broker that lies must never lie where others look for one, so it has a folder of its own.
-power-cuts-control: needs-root ## the proof that power cuts would notice: a build that leaves out one flush must lose records
-	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_leaves_out_one_flush_loses_records
+# This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
+power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)
+	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
 
-soak: needs-root build ## real clusters under load, a fault every few seconds, for MINUTES=20, drawn from SEED=1 (TIER=synced: not the other one)
-	MINUTES=$(MINUTES) SEED=$(SEED) TIER=$(TIER) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture soak::one_bad_day_after_the_other
+soak: needs-root build ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
+	MINUTES=$(MINUTES) SEED=$(SEED) TIER=$(DURABILITY) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
 
 needs-root:
-	@[ "$$(id -u)" = 0 ] || { echo 'Disks and networks are made for this, which needs root. Type: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
+	@[ "$$(id -u)" = 0 ] || { echo 'This target creates loop devices and network namespaces, which needs root. Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
 
-cluster-idle: build ## what nodes cost that have nothing to do but 1,000 topics: CPU and memory
+cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 topics
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_thousand_idle_topics
 
-raft-entries: build ## how many Raft entries a million records cost
+raft-entries: build ## Count the Raft entries per million records
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_million_records
 
-rollover-pause: build ## how long writers wait when a segment is full and the next node takes over
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture the_pause_of_a_rollover
+rollover-pause: build ## Measure how long writers wait during a segment rollover
+	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture measures_the_rollover_pause
 
-bench-all: setup harness ## measure, verify and chart everything: results/latest/index.html (ROCKSDB=source compiles RocksDB)
+bench-all: setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
 	$(HARNESS) run --profile $(PROFILE) --yes $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT))
 
-# Both brokers are made by `cargo build --release`, each from its own revision. The older one has build outputs of
-# its own: in the same ones, cargo takes two checkouts of one package for the same and may leave the wrong program.
-bench-baseline: build ## is the broker slower than at REV=3861fd3? nine pairs of each row, in turn
+# The baseline needs its own target directory: in a shared one, cargo treats two checkouts of a package as the same
+# package and may leave the wrong binary behind.
+bench-baseline: build ## Compare the broker with revision REV in nine interleaved pairs per row
 	mkdir -p $(BASELINE) && git archive $(REV) | tar -x -C $(BASELINE)
 	cd $(BASELINE) && CARGO_TARGET_DIR=$(BASELINE)/target cargo build --release --bin walrus
 	$(PLAIN) build --profile measure -p walrus-harness --no-default-features
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
 
-bench-rocksdb: ## is the ready-made RocksDB as fast as one that is compiled here? seven pairs, after half an hour of compiling
-	$(MAKE) harness PROFILE=quick ROCKSDB=ready-made
-	env -u ROCKSDB_LIB_DIR $(MAKE) harness PROFILE=reference ROCKSDB=source
-	python3 scripts/rocksdb_pairs.py $(TARGET)/measure/harness $(NATIVE)/release/harness
-
-bench-tune: setup harness ## search the best settings of every system on this machine
+bench-tune: setup harness ## Search for the best settings of each system on this machine
 	$(HARNESS) tune --yes $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
 
-# The broker that is measured lies beside the harness.
+# The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) | setup
 ifneq ($(QUOTED),)
 	$(PLAIN) build --release --bin walrus
@@ -187,35 +188,39 @@ else
 	$(PLAIN) build --profile measure -p walrus-engine --bin walrus -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))")
 endif
 
-publish: harness ## save RUN=results/latest as one file that anyone may add, and draw results/index.html: all machines
+publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html
 	$(HARNESS) publish $(or $(RUN),results/latest)
 
-bench-micro: ## micro-benchmarks of the engine's parts
+bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-engine
 
-lint: $(ROCKSDB_LIB) ## formatting and clippy, warnings are errors
+lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
-	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
+	python3 scripts/check_words.py
+	python3 scripts/scorecard.py --check
+	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
+	cargo deny check licenses bans sources
+	$(PLAIN) clippy --profile measure --workspace --all-targets --test metadata --test replication --test cluster -- -D warnings
 	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
 
-tlc: ## check the TLA+ specification, all configurations
+tlc: ## Model-check all TLA+ configurations
 	python3 scripts/tlc.py run
 
-tlc-small: ## the small configurations, within a minute
+tlc-small: ## Model-check the small configurations (about a minute)
 	python3 scripts/tlc.py small
 
-tlc-deep: ## larger bounds, by simulation
+tlc-deep: ## Check larger bounds with random simulation
 	python3 scripts/tlc.py deep
 
-tlc-mutants: ## weaken the specification line by line: each must be noticed
+tlc-mutants: ## Check that TLC detects each deliberately weakened specification
 	python3 scripts/tlc.py mutants
 
-# Every step that the simulation takes is written down, and TLC looks whether the specification allows it.
-trace-check: ## is what the code does allowed by the specification? SEEDS=20 runs of the simulation, seeds from FIRST=0 on
+# The simulation records every step, and TLC checks that the specification allows it.
+trace-check: ## Check SEEDS=20 simulation runs against the specification, starting at FIRST=0
 	rm -rf $(TARGET)/steps && mkdir -p $(TARGET)/steps
 	$(SIM_LONG) -- --seeds $(or $(SEEDS),20) --first $(or $(FIRST),0) --steps $(TARGET)/steps
 	python3 scripts/tlc.py traces --steps $(TARGET)/steps
 
-clean: ## remove build outputs and your own results (those that are published stay)
+clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
 	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +

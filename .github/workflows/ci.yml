@@ -1,0 +1,19 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable --component clippy,rustfmt
+      # The tests create loop devices and network namespaces, and `make setup` installs packages, so they need root.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run
