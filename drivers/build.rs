@@ -1,9 +1,8 @@
-//! Puts the folders of `systems/` into the program, so that a copied binary needs no checkout, and
-//! completes a ready-made RocksDB (`ROCKSDB_LIB_DIR`).
+//! Embeds the `systems/` folders in the binary, so that it runs without a checkout, and speeds up the checksums of a
+//! prebuilt RocksDB (`ROCKSDB_LIB_DIR`).
 //!
-//! The latter is compiled for the oldest of CPUs, and so computes checksums without the instruction for
-//! them. The one file of RocksDB that does this is compiled again here, for CPUs since 2010. The
-//! dynamic linker looks into the program first: the library's own calls end up in these functions.
+//! The prebuilt library targets baseline CPUs and computes CRC32C in software. This script recompiles that one source
+//! file with SSE 4.2. The dynamic linker searches the executable first, so the library calls these functions.
 
 use std::env::var;
 use std::path::Path;
@@ -14,7 +13,7 @@ fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     let is_ready_made = ["CARGO_FEATURE_ROCKSDB", "ROCKSDB_LIB_DIR"].iter().all(|name| var(name).is_ok());
     if is_ready_made {
-        // For the tests: they find the library where they were linked with it.
+        // Lets the tests find the library at run time.
         println!("cargo::rustc-link-arg=-Wl,-rpath,{}", var("ROCKSDB_LIB_DIR").unwrap_or_default());
     }
     if is_ready_made && var("CARGO_CFG_TARGET_ARCH").as_deref() == Ok("x86_64") {
@@ -22,25 +21,25 @@ fn main() {
     }
 }
 
-/// Writes `[(name, text of its system.toml), …]` for `src/folder.rs` to include.
+/// Writes `[(name, text of its system.toml), …]` for `src/folder/mod.rs` to include.
 fn list_systems() {
-    let root = var("CARGO_MANIFEST_DIR").expect("cargo tells where the crate is");
-    let folders = std::fs::read_dir(Path::new(&root).join("systems")).expect("systems/ is there");
+    let root = var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
+    let folders = std::fs::read_dir(Path::new(&root).join("systems")).expect("systems/ exists");
     let mut folders: Vec<_> = folders.flatten().filter(|folder| folder.path().join("system.toml").is_file()).collect();
     folders.sort_by_key(std::fs::DirEntry::file_name);
-    // The root is left to the compiler: build outputs may be shared by checkouts, and outlive this one.
+    // The compiler resolves the root path, because checkouts may share build outputs that outlive this one.
     let entry = |folder: &std::fs::DirEntry| {
         let name = folder.file_name().to_string_lossy().into_owned();
         let path = format!("/systems/{name}/system.toml");
         format!("({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?}))),\n")
     };
     let entries: String = folders.iter().map(entry).collect();
-    let out = Path::new(&var("OUT_DIR").expect("cargo tells where to write")).join("systems.rs");
-    std::fs::write(out, format!("[{entries}]")).expect("the list can be written");
+    let out = Path::new(&var("OUT_DIR").expect("cargo sets OUT_DIR")).join("systems.rs");
+    std::fs::write(out, format!("[{entries}]")).expect("OUT_DIR is writable");
 }
 
 fn compile_checksums() {
-    let sources = var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys tells where its sources are");
+    let sources = var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys exports its source directory");
     let rocksdb = Path::new(&sources).join("rocksdb");
     cc::Build::new()
         .cpp(true)

@@ -13,10 +13,10 @@ import org.apache.kafka.common.serialization.IntegerDeserializer;
 import org.apache.kafka.common.serialization.IntegerSerializer;
 
 /**
- * What a Java program does with a broker, with the client's own defaults: it makes a topic, produces, reads a part in a
- * group, and another consumer of the group goes on where that one has stopped.
+ * Exercises a broker with the Java client's defaults: creates a topic, produces, consumes some records in a group,
+ * and resumes with another consumer of that group.
  *
- * <p>{@code java -cp 'DIR/*' GroupResumes.java ADDRESS}; ends with an error if a record is missing or comes twice.
+ * <p>Run: {@code java -cp 'DIR/*' GroupResumes.java ADDRESS}. Fails if a record is missing or duplicated.
  */
 public class GroupResumes {
     private static final String TOPIC = "java";
@@ -50,7 +50,7 @@ public class GroupResumes {
         }
     }
 
-    /** Reads as a new member of the group until {@code seen} has so many records. */
+    /** Reads as a new member of the group until {@code seen} has {@code enough} records. */
     private static void read(Properties settings, TreeSet<Integer> seen, int enough) {
         Properties all = new Properties();
         all.putAll(settings);

@@ -30,16 +30,15 @@ import org.apache.kafka.common.errors.UnknownTopicOrPartitionException;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * Loads Kafka through its own Java client, as the harness's worker does through librdkafka: the same
- * records, the same bound on what is in flight, the same protocol in lines of JSON on stdin and
- * stdout (described in the harness's worker.rs). Reading back is the ordinary worker's task.
+ * Generates load with Kafka's Java client. It uses the same records, in-flight limit and JSON-lines protocol as the
+ * harness's own worker (harness/src/worker/protocol.rs), which reads the records back afterwards.
  *
  * <p>Run: {@code java -cp 'libs/*' KafkaWorker.java}
  */
 public final class KafkaWorker {
     private static final ObjectMapper JSON = new ObjectMapper();
     private static final long SAMPLE_NS = 500_000_000L;
-    /** How long a drained window may take before the rest counts as unacknowledged. */
+    /** Timeout for draining the records in flight. The rest count as unacknowledged. */
     private static final long DRAIN_NS = 30_000_000_000L;
     /** How long brokers may take to open new partitions. */
     private static final long OPEN_NS = 60_000_000_000L;
@@ -53,7 +52,7 @@ public final class KafkaWorker {
             System.exit(0);
         } catch (Exception error) {
             Throwable cause = error instanceof ExecutionException ? error.getCause() : error;
-            say(JSON.createObjectNode().put("event", "failed").put("error", "Java client: " + cause));
+            emit(JSON.createObjectNode().put("event", "failed").put("error", "Java client: " + cause));
             System.exit(1);
         }
     }
@@ -62,24 +61,24 @@ public final class KafkaWorker {
         Spec spec = new Spec(JSON.readTree(commands.readLine()));
         spec.createTopics(spec.topics);
         warmUp(spec);
-        List<Lane> lanes = new ArrayList<>();
+        List<ProducerLoop> loops = new ArrayList<>();
         for (int id = 0; id < spec.producers; id++) {
-            lanes.add(new Lane(spec, id));
+            loops.add(new ProducerLoop(spec, id));
         }
-        say(JSON.createObjectNode().put("event", "ready"));
+        emit(JSON.createObjectNode().put("event", "ready"));
         if (!"go".equals(commands.readLine())) {
             return;
         }
-        say(load(spec, lanes, true));
-        // The broker holds everything that was acknowledged: nothing is left to settle here.
+        emit(load(spec, loops, true));
+        // The broker has every acknowledged record, so "settle" has nothing to do.
         for (String line = commands.readLine(); "settle".equals(line); line = commands.readLine()) {
-            say(JSON.createObjectNode().put("event", "settled").put("seconds", 0.0));
+            emit(JSON.createObjectNode().put("event", "settled").put("seconds", 0.0));
         }
     }
 
     /**
-     * The broker was warmed by the harness; so must be this JVM, or a short run would measure its
-     * compiler. Small records to a topic of its own: much code, few bytes.
+     * Warms up this JVM, so that a short run does not measure its JIT compiler. Small records to a scratch topic
+     * exercise the code without writing many bytes.
      */
     private static void warmUp(Spec spec) throws Exception {
         if (spec.warmupS <= 0) {
@@ -88,64 +87,64 @@ public final class KafkaWorker {
         String topic = "warmup-" + ProcessHandle.current().pid();
         Spec warm = new Spec(spec, topic);
         warm.createTopics(warm.topics);
-        List<Lane> lanes = new ArrayList<>();
+        List<ProducerLoop> loops = new ArrayList<>();
         for (int id = 0; id < warm.producers; id++) {
-            lanes.add(new Lane(warm, id));
+            loops.add(new ProducerLoop(warm, id));
         }
-        load(warm, lanes, false);
+        load(warm, loops, false);
         try (Admin admin = Admin.create(spec.clientConfig())) {
             admin.deleteTopics(List.of(topic)).all().get();
         }
     }
 
-    /** Lets all lanes run to their end and returns the event {@code drained}. */
-    private static ObjectNode load(Spec spec, List<Lane> lanes, boolean samples) throws Exception {
+    /** Runs all producers to completion and returns the {@code drained} event. */
+    private static ObjectNode load(Spec spec, List<ProducerLoop> loops, boolean samples) throws Exception {
         Clock clock = new Clock(spec);
-        for (Lane lane : lanes) {
-            lane.start(clock);
+        for (ProducerLoop loop : loops) {
+            loop.start(clock);
         }
         long nextSample = clock.startNs + SAMPLE_NS;
-        for (Lane lane : lanes) {
-            while (lane.isAlive()) {
-                lane.join(TimeUnit.NANOSECONDS.toMillis(Math.max(1_000_000, nextSample - System.nanoTime())));
+        for (ProducerLoop loop : loops) {
+            while (loop.isAlive()) {
+                loop.join(TimeUnit.NANOSECONDS.toMillis(Math.max(1_000_000, nextSample - System.nanoTime())));
                 if (System.nanoTime() >= nextSample) {
                     if (samples) {
-                        say(sample(clock, lanes));
+                        emit(sample(clock, loops));
                     }
                     nextSample += SAMPLE_NS;
                 }
             }
         }
-        for (Lane lane : lanes) {
-            lane.close();
-            if (lane.failure != null) {
-                throw new IllegalStateException(lane.failure);
+        for (ProducerLoop loop : loops) {
+            loop.close();
+            if (loop.failure != null) {
+                throw new IllegalStateException(loop.failure);
             }
         }
-        return drained(clock, lanes);
+        return drained(clock, loops);
     }
 
-    private static ObjectNode sample(Clock clock, List<Lane> lanes) {
+    private static ObjectNode sample(Clock clock, List<ProducerLoop> loops) {
         ObjectNode event = JSON.createObjectNode().put("event", "sample");
         event.put("t_ms", (System.nanoTime() - clock.startNs) / 1_000_000);
-        event.put("records", lanes.stream().mapToLong(lane -> lane.ackedRecords).sum());
-        return event.put("bytes", lanes.stream().mapToLong(lane -> lane.ackedBytes).sum());
+        event.put("records", loops.stream().mapToLong(loop -> loop.ackedRecords).sum());
+        return event.put("bytes", loops.stream().mapToLong(loop -> loop.ackedBytes).sum());
     }
 
-    private static ObjectNode drained(Clock clock, List<Lane> lanes) {
-        long last = lanes.stream().mapToLong(lane -> lane.lastAckNs).max().orElse(clock.startNs);
+    private static ObjectNode drained(Clock clock, List<ProducerLoop> loops) {
+        long last = loops.stream().mapToLong(loop -> loop.lastAckNs).max().orElse(clock.startNs);
         ObjectNode event = JSON.createObjectNode().put("event", "drained");
         event.put("duration_s", (last - clock.startNs) / 1e9);
-        event.put("records", lanes.stream().mapToLong(lane -> lane.ackedRecords).sum());
-        event.put("bytes", lanes.stream().mapToLong(lane -> lane.ackedBytes).sum());
-        event.put("refused", lanes.stream().mapToLong(lane -> lane.refused).sum());
+        event.put("records", loops.stream().mapToLong(loop -> loop.ackedRecords).sum());
+        event.put("bytes", loops.stream().mapToLong(loop -> loop.ackedBytes).sum());
+        event.put("refused", loops.stream().mapToLong(loop -> loop.refused).sum());
         ArrayNode claims = event.putArray("claims");
         Histogram latencies = newHistogram();
         Histogram lateness = newHistogram();
-        for (Lane lane : lanes) {
-            claims.add(lane.claim());
-            latencies.add(lane.latencies);
-            lateness.add(lane.lateness);
+        for (ProducerLoop loop : loops) {
+            claims.add(loop.claim());
+            latencies.add(loop.latencies);
+            lateness.add(loop.lateness);
         }
         event.set("latency_us", percentiles(latencies));
         event.set("lateness_us", percentiles(lateness));
@@ -166,12 +165,12 @@ public final class KafkaWorker {
         return list;
     }
 
-    private static synchronized void say(ObjectNode event) throws IOException {
+    private static synchronized void emit(ObjectNode event) throws IOException {
         System.out.println(JSON.writeValueAsString(event));
         System.out.flush();
     }
 
-    /** What the harness asks for. */
+    /** The job that the harness sends. */
     private static final class Spec {
         final String endpoint;
         final List<String> topics = new ArrayList<>();
@@ -194,7 +193,7 @@ public final class KafkaWorker {
             JsonNode setup = spec.required("setup");
             JsonNode job = spec.required("job");
             if (!"load".equals(job.required("kind").asText()) || job.path("tail").asBoolean()) {
-                throw new IllegalArgumentException("this worker only loads; reading is the harness's own");
+                throw new IllegalArgumentException("this worker only produces; the harness reads back");
             }
             endpoint = setup.required("endpoint").asText();
             setup.required("topics").forEach(name -> topics.add(name.asText()));
@@ -236,7 +235,7 @@ public final class KafkaWorker {
             clientConfig.put("bootstrap.servers", endpoint);
             flatten("", settings, clientConfig, "client.");
             producerConfig.putAll(clientConfig);
-            // As the broker's: records of 1 MiB need more than the default.
+            // Matches the broker's limit: records of 1 MiB exceed the default.
             producerConfig.put("max.request.size", 16 << 20);
             flatten("", settings, producerConfig, "producer.");
             boolean vanilla = false;
@@ -249,7 +248,7 @@ public final class KafkaWorker {
                 producerConfig.put("enable.idempotence", true);
             }
             if (oneInFlight && !vanilla) {
-                // Nothing will ever join a batch: waiting for it would only hurt.
+                // No second record can join a batch, so lingering only adds latency.
                 producerConfig.put("linger.ms", 0);
             }
         }
@@ -270,7 +269,7 @@ public final class KafkaWorker {
             return clientConfig;
         }
 
-        /** On a cluster, leaders go round, with the next brokers for the other two replicas. */
+        /** In a cluster, assigns leaders round-robin and places the other replicas on the following brokers. */
         private NewTopic newTopic(String name, int index) {
             if (nodes == 1) {
                 return new NewTopic(name, 1, (short) 1);
@@ -295,19 +294,19 @@ public final class KafkaWorker {
                         }
                     }
                 }
-                // Asks the leaders themselves: a batch sent before they have opened the partition is
-                // refused and sent again behind later ones.
+                // Query the leaders: a batch sent before they have opened the partition is rejected and retried out of
+                // order.
                 Map<TopicPartition, OffsetSpec> ends = new HashMap<>();
                 names.forEach(name -> ends.put(new TopicPartition(name, 0), OffsetSpec.latest()));
                 long deadline = System.nanoTime() + OPEN_NS;
-                while (!answers(admin, ends, deadline)) {
+                while (!leadersReady(admin, ends, deadline)) {
                     Thread.sleep(20);
                 }
             }
         }
 
-        /** Do all leaders know their partitions? Right after a topic was made, one may not yet. */
-        private static boolean answers(Admin admin, Map<TopicPartition, OffsetSpec> ends, long deadline)
+        /** Returns true once every leader has opened its partition. */
+        private static boolean leadersReady(Admin admin, Map<TopicPartition, OffsetSpec> ends, long deadline)
                 throws Exception {
             try {
                 admin.listOffsets(ends).all().get();
@@ -322,9 +321,9 @@ public final class KafkaWorker {
         }
     }
 
-    /** When the load began and when it ends; shared by all lanes. */
+    /** The start, end and remaining volume of the load, shared by all producers. */
     private static final class Clock {
-        /** Producers take a fixed volume in portions of this, so that they all end together. */
+        /** Producers take a fixed volume in portions of this size, so that they all finish together. */
         private static final long PORTION_BYTES = 256 << 10;
 
         final long startNs = System.nanoTime();
@@ -340,7 +339,7 @@ public final class KafkaWorker {
             return endNs != Long.MAX_VALUE && System.nanoTime() >= endNs;
         }
 
-        /** Takes a portion of the volume that holds such a record, or what is left; 0 when it is used up. */
+        /** Takes a portion that fits the record, or the remainder. Returns 0 once the volume is used up. */
         long takePortion(int recordBytes) {
             long portion = Math.max(PORTION_BYTES, recordBytes);
             long before = bytesLeft.getAndUpdate(left -> Math.max(0, left - portion));
@@ -348,9 +347,9 @@ public final class KafkaWorker {
         }
     }
 
-    /** One producer: its thread makes and sends records, the client's own thread reports acks. */
-    private static final class Lane {
-        /** Closed loop with a window: one record in so many is timed. */
+    /** One producer. Its thread sends records, and the client's I/O thread reports acknowledgements. */
+    private static final class ProducerLoop {
+        /** In a windowed closed loop, one in this many records is timed. */
         private static final int SAMPLE_STRIDE = 64;
         private static final int SAMPLES = 8192;
         /** Open loop: bound on what the client may hold unacknowledged. */
@@ -369,7 +368,7 @@ public final class KafkaWorker {
         private final BitSet acked = new BitSet();
         private Clock clock;
         private Thread thread;
-        private long nextTicket;
+        private long nextSequence;
         /** The sender waits until no more than this is in flight; -1: it does not wait. */
         private volatile long wakeAtBytes = -1;
 
@@ -381,7 +380,7 @@ public final class KafkaWorker {
         volatile long lastAckNs;
         volatile String failure;
 
-        Lane(Spec spec, int id) {
+        ProducerLoop(Spec spec, int id) {
             this.spec = spec;
             this.id = id;
             stride = spec.oneInFlight ? 1 : SAMPLE_STRIDE;
@@ -431,33 +430,33 @@ public final class KafkaWorker {
             }
         }
 
-        /** The next record goes out as soon as the window has room. */
+        /** Sends the next record as soon as it fits into the window. */
         private void runClosed() {
             long portion = 0;
             for (;;) {
-                int bytes = pool.recordBytes(nextTicket);
-                awaitRoom(bytes);
+                int bytes = pool.recordBytes(nextSequence);
+                awaitWindow(bytes);
                 if (portion <= 0 && (portion = clock.takePortion(bytes)) == 0) {
                     return;
                 }
                 portion -= bytes;
-                if (nextTicket % stride == 0) {
-                    sentAtNs[(int) (nextTicket / stride % SAMPLES)] = System.nanoTime();
+                if (nextSequence % stride == 0) {
+                    sentAtNs[(int) (nextSequence / stride % SAMPLES)] = System.nanoTime();
                 }
                 send(bytes);
-                if ((stride == 1 || nextTicket % SAMPLE_STRIDE == 0) && clock.isOver()) {
+                if ((stride == 1 || nextSequence % SAMPLE_STRIDE == 0) && clock.isOver()) {
                     return;
                 }
             }
         }
 
         /** Waits until the record fits into the window; one record always fits into an empty one. */
-        private void awaitRoom(int bytes) {
+        private void awaitWindow(int bytes) {
             long limit = Math.max(0, spec.windowBytes - bytes);
             if (inFlightBytes.get() <= limit) {
                 return;
             }
-            // Woken at half of the window: a thread switch for each ack would cost more than it gives.
+            // Wake up when the window is half empty: a context switch per acknowledgement would cost too much.
             long wakeAt = Math.min(limit, spec.windowBytes / 2);
             wakeAtBytes = wakeAt;
             while (inFlightBytes.get() > wakeAt && !clock.isOver()) {
@@ -473,7 +472,7 @@ public final class KafkaWorker {
         private void runOpen() {
             long warmupNs = (long) (spec.openWarmupS * 1e9);
             while (!clock.isOver()) {
-                long dueNs = dueAfterNs(nextTicket);
+                long dueNs = dueAfterNs(nextSequence);
                 long lateNs = System.nanoTime() - clock.startNs - dueNs;
                 if (lateNs < 0) {
                     LockSupport.parkNanos(-lateNs);
@@ -483,34 +482,34 @@ public final class KafkaWorker {
                     if (dueNs >= warmupNs) {
                         lateness.recordValue(lateNs);
                     }
-                    send(pool.recordBytes(nextTicket));
+                    send(pool.recordBytes(nextSequence));
                 }
             }
         }
 
-        private long dueAfterNs(long ticket) {
-            return (long) ((ticket * (double) spec.producers + id) / spec.ratePerS * 1e9);
+        private long dueAfterNs(long sequenceNumber) {
+            return (long) ((sequenceNumber * (double) spec.producers + id) / spec.ratePerS * 1e9);
         }
 
         private void send(int bytes) {
-            long ticket = nextTicket++;
-            int slot = (int) (ticket % headers.length);
+            long sequenceNumber = nextSequence++;
+            int slot = (int) (sequenceNumber % headers.length);
             // The client copies the bytes into its batch before `send` returns.
-            byte[] record = pool.record(ticket, ticket / headers.length, headers[slot]);
+            byte[] record = pool.record(sequenceNumber, sequenceNumber / headers.length, headers[slot]);
             inFlightBytes.addAndGet(bytes);
             inFlightRecords.incrementAndGet();
             producer.send(new ProducerRecord<>(names[slot], 0, null, record),
-                    (metadata, error) -> settle(ticket, bytes, error == null));
+                    (metadata, error) -> complete(sequenceNumber, bytes, error == null));
         }
 
-        /** Called by the client's own thread, the only one that touches these numbers. */
-        private void settle(long ticket, int bytes, boolean ok) {
+        /** Records an outcome. Called only by the client's I/O thread, the sole writer of these counters. */
+        private void complete(long sequenceNumber, int bytes, boolean ok) {
             long now = System.nanoTime();
             if (ok) {
-                acked.set((int) ticket);
+                acked.set((int) sequenceNumber);
                 ackedRecords = ackedRecords + 1;
                 ackedBytes = ackedBytes + bytes;
-                time(ticket, now);
+                time(sequenceNumber, now);
             } else {
                 refused = refused + 1;
             }
@@ -523,14 +522,14 @@ public final class KafkaWorker {
             }
         }
 
-        private void time(long ticket, long now) {
+        private void time(long sequenceNumber, long now) {
             if (spec.ratePerS > 0) {
-                long dueNs = dueAfterNs(ticket);
+                long dueNs = dueAfterNs(sequenceNumber);
                 if (dueNs >= spec.openWarmupS * 1e9) {
                     latencies.recordValue(Math.max(0, now - clock.startNs - dueNs));
                 }
-            } else if (ticket % stride == 0) {
-                latencies.recordValue(Math.max(0, now - sentAtNs[(int) (ticket / stride % SAMPLES)]));
+            } else if (sequenceNumber % stride == 0) {
+                latencies.recordValue(Math.max(0, now - sentAtNs[(int) (sequenceNumber / stride % SAMPLES)]));
             }
         }
 
@@ -542,9 +541,9 @@ public final class KafkaWorker {
             }
         }
 
-        /** What has to be proved: how many were sent, and the ranges that were acknowledged. */
+        /** Returns what the harness must verify: the number of records sent, and the acknowledged ranges. */
         ObjectNode claim() {
-            ObjectNode claim = JSON.createObjectNode().put("producer", id).put("sent", nextTicket);
+            ObjectNode claim = JSON.createObjectNode().put("producer", id).put("sent", nextSequence);
             ArrayNode ranges = claim.putArray("acked");
             for (int start = acked.nextSetBit(0); start >= 0;) {
                 int end = acked.nextClearBit(start);
@@ -555,7 +554,7 @@ public final class KafkaWorker {
         }
     }
 
-    /** Writes producer, sequence and check into a record; layout in the harness's record.rs. */
+    /** Writes producer, sequence number and checksum into a record. See harness/src/worker/record.rs. */
     private static final class Header {
         static final int BYTES = 16;
 
@@ -594,7 +593,7 @@ public final class KafkaWorker {
             long span = bytesMax - bytesMin + 1L;
             List<byte[]> made = new ArrayList<>();
             for (int index = 0; index < count; index++) {
-                // Strata instead of independent draws: every pool has the same mean.
+                // Stratified sizes instead of random ones give every pool the same mean.
                 byte[] record = new byte[bytesMin + (int) ((index * 2L + 1) * span / (count * 2L))];
                 random.nextBytes(record);
                 made.add(record);
@@ -611,12 +610,12 @@ public final class KafkaWorker {
             }
         }
 
-        int recordBytes(long ticket) {
-            return records[(int) (ticket % records.length)].length;
+        int recordBytes(long sequenceNumber) {
+            return records[(int) (sequenceNumber % records.length)].length;
         }
 
-        byte[] record(long ticket, long sequence, Header header) {
-            int index = (int) (ticket % records.length);
+        byte[] record(long sequenceNumber, long sequence, Header header) {
+            int index = (int) (sequenceNumber % records.length);
             header.write(views[index], sequence, bodyCrcs[index]);
             return records[index];
         }

@@ -1,6 +1,8 @@
-//! A system under test is a folder in `drivers/systems`, and what it speaks is a [`protocol`]. Those that run inside
-//! the client, and those whose start is more than a command, have a driver of their own. A driver adapts and never
-//! measures: it starts and stops the system, hands records over, reports acknowledgements, and reads records back.
+//! Adapters between the benchmark harness and the systems under test.
+//!
+//! Most systems need only a folder in `drivers/systems` and a supported [`protocol`]. Embedded systems, and those that
+//! need more than one command to start, have their own driver. A driver never measures: it starts and stops the system,
+//! sends records, reports acknowledgements, and reads records back.
 //!
 //! ```text
 //! harness (parent)  ── System::start ──▶ Server (child process; networked systems only)
@@ -34,55 +36,52 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Does the system run inside the client's process or behind a socket?
+/// Where a system runs, relative to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Deployment {
     /// In the client's process.
     Embedded,
-    /// A process of its own, through a socket.
+    /// In a separate process, reached through a socket.
     Networked,
 }
 
-/// What an acknowledgement of the system promises.
+/// What an acknowledgement guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
     /// Acknowledged from process memory.
     Memory,
-    /// Acknowledged once the kernel has it.
+    /// Acknowledged from the page cache.
     PageCache,
-    /// Acknowledged once flushed to the device.
+    /// Acknowledged after an fsync.
     Synced,
 }
 
-/// Everything that a driver needs to know about one run. Goes to the worker as JSON.
+/// The parameters of one run. Sent to the worker as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Setup {
     /// Empty directory for the system's data; the harness removes it afterwards.
     pub data_dir: PathBuf,
     /// Topics, one partition each.
     pub topics: Vec<String>,
-    /// Tier that the run asks for.
     #[serde(rename = "tier")]
     pub durability: Durability,
     /// How many producers will run; ids are 0..producers.
     pub producers: u32,
-    /// One record in flight a producer, instead of `in_flight_bytes`.
+    /// Limits each producer to one record in flight, instead of `in_flight_bytes`.
     pub one_in_flight: bool,
-    /// Bound on unacknowledged payload bytes of each producer (the harness keeps to it; drivers
-    /// may size their buffers from it).
+    /// Maximum unacknowledged payload bytes per producer. The harness enforces it; drivers may size buffers from it.
     pub in_flight_bytes: u64,
     /// Words of the row's variant (`put`, `append`, `vanilla`, `tuned`, `batch`, `idempotent` …).
     pub variant: Vec<String>,
     /// Settings of the run (a table of `drivers/systems/<name>/system.toml`), by the system's own names.
     pub settings: toml::Table,
-    /// Where things that were built or resolved are: the `walrus` binary, Kafka's jars.
     pub tools: Tools,
-    /// `host:port` of a running server, once there is one; of a cluster all, separated by commas.
+    /// `host:port` of the server once it is running; a comma-separated list for a cluster.
     pub endpoint: Option<String>,
-    /// Server processes that form one cluster. With more than one, each topic has as many replicas
-    /// (three at most), of which a majority must have a record before it is acknowledged.
+    /// Number of server processes. In a cluster each topic has one replica per node (at most three), and an
+    /// acknowledgement needs a majority of them.
     #[serde(default = "one")]
     pub nodes: u32,
 }
@@ -92,7 +91,7 @@ fn one() -> u32 {
 }
 
 impl Setup {
-    /// Copies of each record.
+    /// Returns the replication factor.
     pub fn replicas(&self) -> u32 {
         self.nodes.min(3)
     }
@@ -101,7 +100,7 @@ impl Setup {
 /// Paths of programs that drivers start.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Tools {
-    /// The shipped `walrus` release binary.
+    /// The `walrus` release binary.
     pub walrus_bin: Option<PathBuf>,
     /// Another build of it, to compare with.
     #[serde(default)]
@@ -110,7 +109,7 @@ pub struct Tools {
     pub kafka_libs: Option<PathBuf>,
     /// The harness itself, for helper processes such as the raw server.
     pub harness_bin: Option<PathBuf>,
-    /// Directory of the systems' folders; what it lacks is built in.
+    /// Directory of the system folders. Systems that it lacks use their built-in folder.
     #[serde(default)]
     pub systems_dir: Option<PathBuf>,
 }
@@ -123,7 +122,7 @@ pub enum DriverError {
     Unavailable {
         /// What is missing.
         cause: String,
-        /// What to type or change.
+        /// The command or change that fixes it.
         remedy: String,
     },
     /// The system answered with an error.
@@ -134,7 +133,6 @@ pub enum DriverError {
     Io {
         /// What was attempted.
         what: String,
-        /// What the operating system said.
         source: std::io::Error,
     },
 }
@@ -142,55 +140,52 @@ pub enum DriverError {
 /// A running server process. Dropping it stops it (SIGTERM, then SIGKILL); it also dies with the
 /// harness (`PR_SET_PDEATHSIG`).
 pub trait Server: Send {
-    /// `host:port` for clients; of a cluster all, separated by commas.
+    /// Returns `host:port` for clients; a comma-separated list for a cluster.
     fn endpoint(&self) -> &str;
-    /// Ids of all processes, for CPU and memory accounting.
+    /// Returns the ids of all processes, for CPU and memory accounting.
     fn pids(&self) -> Vec<u32>;
-    /// SIGKILL to the one process of a cluster that leads this topic, or to another one that leads topics, and wait
-    /// until it is gone.
+    /// Sends SIGKILL to the node that leads this topic (or to another node that leads topics), and waits for its exit.
     fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
-        Err(DriverError::System(format!("a single server has no leader of {topic} to lose apart from itself")))
+        Err(DriverError::System(format!("cannot kill only the leader of {topic}: this is a single server")))
     }
-    /// SIGKILL to all processes, and wait until they are gone.
+    /// Sends SIGKILL to all processes and waits for them to exit.
     fn kill(&mut self) -> Result<(), DriverError>;
-    /// Starts it again on the same data and the same port; returns when it is ready.
+    /// Restarts the server on the same data and port, and waits until it is ready.
     fn restart(&mut self) -> Result<(), DriverError>;
-    /// Clean stop.
+    /// Shuts the server down cleanly.
     fn stop(&mut self) -> Result<(), DriverError>;
 }
 
 /// A system under test.
 pub trait System: Send + Sync {
-    /// Short name as in the CSV (`walrus`, `kafka`, `rocksdb`, …).
+    /// Returns the short name used in the CSV (`walrus`, `kafka`, `rocksdb`, …).
     fn name(&self) -> &str;
-    /// Where it runs.
     fn deployment(&self) -> Deployment;
-    /// Version of what is really running, for `env.json`.
+    /// Returns the version that actually runs, for `env.json`.
     fn version(&self, tools: &Tools) -> String;
-    /// Says early, with a remedy, why the system cannot run here.
+    /// Checks that the system can run on this machine. The error names a remedy.
     fn check(&self, tools: &Tools) -> Result<(), DriverError>;
-    /// Has it a setting in which an acknowledgement promises this?
-    fn offers(&self, _tier: Durability) -> bool {
+    /// Returns true if the system has a setting with this durability.
+    fn offers(&self, _durability: Durability) -> bool {
         true
     }
     /// Starts the server and waits until it is ready. `None` for embedded systems.
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError>;
-    /// Opens the client side, or the embedded store, in this process. Opening an existing
-    /// `data_dir` again (after a kill) finds the data of before.
+    /// Opens the client, or the embedded store, in this process. Reopening a `data_dir` after a kill recovers its data.
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError>;
-    /// Command line of a worker in another language, which speaks the protocol of the harness's
-    /// `worker.rs` on stdin and stdout, for systems whose client is not Rust. The harness spawns
-    /// it instead of its own worker for *loading*; reading back goes through `open`.
+    /// Returns the command line of an external worker, for systems whose client is not written in Rust. It speaks the
+    /// protocol of `harness/src/worker/protocol.rs` on stdin and stdout. The harness uses it to generate load only;
+    /// reading back goes through `open`.
     fn worker_command(&self, _setup: &Setup) -> Result<Option<Vec<String>>, DriverError> {
         Ok(None)
     }
-    /// Does a fresh server process need minutes of load before it is fast (a JVM)? Then the
-    /// harness keeps one server for several runs with the same settings and warms it once.
+    /// Returns true if a fresh server needs minutes of load to reach full speed, as a JVM does. The harness then warms
+    /// it once and reuses it for runs with the same settings.
     fn needs_warmup(&self) -> bool {
         false
     }
-    /// Setups with equal keys can share one running server (see `needs_warmup`). A driver whose
-    /// settings are partly the client's leaves those out of the key.
+    /// Returns a key that is equal for setups that can share a running server (see `needs_warmup`). Drivers should
+    /// leave client-side settings out of it.
     fn server_key(&self, setup: &Setup) -> String {
         format!("{} {:?} {}", self.name(), setup.durability, setup.settings)
     }
@@ -200,63 +195,59 @@ pub trait System: Send + Sync {
 pub trait Session: Send + Sync {
     /// Creates the topics of the setup (existing ones are fine).
     fn create_topics(&self) -> Result<(), DriverError>;
-    /// A producer, used by one thread. `id` < `setup.producers`.
+    /// Creates a producer for one thread. `id` must be less than `setup.producers`.
     fn producer(&self, id: u32) -> Result<Box<dyn Producer + '_>, DriverError>;
-    /// A reader of one topic from its start (or, `at_end`, of what comes after the call).
+    /// Creates a consumer at the start of a topic or, with `at_end`, at its current end.
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError>;
-    /// Removes the topics of the setup and their data from a running server, for systems whose
-    /// server outlives one run (`System::needs_warmup`). `false`: this system can't.
+    /// Deletes the setup's topics from a server that outlives the run (`System::needs_warmup`). Returns false if the
+    /// system does not support that.
     fn remove_topics(&self) -> Result<bool, DriverError> {
         Ok(false)
     }
-    /// What the system itself tells clients about acknowledged records of these topics that it has lost;
-    /// `None`: nothing.
+    /// Returns the loss of acknowledged records that the system itself reports for these topics, if any.
     fn reported_loss(&self) -> Result<Option<String>, DriverError> {
         Ok(None)
     }
-    /// Flushes what the system still holds (`RocksDB`: memtables and compaction), after the
-    /// measured time.
+    /// Finishes deferred background work (`RocksDB`: memtable flushes and compaction) after the measured interval.
     fn settle(&self) -> Result<(), DriverError> {
         Ok(())
     }
 }
 
-/// Acknowledgement of the records `first_ticket .. first_ticket + count` of one producer.
+/// Acknowledgement of the records `first_sequence .. first_sequence + count` of one producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ack {
-    /// Ticket of the first record (tickets are given by the caller of `send`, rising from 0).
-    pub first_ticket: u64,
-    /// How many consecutive tickets.
+    /// Sequence number of the first record, as passed to `send`.
+    pub first_sequence: u64,
+    /// Number of consecutive records.
     pub count: u64,
-    /// False: the system refused them.
+    /// False if the system rejected the records.
     pub ok: bool,
 }
 
-/// Hands records over. Used by one thread.
+/// Sends records. Used by one thread.
 pub trait Producer: Send {
-    /// Takes one record (copied or written before it returns). May coalesce; may block while the
-    /// system pushes back. Tickets rise by one from 0 over all topics of this producer.
-    fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError>;
-    /// Pushes out what was coalesced (as far as the profile's own linger asks for it) and
-    /// collects acknowledgements; waits up to `wait` for at least one if none is there.
+    /// Sends one record, which is copied or written before the call returns. May batch, and may block under
+    /// backpressure. Sequence numbers start at 0 and increase by one across all topics of this producer.
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError>;
+    /// Sends the batches whose linger has expired and collects acknowledgements, waiting up to `wait` for the first.
     fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError>;
-    /// Are acknowledgements there to be collected? Only systems whose calls return once the record is
-    /// stored say so: there the load does not wait for a full window to hear of it.
+    /// Returns true if acknowledgements are ready. Only systems with synchronous writes implement this, so that the
+    /// load generator collects them without waiting for a full window.
     fn has_acks(&self) -> bool {
         false
     }
-    /// Pushes out everything now; the run is about to drain.
+    /// Sends all batched records now, before the run drains.
     fn flush(&mut self) -> Result<(), DriverError>;
 }
 
 /// Reads records back in order. Used by one thread.
 pub trait Consumer: Send {
-    /// Calls `sink` for each of the next records and returns how many; waits up to `wait` for
-    /// data; 0 means that none came (the end, unless more is being written).
+    /// Calls `sink` for each of the next records and returns their number. Returns 0 if none arrives within `wait`.
     fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError>;
 }
 
-/// Sizes a directory tree in bytes; helper for drivers and the harness.
+/// Returns the size of a directory tree in bytes.
 pub fn dir_bytes(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;

@@ -1,15 +1,13 @@
-//! Stands in for a system that this build leaves out, so that it is told of rather than missed.
+//! Placeholder for a system that is not compiled in, so that the harness reports it instead of silently omitting it.
 
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
 /// A system behind a cargo feature that is off.
 #[derive(Debug)]
 pub struct NotBuilt {
-    /// The system's name.
     pub name: &'static str,
     /// The cargo feature that builds it in.
     pub feature: &'static str,
-    /// Where it would run.
     pub deployment: Deployment,
 }
 

@@ -1,4 +1,4 @@
-//! The generator into nothing: what the harness itself costs.
+//! A system that discards every record, which measures the overhead of the harness itself.
 
 use std::time::Duration;
 
@@ -55,23 +55,23 @@ impl Session for NullSession {
 
 #[derive(Default)]
 struct NullProducer {
-    acked_tickets: u64,
-    next_ticket: u64,
+    acked_until: u64,
+    next_sequence: u64,
 }
 
 impl Producer for NullProducer {
-    fn send(&mut self, _topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, _topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         // Without this the compiler may drop the generator's work together with the record.
         std::hint::black_box(record);
-        self.next_ticket = ticket + 1;
+        self.next_sequence = sequence_number + 1;
         Ok(())
     }
 
     fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-        let count = self.next_ticket - self.acked_tickets;
+        let count = self.next_sequence - self.acked_until;
         if count > 0 {
-            acks.push(Ack { first_ticket: self.acked_tickets, count, ok: true });
-            self.acked_tickets = self.next_ticket;
+            acks.push(Ack { first_sequence: self.acked_until, count, ok: true });
+            self.acked_until = self.next_sequence;
         }
         Ok(())
     }

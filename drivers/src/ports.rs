@@ -7,18 +7,18 @@ use crate::DriverError;
 
 /// The lowest port that is tried.
 const LOWEST: u16 = 10_000;
-/// Ports that are tried at least, wherever the kernel's own begin.
+/// Minimum number of ports to try, even if the ephemeral range starts lower.
 const TRIED_MIN: u16 = 1_000;
-/// Where the kernel's own begin on most machines.
+/// Start of the ephemeral port range on most machines.
 const EPHEMERAL_USUAL: u16 = 32_768;
 
-/// So many different ports that are free now.
+/// Returns `count` distinct ports that are currently free.
 ///
-/// They lie below those that the kernel gives to connections (`ip_local_port_range`): those it may give
-/// away before the server listens, also to a node of the same cluster that starts earlier.
+/// They are below the ephemeral range (`ip_local_port_range`). The kernel could assign an ephemeral port to an outgoing
+/// connection, such as one of another node, before the server listens on it.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, DriverError> {
     let span = first_ephemeral_port().saturating_sub(LOWEST).max(TRIED_MIN);
-    // Anywhere, so that runs side by side seldom try the same ones.
+    // Start at a random port, so that concurrent runs rarely collide.
     let start = (RandomState::new().hash_one(LOWEST) % u64::from(span)) as u16;
     let candidates = (0..span).map(|step| LOWEST + ((u32::from(start) + u32::from(step)) % u32::from(span)) as u16);
     // All are held until the last one is found, so that they differ.
@@ -33,7 +33,7 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, DriverError> {
     Ok(ports)
 }
 
-/// One such port.
+/// Returns one free port. See [`free_ports`].
 pub fn free_port() -> Result<u16, DriverError> {
     Ok(free_ports(1)?[0])
 }

@@ -19,12 +19,12 @@ pub struct Launch {
     pub args: Vec<OsString>,
     /// Environment variables added to the harness's own.
     pub envs: Vec<(OsString, OsString)>,
-    /// File that takes stdout and stderr; appended to, so that a restart keeps the story whole.
+    /// File that receives stdout and stderr. Opened for appending, so that a restart keeps the earlier output.
     pub log: PathBuf,
 }
 
 impl Launch {
-    /// A program without arguments yet.
+    /// Creates a command without arguments.
     pub fn new(program: impl Into<PathBuf>, log: impl Into<PathBuf>) -> Launch {
         Launch { program: program.into(), args: Vec::new(), envs: Vec::new(), log: log.into() }
     }
@@ -69,21 +69,19 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Grace that `drop` gives between SIGTERM and SIGKILL.
+    /// Time that `drop` allows between SIGTERM and SIGKILL.
     pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
-    /// Process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Asks `is_ready` every 10 ms until it says yes. Fails with the end of the log when the child
-    /// exits first or `timeout` passes.
+    /// Polls `is_ready` every 10 ms. Fails with the tail of the log if the child exits first or `timeout` expires.
     pub fn wait_ready(&mut self, timeout: Duration, mut is_ready: impl FnMut() -> bool) -> Result<(), DriverError> {
         let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.exited()? {
-                return Err(self.failure(&format!("the server ended while starting ({status})")));
+                return Err(self.failure(&format!("the server exited while starting ({status})")));
             }
             if is_ready() {
                 return Ok(());
@@ -95,7 +93,7 @@ impl ChildProcess {
         }
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<(), DriverError> {
         if self.exited()?.is_none() {
             self.child.kill().map_err(|source| io_error("killing the server", source))?;
@@ -104,7 +102,7 @@ impl ChildProcess {
         Ok(())
     }
 
-    /// SIGTERM; SIGKILL once `grace` has passed. Fails when the process had to be killed.
+    /// Sends SIGTERM, then SIGKILL after `grace`. Fails if the process had to be killed.
     pub fn stop(&mut self, grace: Duration) -> Result<(), DriverError> {
         if self.exited()?.is_some() {
             return Ok(());
@@ -125,12 +123,12 @@ impl ChildProcess {
         Ok(())
     }
 
-    /// The exit status, if the process has ended.
+    /// Returns the exit status if the process has exited.
     pub fn exited(&mut self) -> Result<Option<ExitStatus>, DriverError> {
-        self.child.try_wait().map_err(|source| io_error("asking for the server's state", source))
+        self.child.try_wait().map_err(|source| io_error("checking the server's status", source))
     }
 
-    /// An error that carries the last lines of the log.
+    /// Builds an error that includes the last lines of the log.
     fn failure(&self, what: &str) -> DriverError {
         DriverError::Unavailable {
             cause: format!("{what}; its log ends with:\n{}", log_tail(&self.log)),
@@ -141,12 +139,12 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        // Nobody is left to hear of a failure; the child dies with this process at the latest.
+        // There is no caller to report a failure to. The child dies with this process at the latest.
         let _ = self.stop(Self::STOP_GRACE);
     }
 }
 
-/// Shorthand for an I/O error with what was attempted.
+/// Wraps an I/O error with the operation that failed.
 pub(crate) fn io_error(what: &str, source: std::io::Error) -> DriverError {
     DriverError::Io { what: what.to_owned(), source }
 }
@@ -182,7 +180,7 @@ fn die_with_parent(command: &mut Command) {
             Ok(())
         });
     }
-    // A group of its own: Ctrl-C reaches the harness, which then stops its children in order.
+    // Use a separate process group, so that Ctrl-C reaches only the harness, which then stops its children in order.
     command.process_group(0);
 }
 
@@ -238,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_ignores_sigterm_is_killed_and_told_of() {
+    fn a_child_that_ignores_sigterm_is_killed_and_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut child = shell("trap '' TERM; echo up; while :; do sleep 0.05; done", dir.path()).spawn().unwrap();
         let log = dir.path().join("log");

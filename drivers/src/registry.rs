@@ -1,9 +1,9 @@
-//! All systems that there are: those with a driver in Rust, and those that are nothing but a folder.
+//! The list of all systems: those with a Rust driver, and those defined by a folder alone.
 
 use crate::folder::{self, FolderSystem};
 use crate::{Deployment, System, Tools};
 
-/// Every system under test, ceilings included. `raw` is there twice, once for each deployment.
+/// Returns every system, including the ceilings. `raw` appears once per deployment.
 pub fn systems(tools: &Tools) -> Vec<Box<dyn System>> {
     let mut systems = drivers();
     let dir = tools.systems_dir.as_deref();
@@ -15,12 +15,12 @@ pub fn systems(tools: &Tools) -> Vec<Box<dyn System>> {
     systems
 }
 
-/// The system with this name and deployment.
+/// Returns the system with this name and deployment.
 pub fn find(tools: &Tools, name: &str, deployment: Deployment) -> Option<Box<dyn System>> {
     systems(tools).into_iter().find(|system| system.name() == name && system.deployment() == deployment)
 }
 
-/// Those whose folder has settings only.
+/// Returns the systems that have a Rust driver.
 fn drivers() -> Vec<Box<dyn System>> {
     vec![
         Box::new(crate::null::Null),

@@ -7,9 +7,9 @@ use crate::process::{ChildProcess, Launch};
 use crate::protocol::Protocol;
 use crate::{DriverError, Server};
 
-/// A start includes recovery of what an earlier run left.
+/// Generous, because a start includes crash recovery.
 const READY_TIMEOUT: Duration = Duration::from_mins(2);
-/// Some write all they have to the disk before they end.
+/// Generous, because some servers write out all their data on shutdown.
 const STOP_GRACE: Duration = Duration::from_mins(1);
 
 /// The running child and what is needed to start it again.
@@ -21,7 +21,7 @@ pub(crate) struct ServerProcess {
 }
 
 impl ServerProcess {
-    /// Starts what `launch` says for a free port, and waits until it answers.
+    /// Starts the command that `launch` builds for a free port, and waits until the server responds.
     pub(crate) fn start(
         launch: impl FnOnce(u16) -> Result<Launch, DriverError>,
         protocol: Protocol,
@@ -37,7 +37,7 @@ impl ServerProcess {
 /// Starts a process and waits until it answers at `endpoint`.
 pub(crate) fn spawn(launch: &Launch, endpoint: &str, protocol: Protocol) -> Result<ChildProcess, DriverError> {
     let mut child = launch.spawn()?;
-    child.wait_ready(READY_TIMEOUT, || protocol.is_answered(endpoint))?;
+    child.wait_ready(READY_TIMEOUT, || protocol.is_responding(endpoint))?;
     Ok(child)
 }
 

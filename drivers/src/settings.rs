@@ -1,4 +1,4 @@
-//! Reading a profile's settings: a wrong name or type is an error, never a silent default.
+//! Typed access to a run's settings. An unknown name or a wrong type is an error, never a silent default.
 
 use crate::{DriverError, Setup};
 
@@ -10,42 +10,41 @@ impl<'a> Settings<'a> {
     /// Fails on names that the driver does not know, which are most likely misspelt.
     pub(crate) fn new(setup: &'a Setup, known: &[&str]) -> Result<Settings<'a>, DriverError> {
         match setup.settings.keys().find(|key| !known.contains(&key.as_str())) {
-            Some(key) => Err(wrong(key, &format!("unknown; there are {}", known.join(", ")))),
+            Some(key) => Err(invalid(key, &format!("unknown; there are {}", known.join(", ")))),
             None => Ok(Settings(&setup.settings)),
         }
     }
 
-    /// Takes any names: those that the driver does not know go to the system, which refuses what
-    /// it does not know either.
+    /// Accepts any name, for drivers that pass unknown settings on to a system that validates them.
     pub(crate) fn any(setup: &'a Setup) -> Settings<'a> {
         Settings(&setup.settings)
     }
 
-    /// A whole number of at least 0.
+    /// Reads a non-negative integer.
     pub(crate) fn number(self, name: &str, default: u64) -> Result<u64, DriverError> {
         match self.0.get(name) {
             None => Ok(default),
             Some(value) => value
                 .as_integer()
                 .and_then(|number| u64::try_from(number).ok())
-                .ok_or_else(|| wrong(name, "wants a whole number, 0 or more")),
+                .ok_or_else(|| invalid(name, "expected a non-negative integer")),
         }
     }
 
-    /// As [`number`](Self::number), for sizes in memory.
+    /// Like [`number`](Self::number), but returns a `usize`.
     pub(crate) fn size(self, name: &str, default: usize) -> Result<usize, DriverError> {
         self.number(name, default as u64).map(|number| number as usize)
     }
 
-    /// `true` or `false`.
+    /// Reads a boolean.
     pub(crate) fn flag(self, name: &str, default: bool) -> Result<bool, DriverError> {
         match self.0.get(name) {
             None => Ok(default),
-            Some(value) => value.as_bool().ok_or_else(|| wrong(name, "wants true or false")),
+            Some(value) => value.as_bool().ok_or_else(|| invalid(name, "expected true or false")),
         }
     }
 
-    /// One of a few words.
+    /// Reads a string that must be one of `among`.
     pub(crate) fn word(self, name: &str, default: &'a str, among: &[&str]) -> Result<&'a str, DriverError> {
         let word = match self.0.get(name) {
             None => default,
@@ -54,13 +53,13 @@ impl<'a> Settings<'a> {
         if among.contains(&word) {
             return Ok(word);
         }
-        Err(wrong(name, &format!("wants one of {}", among.join(", "))))
+        Err(invalid(name, &format!("expected one of {}", among.join(", "))))
     }
 }
 
-fn wrong(name: &str, why: &str) -> DriverError {
+fn invalid(name: &str, why: &str) -> DriverError {
     DriverError::Unavailable {
         cause: format!("setting `{name}`: {why}"),
-        remedy: "mend the system's settings in drivers/systems".into(),
+        remedy: "fix the system's settings in drivers/systems".into(),
     }
 }

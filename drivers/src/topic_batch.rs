@@ -1,20 +1,20 @@
-//! Records of one topic, collected for a call that takes many.
+//! Collects the records of one topic for a batch call.
 
 use crate::Ack;
 
-/// Copies of records in one block of memory, and the tickets that belong to them.
+/// Records stored contiguously, with their sequence numbers.
 #[derive(Debug, Default)]
 pub(crate) struct TopicBatch {
     bytes: Vec<u8>,
     ends: Vec<usize>,
-    tickets: Runs,
+    sequences: SequenceRanges,
 }
 
 impl TopicBatch {
-    pub(crate) fn push(&mut self, ticket: u64, record: &[u8]) {
+    pub(crate) fn push(&mut self, sequence_number: u64, record: &[u8]) {
         self.bytes.extend_from_slice(record);
         self.ends.push(self.bytes.len());
-        self.tickets.push(ticket);
+        self.sequences.push(sequence_number);
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = &[u8]> + Clone {
@@ -34,23 +34,23 @@ impl TopicBatch {
         self.ends.is_empty()
     }
 
-    /// Empties the batch, keeping its memory, and reports its tickets.
-    pub(crate) fn settle(&mut self, ok: bool, acks: &mut Vec<Ack>) {
+    /// Reports the batch's outcome in `acks` and empties it, keeping its memory.
+    pub(crate) fn complete(&mut self, ok: bool, acks: &mut Vec<Ack>) {
         self.bytes.clear();
         self.ends.clear();
-        self.tickets.settle(ok, acks);
+        self.sequences.complete(ok, acks);
     }
 }
 
-/// Rising tickets as runs of consecutive ones: `(first, count)`.
+/// Increasing sequence numbers, stored as `(first, count)` ranges.
 #[derive(Debug, Default)]
-pub(crate) struct Runs(Vec<(u64, u64)>);
+pub(crate) struct SequenceRanges(Vec<(u64, u64)>);
 
-impl Runs {
-    pub(crate) fn push(&mut self, ticket: u64) {
+impl SequenceRanges {
+    pub(crate) fn push(&mut self, sequence_number: u64) {
         match self.0.last_mut() {
-            Some((first, count)) if *first + *count == ticket => *count += 1,
-            _ => self.0.push((ticket, 1)),
+            Some((first, count)) if *first + *count == sequence_number => *count += 1,
+            _ => self.0.push((sequence_number, 1)),
         }
     }
 
@@ -58,9 +58,9 @@ impl Runs {
         self.0.is_empty()
     }
 
-    /// Reports all runs and empties the list, keeping its memory.
-    pub(crate) fn settle(&mut self, ok: bool, acks: &mut Vec<Ack>) {
-        acks.extend(self.0.drain(..).map(|(first_ticket, count)| Ack { first_ticket, count, ok }));
+    /// Reports all ranges in `acks` and empties the list, keeping its memory.
+    pub(crate) fn complete(&mut self, ok: bool, acks: &mut Vec<Ack>) {
+        acks.extend(self.0.drain(..).map(|(first_sequence, count)| Ack { first_sequence, count, ok }));
     }
 }
 
@@ -69,15 +69,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back_and_tickets_as_runs() {
+    fn a_batch_returns_its_records_and_acknowledges_them_as_ranges() {
         let mut batch = TopicBatch::default();
-        for (ticket, record) in [(3, &b"a"[..]), (4, b""), (7, b"ccc")] {
-            batch.push(ticket, record);
+        for (sequence_number, record) in [(3, &b"a"[..]), (4, b""), (7, b"ccc")] {
+            batch.push(sequence_number, record);
         }
         assert_eq!(batch.records().collect::<Vec<_>>(), [&b"a"[..], b"", b"ccc"]);
         let mut acks = Vec::new();
-        batch.settle(true, &mut acks);
-        let runs: Vec<_> = acks.iter().map(|ack| (ack.first_ticket, ack.count)).collect();
+        batch.complete(true, &mut acks);
+        let runs: Vec<_> = acks.iter().map(|ack| (ack.first_sequence, ack.count)).collect();
         assert_eq!(runs, [(3, 2), (7, 1)]);
         assert!(batch.is_empty());
     }

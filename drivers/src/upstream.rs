@@ -1,9 +1,8 @@
 //! The original Walrus: crate `walrus-rust` 0.2, in process.
 //!
-//! Variants: `append` (`append_for_topic`) or `batch` (`batch_append_for_topic`, at most 2,000
-//! records a call, which always ends with an `fsync`), over the `fd` or the `mmap` backend.
-//! The crate takes its directory, its backend and its schedule of flushes from process-wide
-//! settings, so one process opens one session.
+//! Variants: `append` (`append_for_topic`) or `batch` (`batch_append_for_topic`, at most 2,000 records per call, always
+//! followed by an fsync), on the `fd` or `mmap` backend. The crate's directory, backend and fsync schedule are
+//! process-wide, so a process opens only one session.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -14,10 +13,10 @@ use walrus_rust::{FsyncSchedule, ReadConsistency, Walrus};
 
 use crate::process::io_error;
 use crate::settings::Settings;
-use crate::topic_batch::{Runs, TopicBatch};
+use crate::topic_batch::{SequenceRanges, TopicBatch};
 use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
-/// The crate refuses larger batches.
+/// The crate rejects larger batches.
 const BATCH_RECORDS_MAX: usize = 2000;
 /// Subdirectory that the crate makes below its data directory.
 const NAMESPACE: &str = "bench";
@@ -55,8 +54,8 @@ impl System for Upstream {
 struct UpstreamSession {
     wal: Walrus,
     topics: Vec<String>,
-    /// A batch that meets another of its topic is refused, so they queue here.
-    turns: Vec<Mutex<()>>,
+    /// One lock per topic, because the crate rejects concurrent batches on a topic.
+    batch_locks: Vec<Mutex<()>>,
     batch_records: usize,
     batch_bytes: usize,
 }
@@ -71,7 +70,7 @@ impl UpstreamSession {
             _ => walrus_rust::enable_fd_backend(),
         }
         let schedule = match (setup.durability, settings.number("fsync_interval_ms", 0)?) {
-            (Durability::Memory, _) => return Err(no_memory_tier()),
+            (Durability::Memory, _) => return Err(no_memory_durability()),
             (Durability::Synced, _) => FsyncSchedule::SyncEach,
             (Durability::PageCache, 0) => FsyncSchedule::NoFsync,
             (Durability::PageCache, interval_ms) => FsyncSchedule::Milliseconds(interval_ms),
@@ -81,7 +80,7 @@ impl UpstreamSession {
         Ok(UpstreamSession {
             wal: open_wal(&setup.data_dir, schedule)?,
             topics: setup.topics.clone(),
-            turns: setup.topics.iter().map(|_| Mutex::new(())).collect(),
+            batch_locks: setup.topics.iter().map(|_| Mutex::new(())).collect(),
             batch_records: if is_batch { batch_records } else { 1 },
             batch_bytes: settings.size("batch_bytes", usize::MAX >> 1)?,
         })
@@ -89,7 +88,7 @@ impl UpstreamSession {
 }
 
 fn open_wal(data_dir: &Path, schedule: FsyncSchedule) -> Result<Walrus, DriverError> {
-    // Positions of an earlier reader: ours start at the beginning.
+    // Remove the stored read positions, so that consumers start at the beginning.
     let positions = data_dir.join(NAMESPACE).join("read_offset_idx_index.db");
     if positions.exists() {
         std::fs::remove_file(&positions)
@@ -106,10 +105,10 @@ fn open_wal(data_dir: &Path, schedule: FsyncSchedule) -> Result<Walrus, DriverEr
         .map_err(|source| io_error("opening walrus-rust", source))
 }
 
-fn no_memory_tier() -> DriverError {
+fn no_memory_durability() -> DriverError {
     DriverError::Unavailable {
-        cause: "walrus-rust has no memory tier: every append reaches the kernel".into(),
-        remedy: "run it in the page-cache or the synced tier".into(),
+        cause: "walrus-rust does not offer memory durability: every append reaches the kernel".into(),
+        remedy: "use page-cache or synced durability".into(),
     }
 }
 
@@ -123,13 +122,13 @@ impl Session for UpstreamSession {
             session: self,
             batches: self.topics.iter().map(|_| TopicBatch::default()).collect(),
             waiting: Vec::new(),
-            appended: Runs::default(),
+            appended: SequenceRanges::default(),
             acks: Vec::new(),
         }))
     }
 
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
-        let mut consumer = UpstreamConsumer { wal: &self.wal, topic: &self.topics[topic], way: Way::Unknown };
+        let mut consumer = UpstreamConsumer { wal: &self.wal, topic: &self.topics[topic], method: ReadMethod::Unknown };
         if at_end {
             while consumer.read(&mut |_| ())? > 0 {}
         }
@@ -143,7 +142,7 @@ struct UpstreamProducer<'s> {
     /// Topics whose batch holds something.
     waiting: Vec<usize>,
     /// Single appends that have returned.
-    appended: Runs,
+    appended: SequenceRanges,
     acks: Vec<Ack>,
 }
 
@@ -154,31 +153,31 @@ impl UpstreamProducer<'_> {
             return Ok(());
         }
         let records: Vec<&[u8]> = batch.records().collect();
-        let turn = self.session.turns[topic].lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.session.batch_locks[topic].lock().unwrap_or_else(PoisonError::into_inner);
         self.session
             .wal
             .batch_append_for_topic(&self.session.topics[topic], &records)
             .map_err(|source| io_error("batch_append_for_topic", source))?;
-        drop(turn);
-        batch.settle(true, &mut self.acks);
+        drop(guard);
+        batch.complete(true, &mut self.acks);
         Ok(())
     }
 }
 
 impl Producer for UpstreamProducer<'_> {
-    fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         if self.session.batch_records == 1 {
             self.session
                 .wal
                 .append_for_topic(&self.session.topics[topic], record)
                 .map_err(|source| io_error("append_for_topic", source))?;
-            self.appended.push(ticket);
+            self.appended.push(sequence_number);
             return Ok(());
         }
         if self.batches[topic].is_empty() {
             self.waiting.push(topic);
         }
-        self.batches[topic].push(ticket, record);
+        self.batches[topic].push(sequence_number, record);
         let batch = &self.batches[topic];
         if batch.len() < self.session.batch_records && batch.bytes() < self.session.batch_bytes {
             return Ok(());
@@ -188,7 +187,7 @@ impl Producer for UpstreamProducer<'_> {
     }
 
     fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-        self.appended.settle(true, &mut self.acks);
+        self.appended.complete(true, &mut self.acks);
         if self.acks.is_empty() && !wait.is_zero() {
             self.flush()?;
         }
@@ -209,8 +208,8 @@ impl Producer for UpstreamProducer<'_> {
 }
 
 /// How to read a topic.
-enum Way {
-    /// Its records were not seen yet.
+enum ReadMethod {
+    /// No record has been read yet, so the record size is unknown.
     Unknown,
     /// `batch_read_for_topic` with this budget.
     Batches { max_bytes: usize },
@@ -218,9 +217,9 @@ enum Way {
     Single,
 }
 
-/// `batch_read_for_topic` returns at most 2,000 records, and skips what its byte budget has cut off
-/// the last full block of a topic. So the budget must hold 2,000 records; where that would be too
-/// much memory, `read_next` reads them one by one.
+/// Largest record size that is read in batches. `batch_read_for_topic` returns at most 2,000 records, and skips those
+/// that its byte budget cuts off a topic's last full block. So the budget must fit 2,000 records. For larger records
+/// that takes too much memory, and `read_next` is used.
 const BATCHES_RECORD_BYTES_MAX: usize = 32 << 10;
 /// The crate's header in front of each record.
 const HEADER_BYTES: usize = 64;
@@ -228,12 +227,12 @@ const HEADER_BYTES: usize = 64;
 struct UpstreamConsumer<'s> {
     wal: &'s Walrus,
     topic: &'s str,
-    way: Way,
+    method: ReadMethod,
 }
 
 impl UpstreamConsumer<'_> {
     fn read(&mut self, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
-        if let Way::Batches { max_bytes } = self.way {
+        if let ReadMethod::Batches { max_bytes } = self.method {
             let entries = self
                 .wal
                 .batch_read_for_topic(self.topic, max_bytes, true)
@@ -245,19 +244,19 @@ impl UpstreamConsumer<'_> {
         }
         let next = self.wal.read_next(self.topic, true).map_err(|source| io_error("read_next", source))?;
         let Some(entry) = next else { return Ok(0) };
-        if matches!(self.way, Way::Unknown) {
-            self.way = Self::way_for(entry.data.len());
+        if matches!(self.method, ReadMethod::Unknown) {
+            self.method = Self::method_for(entry.data.len());
         }
         sink(&entry.data);
         Ok(1)
     }
 
-    /// Sizes within a topic differ by a factor of about two at most; three leaves some room.
-    fn way_for(record_bytes: usize) -> Way {
+    /// Picks the read method. Record sizes in a topic vary by at most about 2x, so a budget of 3x leaves a margin.
+    fn method_for(record_bytes: usize) -> ReadMethod {
         if record_bytes > BATCHES_RECORD_BYTES_MAX {
-            return Way::Single;
+            return ReadMethod::Single;
         }
-        Way::Batches { max_bytes: BATCH_RECORDS_MAX * 3 * (record_bytes + HEADER_BYTES) }
+        ReadMethod::Batches { max_bytes: BATCH_RECORDS_MAX * 3 * (record_bytes + HEADER_BYTES) }
     }
 }
 
@@ -269,7 +268,7 @@ impl Consumer for UpstreamConsumer<'_> {
             if count > 0 || Instant::now() >= deadline {
                 return Ok(count);
             }
-            // The crate cannot be waited on.
+            // The crate has no blocking read, so poll.
             std::thread::sleep(Duration::from_millis(1));
         }
     }

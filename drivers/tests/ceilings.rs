@@ -1,4 +1,4 @@
-//! The ceilings keep nothing that could be read; they must acknowledge everything once.
+//! Tests of the ceilings, which store nothing readable but must acknowledge every record exactly once.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -31,7 +31,7 @@ fn raw_stores_what_was_sent(durability: Durability, settings: &toml::Table, one_
 #[cfg(target_os = "linux")]
 #[test]
 fn raw_writes_every_byte() {
-    // Strides that are prime to the sizes of all dimensions meet each value of each.
+    // Each stride is coprime to the size of every dimension, so the sample covers every value of each.
     for (durability, stride) in [(Durability::PageCache, 7), (Durability::Synced, 17)] {
         for settings in walrus_drivers::raw::combinations(durability).into_iter().step_by(stride) {
             raw_stores_what_was_sent(durability, &settings, false);
@@ -44,7 +44,7 @@ fn raw_writes_every_byte() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn raw_refuses_a_synced_run_that_would_not_flush() {
+fn raw_rejects_a_synced_run_without_fsync() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &[]);
     setup.durability = Durability::Synced;

@@ -1,4 +1,4 @@
-//! Systems that are nothing but a folder, as far as they are installed (`make setup SYSTEMS=redis,valkey,nats`).
+//! Tests of the folder-only systems that are installed (`make setup SYSTEMS=redis,valkey,nats`).
 #![allow(clippy::unwrap_used)]
 
 mod common;

@@ -41,23 +41,23 @@ fn produce(session: &dyn Session, producer: u32, topic: usize, count: u64) {
     let mut acks = Vec::new();
     let mut acked = 0;
     let deadline = Instant::now() + TIMEOUT;
-    for ticket in 0..count {
-        client.send(topic, ticket, &record(ticket)).unwrap();
+    for sequence_number in 0..count {
+        client.send(topic, sequence_number, &record(sequence_number)).unwrap();
     }
     client.flush().unwrap();
     while acked < count {
         assert!(Instant::now() < deadline, "only {acked} of {count} acknowledged");
         client.poll(Duration::from_millis(100), &mut acks).unwrap();
-        for Ack { first_ticket, count, ok } in acks.drain(..) {
+        for Ack { first_sequence, count, ok } in acks.drain(..) {
             assert!(ok);
-            assert_eq!(first_ticket, acked, "one partition acknowledges in order");
+            assert_eq!(first_sequence, acked, "one partition acknowledges in order");
             acked += count;
         }
     }
 }
 
-fn record(ticket: u64) -> Vec<u8> {
-    ticket.to_le_bytes().repeat(1 + ticket as usize % 100)
+fn record(sequence_number: u64) -> Vec<u8> {
+    sequence_number.to_le_bytes().repeat(1 + sequence_number as usize % 100)
 }
 
 /// Reads until `count` records came, and then once more.
@@ -73,7 +73,7 @@ fn read(consumer: &mut dyn Consumer, count: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_cluster_of_three_goes_on_without_a_leader() {
+fn a_cluster_of_three_survives_the_loss_of_a_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = setup(dir.path());
     setup.nodes = 3;
@@ -86,7 +86,7 @@ fn a_cluster_of_three_goes_on_without_a_leader() {
     assert_eq!(server.pids().len(), 2);
     drop(session);
     let session = Kafka.open(&setup).unwrap();
-    // The other brokers notice after the session timeout, nine seconds if nobody says otherwise.
+    // The other brokers notice after the session timeout, nine seconds by default.
     let deadline = Instant::now() + TIMEOUT;
     let mut consumer = loop {
         match session.consumer(0, false) {
@@ -125,7 +125,7 @@ fn a_killed_broker_keeps_everything_acknowledged() {
     let session = Kafka.open(&setup).unwrap();
     let records = read(session.consumer(0, false).unwrap().as_mut(), 10_000);
     assert_eq!(records.len(), 10_000);
-    assert!(records.iter().enumerate().all(|(ticket, bytes)| *bytes == record(ticket as u64)));
+    assert!(records.iter().enumerate().all(|(sequence_number, bytes)| *bytes == record(sequence_number as u64)));
     let mut tail = session.consumer(1, true).unwrap();
     assert_eq!(tail.fetch(Duration::from_millis(100), &mut |_| {}).unwrap(), 0);
     drop(tail);
@@ -142,7 +142,7 @@ fn records_for_topics_that_are_just_created_stay_in_order() {
     const RECORDS: u64 = 2_000;
     let dir = tempfile::tempdir().unwrap();
     let mut setup = setup(dir.path());
-    // Batches of a few records: many requests are under way while the partitions open.
+    // Small batches keep many requests in flight while the partitions open.
     setup.settings.insert("producer.batch.num.messages".into(), 10.into());
     setup.settings.insert("producer.linger.ms".into(), 0.into());
     let mut server = start(&mut setup);
@@ -156,7 +156,7 @@ fn records_for_topics_that_are_just_created_stay_in_order() {
         });
         for topic in 0..2 {
             let records = read(session.consumer(topic, false).unwrap().as_mut(), RECORDS as usize);
-            assert!(records.iter().enumerate().all(|(ticket, bytes)| *bytes == record(ticket as u64)));
+            assert!(records.iter().enumerate().all(|(sequence_number, bytes)| *bytes == record(sequence_number as u64)));
         }
     }
     server.stop().unwrap();
@@ -172,17 +172,17 @@ fn large_records_and_one_in_flight_and_idempotence_and_flushes() {
     // Both producers share one librdkafka instance.
     setup.settings.insert("instances".into(), 1.into());
     let mut server = start(&mut setup);
-    assert!(Kafka.start(&setup).unwrap().is_none(), "one that is there already is used");
+    assert!(Kafka.start(&setup).unwrap().is_none(), "a running broker is reused");
     let session = Kafka.open(&setup).unwrap();
     session.create_topics().unwrap();
     let (mut first, mut second) = (session.producer(0).unwrap(), session.producer(1).unwrap());
     let large = vec![7; 1 << 20];
-    for ticket in 0..3 {
+    for sequence_number in 0..3 {
         for (topic, producer) in [(0, &mut first), (1, &mut second)] {
-            producer.send(topic, ticket, &large).unwrap();
+            producer.send(topic, sequence_number, &large).unwrap();
             let mut acks = Vec::new();
             producer.poll(TIMEOUT, &mut acks).unwrap();
-            assert_eq!(acks, [Ack { first_ticket: ticket, count: 1, ok: true }]);
+            assert_eq!(acks, [Ack { first_sequence: sequence_number, count: 1, ok: true }]);
         }
     }
     assert_eq!(read(session.consumer(1, false).unwrap().as_mut(), 3), [large.clone(), large.clone(), large]);
@@ -291,7 +291,7 @@ fn a_broker_dies_with_its_parent() {
     });
     parent.kill().unwrap();
     parent.wait().unwrap();
-    // Gone, or a zombie that nobody has reaped yet: in both cases it has no command line.
+    // The process is gone or is a zombie. In both cases it has no command line.
     let command_line = format!("/proc/{}/cmdline", pid.unwrap());
     wait_until(|| std::fs::read(&command_line).unwrap_or_default().is_empty());
 }

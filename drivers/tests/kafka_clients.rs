@@ -1,5 +1,5 @@
-//! Kafka's two families of clients against Walrus: each produces, reads in a group, and goes on where the group has
-//! stopped. (The long runs, with killed leaders, are `make test-kafka-clients`.)
+//! Tests librdkafka and the Java client against Walrus: each produces, consumes in a group, and resumes from the
+//! group's committed offsets. `make test-kafka-clients` has the long runs with leader failures.
 #![cfg(feature = "kafka")]
 #![allow(clippy::unwrap_used)]
 
@@ -19,10 +19,10 @@ use walrus_drivers::kafka::{default_libs_dir, ensure_libs};
 use walrus_drivers::walrus::Walrus;
 use walrus_drivers::{Server, System};
 
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const RECORDS: u32 = 1_000;
 
-/// The broker that was built beside this test.
+/// Starts the broker that was built next to this test.
 fn start(data_dir: &Path) -> Box<dyn Server> {
     let mut setup = common::setup(data_dir, &["put"]);
     let test = std::env::current_exe().unwrap();
@@ -45,7 +45,7 @@ fn librdkafka_produces_and_a_group_resumes() {
         let bytes = value.to_le_bytes();
         producer.send(BaseRecord::to("c").key(&bytes).payload(&bytes)).unwrap();
     }
-    producer.flush(PATIENCE).unwrap();
+    producer.flush(TIMEOUT).unwrap();
 
     config.set("group.id", "readers").set("auto.offset.reset", "earliest").set("enable.auto.commit", "false");
     let mut seen = BTreeSet::new();
@@ -55,11 +55,11 @@ fn librdkafka_produces_and_a_group_resumes() {
     server.stop().unwrap();
 }
 
-/// Reads as a new member of the group until `seen` has so many records.
+/// Reads as a new member of the group until `seen` has `enough` records.
 fn read(config: &ClientConfig, seen: &mut BTreeSet<u32>, enough: u32) {
     let consumer: BaseConsumer = config.create().unwrap();
     consumer.subscribe(&["c"]).unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while seen.len() < enough as usize {
         assert!(Instant::now() < deadline, "only {} of {enough} were read", seen.len());
         let Some(message) = consumer.poll(Duration::from_secs(1)) else { continue };

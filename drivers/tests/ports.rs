@@ -1,14 +1,14 @@
 //! Ports for servers that are about to start.
 //!
-//! A program of its own: another test that starts a process lends it, between `fork` and `exec`, every
-//! socket that is open here, and a port that was just let go is then taken for a moment longer.
+//! This is a separate test binary. A test that spawns a process would share all open sockets with it between `fork` and
+//! `exec`, which keeps a just-released port busy for a moment.
 
 use std::net::{Ipv4Addr, TcpListener};
 
 use walrus_drivers::ports::free_ports;
 
 #[test]
-fn ports_are_free_and_differ_and_the_kernel_gives_them_to_nobody() {
+fn ports_are_free_distinct_and_below_the_ephemeral_range() {
     let ports = free_ports(50).unwrap();
     // All at once: a port that was found twice could not be held twice.
     let held: Vec<TcpListener> =

@@ -22,7 +22,7 @@ fn every_variant_stores_and_reads_back() {
 }
 
 #[test]
-fn the_synced_tier_works_too() {
+fn synced_durability_stores_and_reads_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &["tuned", "batch"]);
     setup.durability = Durability::Synced;
@@ -30,7 +30,7 @@ fn the_synced_tier_works_too() {
 }
 
 #[test]
-fn an_unknown_option_is_refused() {
+fn an_unknown_option_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &["put"]);
     setup.settings.insert("write_bufer_size".into(), 1.into());
@@ -38,8 +38,8 @@ fn an_unknown_option_is_refused() {
     assert!(error.to_string().contains("write_bufer_size"), "{error}");
 }
 
-/// What the library wrote about itself into the file of its database whose name starts like this.
-fn own_words(start: &str) -> String {
+/// Opens a database and returns the contents of its file whose name begins with `start`.
+fn read_db_file(start: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     drop(RocksDb.open(&common::setup(dir.path(), &["put"])).unwrap());
     let mut files = std::fs::read_dir(dir.path().join("db")).unwrap().map(Result::unwrap);
@@ -47,19 +47,19 @@ fn own_words(start: &str) -> String {
     std::fs::read_to_string(file.path()).unwrap()
 }
 
-/// A ready-made library of another version may link and run, and take one option for another.
+/// A prebuilt library of another version may link and run, but misinterpret options.
 #[test]
 fn the_library_has_the_version_that_the_binding_is_made_for() {
-    let options = own_words("OPTIONS-");
+    let options = read_db_file("OPTIONS-");
     let loaded = options.lines().find_map(|line| line.trim().strip_prefix("rocksdb_version=")).unwrap();
     assert_eq!(loaded, rocksdb_version());
     assert!(RocksDb.version(&Tools::default()).contains(loaded), "provenance names it");
 }
 
-/// Every byte of the write-ahead log is summed up: without the CPU's help that would be a handicap.
+/// The whole write-ahead log is checksummed, so a software CRC would be unfair to `RocksDB`.
 #[test]
 fn checksums_use_the_instruction_of_the_cpu() {
-    let log = own_words("LOG");
+    let log = read_db_file("LOG");
     let line = log.lines().find(|line| line.contains("Fast CRC32 supported")).unwrap();
     assert!(line.contains("supported: Supported"), "{line}");
 }

@@ -1,4 +1,4 @@
-//! Our broker over TCP, when its binary was built (`cargo build` does), and the raw server.
+//! Tests of the Walrus driver (skipped unless `cargo build` has built the binary) and of the raw server.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use walrus_drivers::walrus::{Baseline, Walrus};
 use walrus_drivers::{Durability, System};
 
-/// `walrus` beside this test's own directory, where cargo puts it.
+/// Returns the `walrus` binary in cargo's target directory, if it has been built.
 fn walrus_bin() -> Option<PathBuf> {
     let test = std::env::current_exe().unwrap();
     let binary = test.parent().unwrap().parent().unwrap().join("walrus");
@@ -84,8 +84,8 @@ fn a_consumer_at_the_end_sees_what_comes_after() {
     let session = Walrus.open(&setup).unwrap();
     session.create_topics().unwrap();
     let mut producer = session.producer(0).unwrap();
-    let mut send_and_wait = |ticket: u64, record: &[u8]| {
-        producer.send(0, ticket, record).unwrap();
+    let mut send_and_wait = |sequence_number: u64, record: &[u8]| {
+        producer.send(0, sequence_number, record).unwrap();
         let mut acks = Vec::new();
         while acks.is_empty() {
             producer.poll(Duration::from_secs(1), &mut acks).unwrap();

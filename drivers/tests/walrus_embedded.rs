@@ -1,4 +1,4 @@
-//! Our store in process.
+//! Tests of the embedded Walrus store.
 #![allow(clippy::unwrap_used)]
 
 mod common;

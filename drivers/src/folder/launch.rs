@@ -1,4 +1,4 @@
-//! From the words of `system.toml` to a command.
+//! Builds a server's command line from its `system.toml`.
 
 use std::path::{Path, PathBuf};
 
@@ -6,17 +6,17 @@ use super::Folder;
 use crate::DriverError;
 use crate::process::{Launch, io_error};
 
-/// What the placeholders stand for.
-pub(super) struct Places<'a> {
+/// Values of the placeholders in `start` and `config`.
+pub(super) struct Placeholders<'a> {
     /// `{port}`: where the server has to listen, on 127.0.0.1.
     pub(super) port: u16,
     /// `{data}`: an empty directory.
     pub(super) data: &'a Path,
-    /// `{server}`: the profile's words for the server.
+    /// `{server}`: the `server` setting of the run.
     pub(super) server: &'a str,
 }
 
-impl Places<'_> {
+impl Placeholders<'_> {
     fn fill(&self, text: &str) -> String {
         text.replace("{server}", self.server)
             .replace("{port}", &self.port.to_string())
@@ -29,37 +29,37 @@ impl Places<'_> {
     }
 }
 
-/// The command that `start` describes. Writes the configuration file, if there is one.
-pub(super) fn launch(name: &str, folder: &Folder, places: &Places<'_>) -> Result<Launch, DriverError> {
+/// Builds the command that `start` describes, and writes the configuration file if there is one.
+pub(super) fn launch(name: &str, folder: &Folder, placeholders: &Placeholders<'_>) -> Result<Launch, DriverError> {
     if let Some(text) = &folder.config {
-        let path = places.config();
-        std::fs::write(&path, places.fill(text))
+        let path = placeholders.config();
+        std::fs::write(&path, placeholders.fill(text))
             .map_err(|source| io_error(&format!("writing {}", path.display()), source))?;
     }
     let mut words = folder.start.as_deref().unwrap_or_default().split_whitespace();
     let program = program(name, folder, words.next().unwrap_or_default())?;
-    // A directory with a space in its name stays one word; the profile's words are several.
+    // Split before substituting, so that a path with spaces stays one argument. Only `{server}` expands to several.
     let words = words.flat_map(|word| match word {
-        "{server}" => places.server.split_whitespace().map(|word| places.fill(word)).collect(),
-        word => vec![places.fill(word)],
+        "{server}" => placeholders.server.split_whitespace().map(|word| placeholders.fill(word)).collect(),
+        word => vec![placeholders.fill(word)],
     });
-    Ok(words.fold(Launch::new(program, places.data.join("server.log")), Launch::arg))
+    Ok(words.fold(Launch::new(program, placeholders.data.join("server.log")), Launch::arg))
 }
 
-/// Where `make setup` puts what it builds or unpacks; scripts/setup.sh has the same path.
+/// Returns the directory that `make setup` installs into. Must match `scripts/setup.sh`.
 fn home(name: &str, folder: &Folder) -> PathBuf {
     let home = std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from);
     home.join(".cache/walrus/systems").join(format!("{name}-{}", folder.version.as_deref().unwrap_or("any")))
 }
 
-/// A program that `make setup` has installed, one that was built with this one, or one on the PATH.
+/// Finds a program in the `make setup` directory, next to this executable, or on the `PATH`, in that order.
 pub(super) fn program(name: &str, folder: &Folder, program: &str) -> Result<PathBuf, DriverError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let built_here = std::env::current_exe().ok().and_then(|program| Some(program.parent()?.to_owned()));
-    let places = std::iter::once(home(name, folder)).chain(built_here).chain(std::env::split_paths(&path));
-    places.map(|dir| dir.join(program)).find(|path| path.is_file()).ok_or_else(|| DriverError::Unavailable {
+    let dirs = std::iter::once(home(name, folder)).chain(built_here).chain(std::env::split_paths(&path));
+    dirs.map(|dir| dir.join(program)).find(|path| path.is_file()).ok_or_else(|| DriverError::Unavailable {
         cause: format!("`{program}` is not installed"),
-        remedy: format!("type `make setup SYSTEMS={name}`"),
+        remedy: format!("run `make setup SYSTEMS={name}`"),
     })
 }
 
@@ -77,8 +77,8 @@ mod tests {
             "about = ''\nlicence = ''\nstart = 'sh -c {config} --dir {data} {server}'\nconfig = 'port {port}'",
         )
         .unwrap();
-        let places = Places { port: 7, data: &data, server: "--sync always:{port}" };
-        let launch = launch("x", &folder, &places).unwrap();
+        let placeholders = Placeholders { port: 7, data: &data, server: "--sync always:{port}" };
+        let launch = launch("x", &folder, &placeholders).unwrap();
         let expected = ["-c", &format!("{}/server.conf", data.display()), "--dir", data.to_str().unwrap()];
         assert_eq!(launch.args[..4], expected);
         assert_eq!(launch.args[4..], ["--sync", "always:7"]);

@@ -1,11 +1,11 @@
-//! A system is a folder: `drivers/systems/<name>/system.toml` says what it is and how it is set.
+//! Reads `drivers/systems/<name>/system.toml`, which describes a system and its settings.
 //!
 //! ```text
 //! system.toml ─┬─ about, licence, version …   Folder
 //!              ├─ protocol, start, config     Folder ─▶ FolderSystem, which needs no Rust of its own
 //!              └─ [vanilla] [tuned] …         settings of a run: Setup::settings
 //! ```
-//! `drivers/systems/README.md` explains the file to people.
+//! `drivers/systems/README.md` documents the format.
 
 mod launch;
 mod system;
@@ -19,35 +19,34 @@ pub use system::FolderSystem;
 use crate::DriverError;
 use crate::protocol::Protocol;
 
-/// Each `system.toml` as it was when this was built.
+/// Every `system.toml`, embedded at build time.
 const BUILT_IN: &[(&str, &str)] = &include!(concat!(env!("OUT_DIR"), "/systems.rs"));
 
-/// The file's name.
 const FILE: &str = "system.toml";
 
-/// What `system.toml` says beside the settings.
+/// The parts of `system.toml` other than the settings tables.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Folder {
-    /// One line: what it is.
+    /// One-line description.
     pub about: String,
     /// SPDX name of its licence.
     pub licence: String,
-    /// The version that `install.sh` installs, or, of a server elsewhere, the one that runs there.
+    /// The version that `install.sh` installs, or that an external server runs.
     pub version: Option<String>,
-    /// Command that tells the version of what is installed.
+    /// Command that prints the installed version.
     pub version_command: Option<String>,
-    /// What the harness speaks with it. None: it has a driver in Rust.
+    /// Client protocol. `None` if the system has its own Rust driver.
     pub protocol: Option<Protocol>,
     /// Command line of the server, with placeholders.
     pub start: Option<String>,
     /// Text of the server's configuration file, with placeholders.
     pub config: Option<String>,
-    /// `host:port` of a server that runs already.
+    /// `host:port` of a server that is already running.
     pub external: Option<String>,
 }
 
-/// Tables of the file that are settings, and what belongs to them.
+/// Tables of the file that hold settings and tuning data.
 const SETTINGS: [&str; 6] = ["vanilla", "tuned", "latency", "synced", "grid", "machine"];
 
 impl Folder {
@@ -55,11 +54,11 @@ impl Folder {
     pub fn read(dir: Option<&Path>, name: &str) -> Result<Folder, DriverError> {
         let mut table = table(dir, name)?;
         table.retain(|key, _| !SETTINGS.contains(&key));
-        table.try_into().map_err(|error: toml::de::Error| wrong(&path(dir, name), &error))
+        table.try_into().map_err(|error: toml::de::Error| invalid(&path(dir, name), &error))
     }
 }
 
-/// The whole file of one system: the one in `dir`, or else the one that was built in. Empty if there is none.
+/// Parses a system's file from `dir`, falling back to the built-in one. Returns an empty table if neither exists.
 pub fn table(dir: Option<&Path>, name: &str) -> Result<toml::Table, DriverError> {
     let path = path(dir, name);
     let text = match std::fs::read_to_string(&path) {
@@ -68,12 +67,12 @@ pub fn table(dir: Option<&Path>, name: &str) -> Result<toml::Table, DriverError>
             let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
             built_in.map_or_else(String::new, |(_, text)| (*text).to_owned())
         }
-        Err(error) => return Err(wrong(&path, &error)),
+        Err(error) => return Err(invalid(&path, &error)),
     };
-    text.parse().map_err(|error: toml::de::Error| wrong(&path, &error))
+    text.parse().map_err(|error: toml::de::Error| invalid(&path, &error))
 }
 
-/// Names of all systems that have a folder, in `dir` or built in.
+/// Returns the names of all systems that have a folder, in `dir` or built in.
 pub fn names(dir: Option<&Path>) -> BTreeSet<String> {
     let folders = dir.and_then(|dir| std::fs::read_dir(dir).ok()).into_iter().flatten().flatten();
     let found = folders.filter(|folder| folder.path().join(FILE).is_file());
@@ -85,10 +84,10 @@ fn path(dir: Option<&Path>, name: &str) -> PathBuf {
     dir.unwrap_or(Path::new("drivers/systems")).join(name).join(FILE)
 }
 
-fn wrong(path: &Path, why: &dyn std::fmt::Display) -> DriverError {
+fn invalid(path: &Path, why: &dyn std::fmt::Display) -> DriverError {
     DriverError::Unavailable {
         cause: format!("{}: {}", path.display(), why.to_string().trim_end()),
-        remedy: "mend the file; drivers/systems/README.md explains it".into(),
+        remedy: "fix the file; see drivers/systems/README.md".into(),
     }
 }
 
@@ -107,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_beats_the_one_that_is_built_in_and_a_misspelt_word_is_told() {
+    fn a_folder_overrides_the_built_in_one_and_a_misspelt_key_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let write = |text: &str| {
             std::fs::create_dir_all(dir.path().join("kafka")).unwrap();

@@ -1,31 +1,31 @@
-//! A system whose folder says everything: how it is started, and what it speaks.
+//! A system that is defined entirely by its `system.toml`: a start command and a protocol.
 
 use std::path::Path;
 use std::process::Command;
 
-use super::launch::{Places, launch, program};
-use super::{Folder, table, wrong};
+use super::launch::{Placeholders, launch, program};
+use super::{Folder, table, invalid};
 use crate::server_process::ServerProcess;
 use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// Setting that goes to the server instead of the client.
 const SERVER: &str = "server";
 
-/// A server that is started by its folder's command, or runs elsewhere, and speaks a protocol that we know.
+/// A server that speaks a supported protocol, and is either external or started by its folder's command.
 #[derive(Debug)]
 pub struct FolderSystem {
     name: String,
-    /// Or what is wrong with it.
+    /// The parsed file, or the reason why it is invalid.
     folder: Result<Folder, String>,
     has_synced: bool,
 }
 
 impl FolderSystem {
-    /// Reads the folder; what is wrong with it is told by [`System::check`].
+    /// Reads the folder. Errors in it are reported later, by [`System::check`].
     pub fn new(dir: Option<&Path>, name: &str) -> FolderSystem {
         let folder = Folder::read(dir, name).and_then(|folder| match complete(&folder) {
             Ok(()) => Ok(folder),
-            Err(why) => Err(wrong(&super::path(dir, name), &why)),
+            Err(why) => Err(invalid(&super::path(dir, name), &why)),
         });
         let has_synced = table(dir, name).is_ok_and(|table| table.contains_key("synced"));
         FolderSystem { name: name.to_owned(), folder: folder.map_err(|error| error.to_string()), has_synced }
@@ -35,28 +35,28 @@ impl FolderSystem {
         self.folder.as_ref().map_err(|error| DriverError::System(error.clone()))
     }
 
-    /// What the system has no setting for.
-    fn refuse(&self, setup: &Setup) -> Result<(), DriverError> {
-        let refusal = if !self.offers(setup.durability) {
-            Some(("has no settings with which it flushes before it acknowledges", "if it can, add a table [synced]"))
+    /// Fails if the system does not support the setup's durability or node count.
+    fn check_supported(&self, setup: &Setup) -> Result<(), DriverError> {
+        let unsupported = if !self.offers(setup.durability) {
+            Some(("has no settings that fsync before acknowledging", "add a [synced] table if it supports that"))
         } else if setup.nodes > 1 {
             Some(("is started as a single server", "leave it out of runs with several nodes"))
         } else {
             None
         };
-        refusal.map_or(Ok(()), |(cause, remedy)| {
+        unsupported.map_or(Ok(()), |(cause, remedy)| {
             Err(DriverError::Unavailable { cause: format!("{} {cause}", self.name), remedy: remedy.into() })
         })
     }
 }
 
-/// Is there enough to drive it?
+/// Checks that the file has the keys needed to drive the system.
 fn complete(folder: &Folder) -> Result<(), &'static str> {
     if folder.protocol.is_none() {
         return Err("`protocol` is missing");
     }
-    let is_told = folder.start.is_some() != folder.external.is_some();
-    if is_told { Ok(()) } else { Err("either `start` or `external` is wanted") }
+    let has_one_source = folder.start.is_some() != folder.external.is_some();
+    if has_one_source { Ok(()) } else { Err("exactly one of `start` and `external` is required") }
 }
 
 impl System for FolderSystem {
@@ -68,17 +68,17 @@ impl System for FolderSystem {
         Deployment::Networked
     }
 
-    /// What the program itself says, or else the version that the folder names.
+    /// Returns the output of `version_command`, falling back to the folder's `version`.
     fn version(&self, _tools: &Tools) -> String {
         let Ok(folder) = &self.folder else { return "unknown".into() };
-        let told = folder.version_command.as_deref().and_then(|command| {
+        let reported = folder.version_command.as_deref().and_then(|command| {
             let mut words = command.split_whitespace();
             let program = program(&self.name, folder, words.next()?).ok()?;
             let output = Command::new(program).args(words).output().ok()?;
             let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
             Some(String::from_utf8_lossy(&text).lines().next()?.trim().to_owned())
         });
-        told.or_else(|| folder.version.clone()).unwrap_or_else(|| "unknown".into())
+        reported.or_else(|| folder.version.clone()).unwrap_or_else(|| "unknown".into())
     }
 
     fn check(&self, _tools: &Tools) -> Result<(), DriverError> {
@@ -95,17 +95,17 @@ impl System for FolderSystem {
     }
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
-        self.refuse(setup)?;
+        self.check_supported(setup)?;
         let folder = self.folder()?;
         let (None, Some(protocol)) = (&setup.endpoint, folder.protocol) else { return Ok(None) };
         let server = match setup.settings.get(SERVER) {
             None => "",
             Some(words) => words.as_str().ok_or_else(|| DriverError::Unavailable {
-                cause: format!("setting `{SERVER}` of {} is no text", self.name),
-                remedy: "write the server's own words between quotes".into(),
+                cause: format!("setting `{SERVER}` of {} is not a string", self.name),
+                remedy: "put the server's arguments in quotes".into(),
             })?,
         };
-        let start = |port| launch(&self.name, folder, &Places { port, data: &setup.data_dir, server });
+        let start = |port| launch(&self.name, folder, &Placeholders { port, data: &setup.data_dir, server });
         Ok(Some(Box::new(ServerProcess::start(start, protocol)?)))
     }
 

@@ -1,4 +1,4 @@
-//! The brokers' processes: format, start, wait until it answers, kill, start again, stop.
+//! Manages Kafka's broker processes: format, start, wait for readiness, kill, restart and stop.
 
 use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener};
@@ -17,24 +17,22 @@ use crate::ports::free_ports;
 use crate::process::{ChildProcess, Launch, io_error};
 use crate::{DriverError, Server, Setup};
 
-/// Brokers and controllers on loopback, both in one process each, as KRaft allows.
+/// A KRaft cluster on loopback. Each process is both broker and controller.
 pub(super) struct Broker {
     nodes: Vec<Node>,
     endpoint: String,
     settings: Settings,
 }
 
-/// One process.
 struct Node {
     launch: Launch,
-    /// `None` once it was killed alone.
+    /// `None` while the process is killed or stopped.
     child: Option<ChildProcess>,
     endpoint: String,
-    /// Where it notes who leads the metadata.
+    /// The file in which the node records the active controller.
     quorum_state: PathBuf,
 }
 
-/// Ports of one node.
 #[derive(Clone, Copy)]
 struct Ports {
     client: u16,
@@ -42,7 +40,7 @@ struct Ports {
 }
 
 impl Broker {
-    /// Formats the setup's data directory and starts the brokers on it. Returns once they answer.
+    /// Formats the data directory, starts the brokers, and waits until they are ready.
     pub(super) fn start(setup: &Setup) -> Result<Broker, DriverError> {
         let settings = Settings::new(setup)?;
         let first_port = settings.port()?;
@@ -66,7 +64,7 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Ready means: each broker has told a client that all of them are in the cluster.
+    /// Waits until every broker's metadata lists all brokers.
     fn wait_ready(&mut self) -> Result<(), DriverError> {
         let (count, timeout) = (self.nodes.len(), self.settings.ready_timeout()?);
         for node in &mut self.nodes {
@@ -80,17 +78,17 @@ impl Broker {
         Ok(())
     }
 
-    /// Id of the broker that leads the first partition of this topic.
+    /// Returns the id of the broker that leads the topic's first partition.
     fn leader_of(&self, topic: &str) -> Result<usize, DriverError> {
         let metadata = metadata_client(&self.settings.client(&self.endpoint))?
             .fetch_metadata(Some(topic), Duration::from_secs(5))
-            .map_err(|error| super::kafka_error("asking for the leader", &error))?;
+            .map_err(|error| super::kafka_error("looking up the leader", &error))?;
         let leader = metadata.topics().first().and_then(|topic| Some(topic.partitions().first()?.leader()));
         let leader = leader.and_then(|leader| usize::try_from(leader).ok());
-        leader.ok_or_else(|| DriverError::System(format!("nobody leads {topic}")))
+        leader.ok_or_else(|| DriverError::System(format!("{topic} has no leader")))
     }
 
-    /// Id of the broker that also is the active controller, as far as the first one knows.
+    /// Returns the id of the active controller, according to the first node.
     fn controller(&self) -> Option<usize> {
         let text = std::fs::read_to_string(&self.nodes.first()?.quorum_state).ok()?;
         let state: serde_json::Value = serde_json::from_str(&text).ok()?;
@@ -98,8 +96,8 @@ impl Broker {
     }
 }
 
-/// Does a broker at `endpoint` answer?
-pub(crate) fn is_answered(endpoint: &str) -> bool {
+/// Returns true if a broker at `endpoint` answers a metadata request.
+pub(crate) fn is_responding(endpoint: &str) -> bool {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", endpoint).set_log_level(RDKafkaLogLevel::Emerg);
     let client = metadata_client(&config);
@@ -116,7 +114,7 @@ fn node_dir(setup: &Setup, node_id: usize) -> PathBuf {
     if setup.nodes > 1 { setup.data_dir.join(format!("node{node_id}")) } else { setup.data_dir.clone() }
 }
 
-/// Formats a node's directory; the command that starts the node.
+/// Formats a node's directory and returns the command that starts the node.
 fn prepare(
     setup: &Setup,
     settings: &Settings,
@@ -148,8 +146,8 @@ impl Server for Broker {
         self.nodes.iter().filter_map(|node| Some(node.child.as_ref()?.pid())).collect()
     }
 
-    /// If it is the active controller as well, which takes longer to get over, the next broker is killed. It leads other
-    /// topics, since their leaders are spread.
+    /// If the leader is also the active controller, whose failover is slower, kills the next broker instead. Leaders
+    /// are spread evenly, so that broker leads other topics.
     fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
         let leader = self.leader_of(topic)?;
         let leader = if self.controller() == Some(leader) { leader % self.nodes.len() + 1 } else { leader };
@@ -169,7 +167,7 @@ impl Server for Broker {
     }
 
     fn stop(&mut self) -> Result<(), DriverError> {
-        // The last brokers of a cluster wait for ever: to leave in order they ask a quorum that is gone.
+        // A controlled shutdown needs the controller quorum, so the last brokers of a cluster would wait forever.
         if self.nodes.len() > 1 {
             return self.kill();
         }
@@ -177,7 +175,7 @@ impl Server for Broker {
     }
 }
 
-/// A port that the profile names must be free.
+/// Checks that a port from the settings is free.
 fn claim(port: u16) -> Result<u16, DriverError> {
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
         Ok(_) => Ok(port),
@@ -208,7 +206,7 @@ fn write_properties(dir: &Path, settings: &Settings, ports: &[Ports], node_id: u
     Ok(path)
 }
 
-/// Gives the storage directory its cluster id; without one the broker refuses to start.
+/// Writes the cluster id to the storage directory. A broker does not start without it.
 fn format_storage(java: &Launch, properties: &Path, cluster_id: &str) -> Result<(), DriverError> {
     let output = Command::new(&java.program)
         .args(&java.args)
@@ -219,17 +217,17 @@ fn format_storage(java: &Launch, properties: &Path, cluster_id: &str) -> Result<
     if output.status.success() {
         return Ok(());
     }
-    Err(DriverError::System(format!("Kafka's storage directory could not be formatted: {}", libs::last_lines(&output))))
+    Err(DriverError::System(format!("failed to format Kafka's storage directory: {}", libs::last_lines(&output))))
 }
 
-/// 16 random bytes in Kafka's spelling: base64 for URLs, without padding (22 characters).
+/// Returns 16 random bytes in Kafka's format: URL-safe base64 without padding (22 characters).
 fn cluster_id() -> Result<String, DriverError> {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut bytes = [0_u8; 22];
     std::fs::File::open("/dev/urandom")
         .and_then(|mut source| source.read_exact(&mut bytes))
-        .map_err(|source| io_error("drawing a cluster id", source))?;
-    // No leading `-`, which the tool would take for a flag; the last character carries 2 bits.
+        .map_err(|source| io_error("generating a cluster id", source))?;
+    // Avoid a leading `-`, which the tool would parse as a flag. The last character carries only 2 bits.
     bytes[0] &= 0b0001_1111;
     bytes[21] &= 0b0011_0000;
     Ok(bytes.iter().map(|byte| char::from(ALPHABET[usize::from(byte & 63)])).collect())

@@ -1,4 +1,4 @@
-//! Records back, in order: one partition, no group, CRC checked by librdkafka.
+//! Reads one partition in order, without a consumer group. librdkafka checks the CRCs.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::ptr;
@@ -8,16 +8,16 @@ use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::types::{RDKafkaRespErr, RDKafkaType};
 use rdkafka::{ClientConfig, bindings as sys};
 
-use super::ADMIN_DEADLINE;
+use super::ADMIN_TIMEOUT;
 use super::session::{c_name, client};
 use crate::{Consumer, DriverError};
 
 /// Reads the only partition of one topic.
 pub(super) struct KafkaConsumer {
-    /// Keeps the native client alive: it is destroyed after `drop` gave the handle back.
+    /// Keeps the native client alive until `drop` has released the topic handle.
     _client: Client<DefaultClientContext>,
     topic: *mut sys::rd_kafka_topic_t,
-    /// Where to start, until the first fetch: nothing is fetched before somebody wants it.
+    /// The start offset, until the first `fetch` starts the consumer. This avoids prefetching before then.
     start: Option<i64>,
 }
 
@@ -27,7 +27,7 @@ unsafe impl Send for KafkaConsumer {}
 const PARTITION: i32 = 0;
 
 impl KafkaConsumer {
-    /// Will read from the topic's start, or from the end that it has now.
+    /// Creates a consumer at the start of the topic, or at its current end.
     pub(super) fn new(config: &ClientConfig, topic: &str, at_end: bool) -> Result<KafkaConsumer, DriverError> {
         let client = client(config, RDKafkaType::RD_KAFKA_CONSUMER, 0)?;
         let (low, high) = watermarks(&client, topic)?;
@@ -35,28 +35,27 @@ impl KafkaConsumer {
         // SAFETY: client and name are alive; no configuration means the client's own.
         let handle = unsafe { sys::rd_kafka_topic_new(client.native_ptr(), name.as_ptr(), ptr::null_mut()) };
         if handle.is_null() {
-            return Err(DriverError::System(format!("librdkafka gave no handle for topic {topic}")));
+            return Err(DriverError::System(format!("failed to create a librdkafka handle for topic {topic}")));
         }
         Ok(KafkaConsumer { _client: client, topic: handle, start: Some(if at_end { high } else { low }) })
     }
 }
 
-/// First and next offset of the partition, asked of its leader. One that has just been created, or
-/// whose broker was just started, is waited for.
+/// Returns the partition's log start offset and high watermark. Retries while its leader is not ready yet.
 pub(super) fn watermarks(client: &Client<DefaultClientContext>, topic: &str) -> Result<(i64, i64), DriverError> {
-    let deadline = Instant::now() + ADMIN_DEADLINE;
+    let deadline = Instant::now() + ADMIN_TIMEOUT;
     loop {
         match client.fetch_watermarks(topic, PARTITION, Duration::from_secs(5)) {
             Ok(offsets) => return Ok(offsets),
             Err(error) if Instant::now() >= deadline => {
-                return Err(super::kafka_error(&format!("asking for the offsets of {topic}"), &error));
+                return Err(super::kafka_error(&format!("fetching the offsets of {topic}"), &error));
             }
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     }
 }
 
-/// What the callback needs: where records go, and how it reports back.
+/// State that `fetch` shares with the message callback.
 struct Sink<'a> {
     records: usize,
     error: Option<String>,
@@ -64,7 +63,7 @@ struct Sink<'a> {
 }
 
 /// Called by librdkafka, on the thread that fetches, once for each message.
-unsafe extern "C" fn take(message: *mut sys::rd_kafka_message_t, sink: *mut c_void) {
+unsafe extern "C" fn on_message(message: *mut sys::rd_kafka_message_t, sink: *mut c_void) {
     // SAFETY: librdkafka passes a live message and the opaque of `fetch`, which waits for us.
     let (message, sink) = unsafe { (&*message, &mut *sink.cast::<Sink<'_>>()) };
     if message.err == RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR {
@@ -76,15 +75,15 @@ unsafe extern "C" fn take(message: *mut sys::rd_kafka_message_t, sink: *mut c_vo
         };
         (sink.accept)(record);
         sink.records += 1;
-    } else if !heals(message.err) {
+    } else if !is_transient(message.err) {
         // SAFETY: a static string of librdkafka.
         let text = unsafe { CStr::from_ptr(sys::rd_kafka_err2str(message.err)) };
         sink.error.get_or_insert_with(|| text.to_string_lossy().into_owned());
     }
 }
 
-/// The end of the partition is no error, and librdkafka reconnects by itself.
-fn heals(error: RDKafkaRespErr) -> bool {
+/// Returns true for end of partition, and for connection errors from which librdkafka recovers by itself.
+fn is_transient(error: RDKafkaRespErr) -> bool {
     matches!(
         error,
         RDKafkaRespErr::RD_KAFKA_RESP_ERR__PARTITION_EOF
@@ -99,16 +98,16 @@ impl Consumer for KafkaConsumer {
         if let Some(offset) = self.start {
             // SAFETY: the handle is alive; `drop` stops what is started here.
             if unsafe { sys::rd_kafka_consume_start(self.topic, PARTITION, offset) } != 0 {
-                return Err(DriverError::System("librdkafka does not start to read".into()));
+                return Err(DriverError::System("failed to start the librdkafka consumer".into()));
             }
             self.start = None;
         }
         let mut sink = Sink { records: 0, error: None, accept: sink };
         let wait_ms = wait.as_micros().div_ceil(1000).min(c_int::MAX as u128) as c_int;
-        // SAFETY: `take` gets the address of `sink` and uses it only during this call.
+        // SAFETY: `on_message` gets the address of `sink` and uses it only during this call.
         unsafe {
             let opaque = ptr::from_mut(&mut sink).cast();
-            sys::rd_kafka_consume_callback(self.topic, PARTITION, wait_ms, Some(take), opaque);
+            sys::rd_kafka_consume_callback(self.topic, PARTITION, wait_ms, Some(on_message), opaque);
         }
         match sink.error {
             Some(text) => Err(DriverError::System(format!("reading from Kafka: {text}"))),
@@ -119,7 +118,7 @@ impl Consumer for KafkaConsumer {
 
 impl Drop for KafkaConsumer {
     fn drop(&mut self) {
-        // SAFETY: the handle is ours, stopped if it was started, and given back once; the client is destroyed after.
+        // SAFETY: the handle is ours, stopped if it was started, and released once; the client is destroyed after.
         unsafe {
             if self.start.is_none() {
                 sys::rd_kafka_consume_stop(self.topic, PARTITION);

@@ -1,14 +1,13 @@
-//! The same broker through Kafka's own Java client: one source file, run by the `java` launcher.
+//! Drives Kafka through its Java client: one source file, run directly by the `java` launcher.
 
 use super::{KafkaSession, libs, start_broker};
 use crate::process::io_error;
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
-/// Rides in the binary, so that a copied binary needs no checkout.
+/// Embedded so that the binary runs without a checkout.
 const WORKER_SOURCE: &str = include_str!("../../kafka/KafkaWorker.java");
 
-/// The system `kafka-java`: Java's client writes; reading back goes through librdkafka as for
-/// every other row of Kafka.
+/// The system `kafka-java`. The Java client produces; librdkafka reads back, as for every other Kafka row.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KafkaJava;
 

@@ -1,4 +1,4 @@
-//! Java, Maven, and the jars of the broker.
+//! Locates Java and Maven, and downloads the broker's jars.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -13,21 +13,21 @@ pub const KAFKA_VERSION: &str = "4.4.0";
 /// Oldest Java that the broker runs on.
 const JAVA_MAJOR_MIN: u32 = 17;
 
-/// Broker and Java client tell only what goes wrong.
+/// Limits the broker and the Java client to warnings and errors.
 pub(super) const QUIET_FLAG: &str = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn";
 
-/// The build file rides in the binary, so that a copied binary finds it too.
+/// Embedded so that the binary runs without a checkout.
 const POM: &str = include_str!("../../kafka/pom.xml");
 
-/// Where the jars are kept unless the caller says otherwise: outside of any checkout, so that a
-/// clean build does not fetch 43 MB again.
+/// Returns the default directory for the jars. It is outside the checkout, so a clean build does not download 43 MB
+/// again.
 pub fn default_libs_dir() -> PathBuf {
     let home = std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from);
     home.join(".cache/walrus").join(format!("kafka-libs-{KAFKA_VERSION}"))
 }
 
-/// Resolves the broker's jars into `dir` with Maven, unless they are there. All or nothing: an
-/// interrupted download leaves no half-filled directory.
+/// Downloads the broker's jars into `dir` with Maven, unless they are already there. An interrupted download leaves no
+/// partial directory.
 ///
 /// # Errors
 /// [`DriverError::Unavailable`] names what is missing (Maven, Java, the network) and the remedy.
@@ -67,7 +67,7 @@ fn resolve(maven: &Path, work: &Path) -> Result<PathBuf, DriverError> {
     Ok(jars)
 }
 
-/// Another process may have been faster; then its result is as good.
+/// Renames `jars` to `dir`. Succeeds too if another process got there first.
 fn move_into_place(jars: &Path, dir: &Path) -> Result<(), DriverError> {
     let _ = std::fs::remove_dir(dir); // Only if it is empty.
     match std::fs::rename(jars, dir) {
@@ -80,7 +80,7 @@ fn has_jars(dir: &Path) -> bool {
     dir.join(format!("kafka_2.13-{KAFKA_VERSION}.jar")).is_file()
 }
 
-/// Can a broker run here? Java must be there, and the jars or a Maven to get them.
+/// Checks for Java, and for either the jars or Maven to download them.
 pub(super) fn check(tools: &Tools) -> Result<(), DriverError> {
     java()?;
     if has_jars(&libs_dir(tools)) {
@@ -89,7 +89,7 @@ pub(super) fn check(tools: &Tools) -> Result<(), DriverError> {
     maven(&search_path()).map(drop)
 }
 
-/// The Java client's worker is compiled as it starts: a runtime without compiler is not enough.
+/// Checks for a JDK, because the Java worker is compiled when it starts.
 pub(super) fn check_compiler() -> Result<(), DriverError> {
     let output = run(Command::new(java()?).arg("--list-modules"))?;
     if String::from_utf8_lossy(&output.stdout).contains("jdk.compiler") {
@@ -101,7 +101,7 @@ pub(super) fn check_compiler() -> Result<(), DriverError> {
     })
 }
 
-/// The class path of the broker; fetches the jars at the first use.
+/// Returns the broker's class path, downloading the jars on first use.
 pub(super) fn class_path(tools: &Tools) -> Result<OsString, DriverError> {
     let dir = libs_dir(tools);
     ensure_libs(&dir)?;
@@ -112,13 +112,13 @@ fn libs_dir(tools: &Tools) -> PathBuf {
     tools.kafka_libs.clone().unwrap_or_else(default_libs_dir)
 }
 
-/// `Apache Kafka 4.4.0 on Java 17.0.15`.
+/// Returns a description such as `Apache Kafka 4.4.0 on Java 17.0.15`.
 pub(super) fn broker_version() -> String {
     let java = java().and_then(|program| java_version(&program));
     format!("Apache Kafka {KAFKA_VERSION} on Java {}", java.unwrap_or_else(|_| "(none)".into()))
 }
 
-/// The Java program, new enough for the broker.
+/// Finds a `java` that is new enough for the broker.
 pub(super) fn java() -> Result<PathBuf, DriverError> {
     if let Some(home) = std::env::var_os("JAVA_HOME") {
         let program = Path::new(&home).join("bin/java");
@@ -149,7 +149,7 @@ fn new_enough(program: PathBuf) -> Result<PathBuf, DriverError> {
     })
 }
 
-/// The version between quotes in the first line of `java -version`.
+/// Parses the version from the output of `java -version`.
 fn java_version(program: &Path) -> Result<String, DriverError> {
     let output = run(Command::new(program).arg("-version"))?;
     let text = String::from_utf8_lossy(&output.stderr);
@@ -159,7 +159,7 @@ fn java_version(program: &Path) -> Result<String, DriverError> {
 
 fn maven(path: &OsStr) -> Result<PathBuf, DriverError> {
     find_program("mvn", path).ok_or_else(|| DriverError::Unavailable {
-        cause: "Kafka's jars are not here, and there is no Maven to fetch them".into(),
+        cause: "Kafka's jars are missing, and Maven is not installed to download them".into(),
         remedy: "install it: `make setup`, or `sudo apt-get install -y maven`".into(),
     })
 }
@@ -177,8 +177,7 @@ fn run(command: &mut Command) -> Result<Output, DriverError> {
     command.output().map_err(|source| io_error(&what, source))
 }
 
-/// The end of what a failed program said, stdout first (Maven writes its errors there), without
-/// the frames of Java's stack traces.
+/// Returns the last lines of a failed program's stdout (where Maven writes errors) and stderr, without stack frames.
 pub(super) fn last_lines(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     let text = String::from_utf8_lossy(&text);
@@ -208,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_java_is_refused() {
+    fn an_old_java_is_rejected() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("java");

@@ -1,17 +1,16 @@
 //! Apache Kafka: a real broker in KRaft mode, or a cluster of them, driven through librdkafka.
 //!
 //! ```text
-//! libs.rs      Java, Maven and the broker's jars        settings.rs  profile table → broker, client
-//! broker.rs    the broker's process                     session.rs   topics, clients
-//! producer.rs  records out, delivery reports in         consumer.rs  records back
-//! java.rs      the same broker through Java's client
-//! on_walrus.rs the same client with our broker
+//! libs.rs      Java, Maven and the broker's jars        settings.rs  broker and client settings
+//! broker.rs    the broker processes                     session.rs   topics and clients
+//! producer.rs  produce and delivery reports             consumer.rs  reading back
+//! java.rs      the same broker with the Java client
+//! on_walrus.rs the same client with the Walrus broker
 //! ```
 //!
-//! Every durability promise is the broker's own: an acknowledgement is a delivery report of
-//! librdkafka, which follows the broker's reply with the `acks` of the profile (default `all`).
-//! Kafka replies once the record is in the page cache; with `log.flush.interval.messages=1`
-//! (the synced tier) once it is flushed.
+//! An acknowledgement is a librdkafka delivery report, which follows the broker's response under the configured `acks`
+//! (default `all`). Kafka responds once the record is in the page cache. For synced durability the driver sets
+//! `log.flush.interval.messages=1`, so that it responds after the fsync.
 
 mod broker;
 mod consumer;
@@ -22,7 +21,7 @@ mod producer;
 mod session;
 mod settings;
 
-pub(crate) use broker::is_answered;
+pub(crate) use broker::is_responding;
 pub use java::KafkaJava;
 pub use libs::{KAFKA_VERSION, default_libs_dir, ensure_libs};
 pub use on_walrus::WalrusKafka;
@@ -52,7 +51,7 @@ impl System for Kafka {
         libs::check(tools)
     }
 
-    /// Starts a broker of our own, unless `setup.endpoint` names one that is already there.
+    /// Starts a broker, unless `setup.endpoint` names a running one.
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         start_broker(setup)
     }
@@ -70,12 +69,12 @@ impl System for Kafka {
     }
 }
 
-/// Starts the broker that the setup describes; `None` when one is there already.
+/// Starts the broker that the setup describes. Returns `None` if one is already running.
 fn start_broker(setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
     if setup.durability == Durability::Memory {
         return Err(DriverError::Unavailable {
             cause: "Kafka acknowledges from the page cache at the earliest".into(),
-            remedy: "ask for the tier page-cache or synced".into(),
+            remedy: "use page-cache or synced durability".into(),
         });
     }
     if setup.endpoint.is_some() {
@@ -84,22 +83,22 @@ fn start_broker(setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
     Ok(Some(Box::new(broker::Broker::start(setup)?)))
 }
 
-/// What decides about the broker's process; both clients, and all their settings, share one.
+/// Returns a key of the broker-side settings only, so that runs with different clients can share a broker.
 fn server_key(setup: &Setup) -> String {
     let described = settings::Settings::new(setup).and_then(|settings| {
         Ok(format!("kafka {} {} {}", setup.nodes, settings.jvm_flags()?.join(" "), settings.server_properties(&[])))
     });
-    // Settings that are wrong fail at the start, with a better text than a key could have.
+    // Invalid settings are reported when the broker starts.
     described.unwrap_or_else(|_| format!("{:?} {}", setup.durability, setup.settings))
 }
 
-/// Longest wait for one administrative answer of a broker that is up.
-const ADMIN_DEADLINE: std::time::Duration = std::time::Duration::from_secs(30);
+/// Timeout for an admin request to a running broker.
+const ADMIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
-/// An error of librdkafka with what was attempted.
+/// Wraps a librdkafka error with the operation that failed.
 fn kafka_error(what: &str, error: &rdkafka::error::KafkaError) -> DriverError {
     DriverError::System(format!("{what}: {error}"))
 }
 
-/// Grace of a clean stop: the broker flushes its logs first.
+/// Time allowed for a clean shutdown, in which the broker fsyncs its logs.
 const STOP_GRACE: std::time::Duration = std::time::Duration::from_mins(1);

@@ -1,4 +1,4 @@
-//! Walrus, driven by Kafka's client: only the brokers differ between this row and Kafka's.
+//! Drives Walrus with Kafka's client, so that only the broker differs from Kafka's row.
 
 use super::KafkaSession;
 use crate::walrus::Walrus;
@@ -7,7 +7,7 @@ use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 /// Setting for the broker: a table of its flags, as for the system `walrus`.
 const SERVER: &str = "server";
 
-/// The system `walrus-kafka`: our broker or a cluster of them, and librdkafka as the client.
+/// The system `walrus-kafka`: a Walrus broker or cluster, with librdkafka as the client.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WalrusKafka;
 

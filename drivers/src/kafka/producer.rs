@@ -1,8 +1,7 @@
-//! Records out, delivery reports in.
+//! Produces records through librdkafka and collects their delivery reports.
 //!
-//! The safe wrapper looks the topic up by name, allocates for every record and polls for the full
-//! timeout; a fair measurement of Kafka needs none of that, so records go through librdkafka's own
-//! `rd_kafka_produce` on a topic handle, and delivery reports come from its event queue.
+//! The safe wrapper looks up the topic by name, allocates for every record, and polls for the full timeout. That would
+//! be unfair to Kafka, so this module calls `rd_kafka_produce` on a topic handle and reads the event queue directly.
 
 use std::ffi::{c_int, c_void};
 use std::ptr;
@@ -19,18 +18,18 @@ use super::session::{c_name, client};
 use crate::protocol::push_ack;
 use crate::{Ack, DriverError, Producer};
 
-/// A record's opaque is the pointer-sized pair (producer, ticket): 16 bits and 48 bits.
-const TICKET_BITS: u32 = 48;
+/// A record's opaque pointer packs the producer id (16 bits) and the sequence number (48 bits).
+const SEQUENCE_BITS: u32 = 48;
 
-/// Longest wait for the names and leaders of all topics.
-const METADATA_DEADLINE: Duration = Duration::from_secs(30);
+/// Timeout for fetching the metadata of all topics.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One librdkafka producer; used by one [`KafkaProducer`] or shared.
 pub(super) struct Instance {
     client: Client<DefaultClientContext>,
     queue: *mut sys::rd_kafka_queue_t,
     /// Boxed: librdkafka keeps its address.
-    bell: Box<Bell>,
+    notifier: Box<Notifier>,
 }
 
 // SAFETY: librdkafka's handles may be used from any thread; `queue` is only freed in `drop`, which has
@@ -39,35 +38,35 @@ unsafe impl Send for Instance {}
 // SAFETY: as above; all of librdkafka's functions used here are thread-safe.
 unsafe impl Sync for Instance {}
 
-/// Reports that were taken from librdkafka and not yet handed to their producer, and the bell
-/// that librdkafka rings when its queue is no longer empty.
-struct Bell {
-    state: Mutex<BellState>,
-    rung: Condvar,
+/// Delivery reports that their producers have not collected yet, and the condition variable that librdkafka signals
+/// when its queue becomes non-empty.
+struct Notifier {
+    state: Mutex<NotifierState>,
+    notified: Condvar,
 }
 
-struct BellState {
-    /// Something happened since the last wait began.
-    ringing: u64,
-    /// One list a producer.
+struct NotifierState {
+    /// Counts notifications, so that a waiter can detect one that it missed.
+    notifications: u64,
+    /// Acknowledgements, indexed by producer.
     inboxes: Vec<Vec<Ack>>,
-    /// The error after which librdkafka gives up (idempotence lost its guarantee).
+    /// A fatal librdkafka error, such as a broken idempotence guarantee.
     fatal: Option<String>,
 }
 
-impl Bell {
-    fn lock(&self) -> MutexGuard<'_, BellState> {
+impl Notifier {
+    fn lock(&self) -> MutexGuard<'_, NotifierState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Called by librdkafka's threads when the queue turns non-empty.
-unsafe extern "C" fn ring(_client: *mut sys::rd_kafka_t, bell: *mut c_void) {
-    // SAFETY: `bell` is the boxed `Bell` of an `Instance`, which unregisters this callback and
+unsafe extern "C" fn notify(_client: *mut sys::rd_kafka_t, notifier: *mut c_void) {
+    // SAFETY: `notifier` is the boxed `Notifier` of an `Instance`, which unregisters this callback and
     // destroys the client before it frees the box.
-    let bell = unsafe { &*bell.cast::<Bell>() };
-    bell.lock().ringing += 1;
-    bell.rung.notify_all();
+    let notifier = unsafe { &*notifier.cast::<Notifier>() };
+    notifier.lock().notifications += 1;
+    notifier.notified.notify_all();
 }
 
 impl Instance {
@@ -76,22 +75,22 @@ impl Instance {
         let events = sys::RD_KAFKA_EVENT_DR | sys::RD_KAFKA_EVENT_ERROR;
         let client = client(config, RDKafkaType::RD_KAFKA_PRODUCER, events)?;
         let inboxes = vec![Vec::new(); producers as usize];
-        let state = BellState { ringing: 0, inboxes, fatal: None };
-        let bell = Box::new(Bell { state: Mutex::new(state), rung: Condvar::new() });
-        // SAFETY: the client is alive; the returned reference is given back in `drop`.
+        let state = NotifierState { notifications: 0, inboxes, fatal: None };
+        let notifier = Box::new(Notifier { state: Mutex::new(state), notified: Condvar::new() });
+        // SAFETY: the client is alive; the returned reference is released in `drop`.
         let queue = unsafe { sys::rd_kafka_queue_get_main(client.native_ptr()) };
-        let instance = Instance { client, queue, bell };
-        // One request for all topics, before the clock starts; else each topic asks for its leader at its
-        // first record.
-        (instance.client.fetch_metadata(None, METADATA_DEADLINE))
-            .map_err(|error| kafka_error("asking for the topics", &error))?;
-        let opaque = ptr::from_ref::<Bell>(&instance.bell).cast_mut().cast();
-        // SAFETY: the bell is boxed and outlives the registration, see `drop`.
-        unsafe { sys::rd_kafka_queue_cb_event_enable(instance.queue, Some(ring), opaque) };
+        let instance = Instance { client, queue, notifier };
+        // Fetch the metadata of all topics before the measurement. Otherwise each topic's first record would wait for
+        // it.
+        (instance.client.fetch_metadata(None, METADATA_TIMEOUT))
+            .map_err(|error| kafka_error("fetching topic metadata", &error))?;
+        let opaque = ptr::from_ref::<Notifier>(&instance.notifier).cast_mut().cast();
+        // SAFETY: the notifier is boxed and outlives the registration, see `drop`.
+        unsafe { sys::rd_kafka_queue_cb_event_enable(instance.queue, Some(notify), opaque) };
         Ok(instance)
     }
 
-    /// Moves all delivery reports that are there into the inboxes; never waits.
+    /// Moves all available delivery reports into the inboxes, without blocking.
     fn drain(&self) {
         loop {
             // SAFETY: the queue is ours; the event is destroyed below.
@@ -111,7 +110,7 @@ impl Instance {
     }
 
     fn take_reports(&self, event: *mut sys::rd_kafka_event_t) {
-        let mut state = self.bell.lock();
+        let mut state = self.notifier.lock();
         loop {
             // SAFETY: the event is alive; the message belongs to it.
             let message = unsafe { sys::rd_kafka_event_message_next(event) };
@@ -121,33 +120,33 @@ impl Instance {
             // SAFETY: not null, and alive as long as the event.
             let message = unsafe { &*message };
             let ok = message.err == RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR;
-            let (producer, ticket) = from_opaque(message._private);
+            let (producer, sequence_number) = from_opaque(message._private);
             if let Some(inbox) = state.inboxes.get_mut(producer) {
-                push_ack(inbox, ticket, ok);
+                push_ack(inbox, sequence_number, ok);
             }
         }
     }
 
-    /// Most errors (a connection lost, say) heal by themselves; only fatal ones are kept.
+    /// Records fatal errors only. librdkafka recovers from the others, such as a lost connection.
     fn take_error(&self, event: *mut sys::rd_kafka_event_t) {
         // SAFETY: the event is alive.
         let code = unsafe { sys::rd_kafka_event_error(event) };
         if code == RDKafkaRespErr::RD_KAFKA_RESP_ERR__FATAL {
             // SAFETY: the string belongs to the event and ends in zero.
             let text = unsafe { std::ffi::CStr::from_ptr(sys::rd_kafka_event_error_string(event)) };
-            self.bell.lock().fatal = Some(text.to_string_lossy().into_owned());
+            self.notifier.lock().fatal = Some(text.to_string_lossy().into_owned());
         }
     }
 
-    /// Appends the reports for `producer` to `acks`; waits until `deadline` for the first.
+    /// Appends the reports for `producer` to `acks`, waiting up to `wait` for the first.
     fn collect(&self, producer: usize, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
         let deadline = (!wait.is_zero()).then(|| Instant::now() + wait);
         loop {
-            let seen = self.bell.lock().ringing;
+            let seen = self.notifier.lock().notifications;
             self.drain();
-            let mut state = self.bell.lock();
+            let mut state = self.notifier.lock();
             if let Some(text) = &state.fatal {
-                return Err(DriverError::System(format!("librdkafka gave up: {text}")));
+                return Err(DriverError::System(format!("fatal librdkafka error: {text}")));
             }
             if !state.inboxes[producer].is_empty() {
                 acks.append(&mut state.inboxes[producer]);
@@ -156,9 +155,9 @@ impl Instance {
             let Some(left) = deadline.and_then(|at| at.checked_duration_since(Instant::now())) else {
                 return Ok(());
             };
-            // A ring between the look at `ringing` and here is not lost: the counter moved.
-            if state.ringing == seen {
-                drop(self.bell.rung.wait_timeout(state, left));
+            // A notification that arrived since `seen` was read has changed the counter, so it is not lost.
+            if state.notifications == seen {
+                drop(self.notifier.notified.wait_timeout(state, left));
             }
         }
     }
@@ -166,13 +165,12 @@ impl Instance {
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        // SAFETY: unregistering first means that no callback starts any more, and librdkafka
-        // holds the queue's lock while it calls, so none is still running. The queue is given back
-        // once; the client itself is destroyed after this.
+        // SAFETY: after unregistering, no callback can start. librdkafka holds the queue's lock during a callback, so
+        // none is still running. The queue is released once, and the client is destroyed afterwards.
         unsafe {
             sys::rd_kafka_queue_cb_event_enable(self.queue, None, ptr::null_mut());
             sys::rd_kafka_queue_destroy(self.queue);
-            // What was never acknowledged is not waited for: the run counts acks only.
+            // Do not wait for unacknowledged records: the run counts only acknowledgements.
             let purge = sys::RD_KAFKA_PURGE_F_QUEUE | sys::RD_KAFKA_PURGE_F_INFLIGHT;
             sys::rd_kafka_purge(self.client.native_ptr(), purge);
         }
@@ -184,8 +182,8 @@ pub(super) struct KafkaProducer<'a> {
     instance: Arc<Instance>,
     id: u32,
     names: &'a [String],
-    /// One for each topic; null until its first record, since librdkafka's threads look at every handle
-    /// that there is, in each of their rounds.
+    /// One handle per topic, null until its first record, because librdkafka's threads scan every handle in each
+    /// iteration.
     handles: Vec<*mut sys::rd_kafka_topic_t>,
 }
 
@@ -197,7 +195,7 @@ impl<'a> KafkaProducer<'a> {
         KafkaProducer { instance, id, names, handles: vec![ptr::null_mut(); names.len()] }
     }
 
-    /// Of a topic for which there is none yet.
+    /// Creates the handle of a topic that has none yet.
     #[cold]
     fn open_handle(&mut self, topic: usize) -> Result<(), DriverError> {
         let name = c_name(&self.names[topic])?;
@@ -205,25 +203,25 @@ impl<'a> KafkaProducer<'a> {
         let handle =
             unsafe { sys::rd_kafka_topic_new(self.instance.client.native_ptr(), name.as_ptr(), ptr::null_mut()) };
         if handle.is_null() {
-            return Err(DriverError::System(format!("librdkafka gave no handle for topic {}", self.names[topic])));
+            return Err(DriverError::System(format!("failed to create a librdkafka handle for topic {}", self.names[topic])));
         }
         self.handles[topic] = handle;
         Ok(())
     }
 
-    /// Longest wait for room in librdkafka's queue before it is tried again.
+    /// Maximum wait before retrying when librdkafka's queue is full.
     const FULL_RETRY: Duration = Duration::from_millis(1);
 
-    /// How long the linger stays off when the run drains.
+    /// How long `flush` suspends the linger, in milliseconds.
     const FLUSH_MS: c_int = 2;
 
-    /// librdkafka counts a record until its report is taken, so a full queue needs draining.
-    fn make_room(&self) {
-        let seen = self.instance.bell.lock().ringing;
+    /// Frees queue space by draining delivery reports: a record counts against the queue until its report is read.
+    fn wait_for_queue_space(&self) {
+        let seen = self.instance.notifier.lock().notifications;
         self.instance.drain();
-        let state = self.instance.bell.lock();
-        if state.ringing == seen {
-            drop(self.instance.bell.rung.wait_timeout(state, Self::FULL_RETRY));
+        let state = self.instance.notifier.lock();
+        if state.notifications == seen {
+            drop(self.instance.notifier.notified.wait_timeout(state, Self::FULL_RETRY));
         }
     }
 }
@@ -231,18 +229,18 @@ impl<'a> KafkaProducer<'a> {
 impl Drop for KafkaProducer<'_> {
     fn drop(&mut self) {
         for &handle in self.handles.iter().filter(|handle| !handle.is_null()) {
-            // SAFETY: made by `open_handle`, given back once; the instance is still alive.
+            // SAFETY: made by `open_handle`, released once; the instance is still alive.
             unsafe { sys::rd_kafka_topic_destroy(handle) };
         }
     }
 }
 
 impl Producer for KafkaProducer<'_> {
-    fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         if self.handles[topic].is_null() {
             self.open_handle(topic)?;
         }
-        let opaque = to_opaque(self.id, ticket);
+        let opaque = to_opaque(self.id, sequence_number);
         loop {
             // SAFETY: the handle lives as long as this producer; librdkafka copies the record
             // (`MSG_F_COPY`) before it returns and only reads from it.
@@ -266,7 +264,7 @@ impl Producer for KafkaProducer<'_> {
             if error != RDKafkaErrorCode::QueueFull {
                 return Err(kafka_error("producing", &rdkafka::error::KafkaError::MessageProduction(error)));
             }
-            self.make_room();
+            self.wait_for_queue_space();
         }
     }
 
@@ -274,7 +272,7 @@ impl Producer for KafkaProducer<'_> {
         self.instance.collect(self.id as usize, wait, acks)
     }
 
-    /// Ends the linger of everything queued. The caller polls for the reports.
+    /// Sends everything queued without lingering. The caller polls for the reports.
     fn flush(&mut self) -> Result<(), DriverError> {
         // SAFETY: the client is alive. The linger is off while the call lasts; it returns early
         // if nothing is left, and otherwise gives the senders' threads the time to wake up.
@@ -283,14 +281,14 @@ impl Producer for KafkaProducer<'_> {
     }
 }
 
-fn to_opaque(producer: u32, ticket: u64) -> *mut c_void {
-    debug_assert!(u64::from(producer) < 1 << (64 - TICKET_BITS) && ticket < 1 << TICKET_BITS);
-    ptr::without_provenance_mut((u64::from(producer) << TICKET_BITS | ticket) as usize)
+fn to_opaque(producer: u32, sequence_number: u64) -> *mut c_void {
+    debug_assert!(u64::from(producer) < 1 << (64 - SEQUENCE_BITS) && sequence_number < 1 << SEQUENCE_BITS);
+    ptr::without_provenance_mut((u64::from(producer) << SEQUENCE_BITS | sequence_number) as usize)
 }
 
 fn from_opaque(opaque: *mut c_void) -> (usize, u64) {
     let bits = opaque.addr() as u64;
-    ((bits >> TICKET_BITS) as usize, bits & ((1 << TICKET_BITS) - 1))
+    ((bits >> SEQUENCE_BITS) as usize, bits & ((1 << SEQUENCE_BITS) - 1))
 }
 
 #[cfg(test)]
@@ -298,9 +296,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opaque_keeps_producer_and_ticket() {
-        for (producer, ticket) in [(0, 0), (63, 1), (65_535, (1 << TICKET_BITS) - 1)] {
-            assert_eq!(from_opaque(to_opaque(producer, ticket)), (producer as usize, ticket));
+    fn opaque_keeps_producer_and_sequence_number() {
+        for (producer, sequence_number) in [(0, 0), (63, 1), (65_535, (1 << SEQUENCE_BITS) - 1)] {
+            assert_eq!(from_opaque(to_opaque(producer, sequence_number)), (producer as usize, sequence_number));
         }
     }
 }

@@ -15,7 +15,7 @@ use rdkafka::types::RDKafkaType;
 use super::consumer::{KafkaConsumer, watermarks};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
-use super::{ADMIN_DEADLINE, kafka_error};
+use super::{ADMIN_TIMEOUT, kafka_error};
 use crate::{Consumer, DriverError, Producer, Session, Setup};
 
 /// An open connection to a broker, shared by the threads of one worker.
@@ -26,7 +26,7 @@ pub(crate) struct KafkaSession {
     producers: u32,
     /// Brokers of the cluster, with ids from 1.
     nodes: i32,
-    /// librdkafka's producer instances, made at their first use; producer `i` uses `i % len`.
+    /// librdkafka producer instances, created on first use. Producer `i` uses instance `i % len`.
     instances: Mutex<Vec<Option<Arc<Instance>>>>,
 }
 
@@ -51,11 +51,11 @@ impl KafkaSession {
 
     /// Waits until every topic of the setup has a leader.
     fn await_leaders(&self, client: &Client<DefaultClientContext>) -> Result<(), DriverError> {
-        let deadline = Instant::now() + ADMIN_DEADLINE;
+        let deadline = Instant::now() + ADMIN_TIMEOUT;
         loop {
             let metadata = client
-                .fetch_metadata(None, ADMIN_DEADLINE)
-                .map_err(|error| kafka_error("asking for the topics", &error))?;
+                .fetch_metadata(None, ADMIN_TIMEOUT)
+                .map_err(|error| kafka_error("fetching topic metadata", &error))?;
             let led: std::collections::HashSet<&str> = metadata
                 .topics()
                 .iter()
@@ -66,7 +66,7 @@ impl KafkaSession {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(DriverError::System(format!("topics without a leader after {ADMIN_DEADLINE:?}")));
+                return Err(DriverError::System(format!("topics without a leader after {ADMIN_TIMEOUT:?}")));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -77,8 +77,8 @@ impl KafkaSession {
         config.create().map_err(|error| kafka_error("creating the admin client", &error))
     }
 
-    /// Brokers for the replicas of a topic, leader first, for one topic after the other: the same number
-    /// of leaders everywhere, which Kafka's own random choice would not give a handful of topics.
+    /// Returns the replica sets that topics use in turn, leader first. This spreads leaders evenly, which Kafka's
+    /// random assignment does not do for a handful of topics.
     fn replica_sets(&self) -> Vec<Vec<i32>> {
         let (nodes, replicas) = (self.nodes, self.nodes.min(3));
         let set = |first: i32| (0..replicas).map(|next| (first + next) % nodes + 1).collect();
@@ -112,7 +112,7 @@ impl Session for KafkaSession {
                 NewTopic::new(name, 1, replication)
             })
             .collect();
-        let options = AdminOptions::new().operation_timeout(Some(ADMIN_DEADLINE));
+        let options = AdminOptions::new().operation_timeout(Some(ADMIN_TIMEOUT));
         let results =
             block_on(admin.create_topics(&wanted, &options)).map_err(|error| kafka_error("creating topics", &error))?;
         for result in results {
@@ -124,8 +124,8 @@ impl Session for KafkaSession {
             }
         }
         self.await_leaders(admin.inner())?;
-        // Metadata names a leader a moment before that leader has opened the partition. A batch sent
-        // in between is refused and sent again behind later ones: acknowledged, but out of order.
+        // Metadata names a leader shortly before it has opened the partition. A batch sent in between is rejected and
+        // retried after later ones, which reorders records.
         self.topics.iter().try_for_each(|topic| watermarks(admin.inner(), topic).map(drop))
     }
 
@@ -136,7 +136,7 @@ impl Session for KafkaSession {
     fn remove_topics(&self) -> Result<bool, DriverError> {
         let admin = self.admin()?;
         let names: Vec<&str> = self.topics.iter().map(String::as_str).collect();
-        let options = AdminOptions::new().operation_timeout(Some(ADMIN_DEADLINE));
+        let options = AdminOptions::new().operation_timeout(Some(ADMIN_TIMEOUT));
         let results =
             block_on(admin.delete_topics(&names, &options)).map_err(|error| kafka_error("deleting topics", &error))?;
         for result in results {
@@ -156,7 +156,7 @@ impl Session for KafkaSession {
     }
 }
 
-/// A librdkafka client with its events switched on, but no callbacks.
+/// Creates a librdkafka client that delivers `events` through its queue instead of callbacks.
 pub(super) fn client(
     config: &ClientConfig,
     kind: RDKafkaType,
@@ -169,12 +169,12 @@ pub(super) fn client(
         .map_err(|error| kafka_error("creating a Kafka client", &error))
 }
 
-/// A topic's name as librdkafka wants it.
+/// Converts a topic name to a C string.
 pub(super) fn c_name(topic: &str) -> Result<CString, DriverError> {
     CString::new(topic).map_err(|_| DriverError::System(format!("topic name {topic:?} holds a zero byte")))
 }
 
-/// Runs one future to its end on this thread; the admin client is the only asynchronous part.
+/// Runs a future to completion on this thread. Only the admin client is asynchronous.
 fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(std::thread::Thread);
     impl Wake for Unpark {
@@ -212,7 +212,7 @@ pub(super) mod tests {
         assert!(sets(1).is_empty());
     }
 
-    /// One producer, one topic, page-cache tier, nothing set.
+    /// Returns a setup with one producer, one topic, page-cache durability and no settings.
     pub(crate) fn setup(data_dir: &Path) -> Setup {
         Setup {
             data_dir: data_dir.to_owned(),

@@ -1,16 +1,16 @@
-//! From the profile's table to the settings of broker, JVM and clients.
+//! Converts the settings table of a run into broker, JVM and client settings.
 //!
 //! | key | meaning | default |
 //! |---|---|---|
-//! | `broker.*` | line of `server.properties` | as Kafka ships it |
+//! | `broker.*` | line of `server.properties` | Kafka's |
 //! | `producer.*`, `consumer.*`, `client.*` | librdkafka's own name, `client.*` for both (`kafka-java`: `producer.*` by the Java client's names) | the client's |
-//! | `heap_mb` | heap of the broker, fixed (`-Xms` = `-Xmx`) | 1024, as Kafka ships it |
+//! | `heap_mb` | heap of the broker, fixed (`-Xms` = `-Xmx`) | 1024, Kafka's default |
 //! | `g1_region_mb` | size of the heap's regions: a power of two up to 32 | the JVM's choice: 1 with such heaps |
-//! | `jvm` | list of flags instead of those that Kafka ships | see [`SHIPPED_JVM_FLAGS`] |
+//! | `jvm` | JVM flags that replace Kafka's defaults | see [`SHIPPED_JVM_FLAGS`] |
 //! | `instances` | librdkafka producers that share the work; 0: one for each producer | 0 |
 //! | `port` | the broker's port; 0: any free one | 0 |
 //! | `client_heap_mb`, `client_warmup_s` | `kafka-java` only: heap of the client's JVM, and how long it writes to a scratch topic before the clock starts | 512, 4 |
-//! | `ready_timeout_s` | longest wait until the broker answers | 120 |
+//! | `ready_timeout_s` | timeout for the broker to start | 120 |
 //!
 //! Dots may be written as nested tables: `broker.num.io.threads = 4` and
 //! `"broker.num.io.threads" = 4` are the same.
@@ -23,8 +23,7 @@ use rdkafka::config::RDKafkaLogLevel;
 
 use crate::{DriverError, Durability, Setup};
 
-/// Largest record that broker and clients let through: 1 MiB records need more than Kafka's
-/// default of 1,048,588 bytes a batch.
+/// Size limit for broker and clients. Records of 1 MiB exceed Kafka's default of 1,048,588 bytes per batch.
 const MESSAGE_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
 /// The flags of Kafka's own start script (`kafka-run-class.sh`).
@@ -36,7 +35,7 @@ const SHIPPED_JVM_FLAGS: [&str; 5] = [
     "-XX:MaxInlineLevel=15",
 ];
 
-/// What the shipped `config/server.properties` sets: a newcomer gets these.
+/// The settings in Kafka's default `config/server.properties`.
 const SHIPPED_PROPERTIES: [(&str, &str); 7] = [
     ("num.network.threads", "3"),
     ("num.io.threads", "8"),
@@ -47,7 +46,7 @@ const SHIPPED_PROPERTIES: [(&str, &str); 7] = [
     ("log.retention.hours", "168"),
 ];
 
-/// Settings of the driver itself that are numbers.
+/// Numeric settings that the driver itself reads.
 const OWN_KEYS: [&str; 7] =
     ["heap_mb", "g1_region_mb", "instances", "port", "ready_timeout_s", "client_heap_mb", "client_warmup_s"];
 
@@ -59,13 +58,12 @@ pub(super) struct Settings {
     durability: Durability,
     nodes: u32,
     idempotent: bool,
-    /// One record in flight, and not as a newcomer would have it: lingering would only hurt.
+    /// Set with one record in flight, where lingering only adds latency. The `vanilla` variant keeps the default.
     no_linger: bool,
 }
 
 impl Settings {
-    /// Reads the table of the setup. Fails on a key that nothing would read: a typing error in a
-    /// profile must not pass for a measurement.
+    /// Reads the setup's settings. Fails on an unknown key, so that a typo cannot silently change a measurement.
     pub(super) fn new(setup: &Setup) -> Result<Settings, DriverError> {
         let mut values = BTreeMap::new();
         let mut jvm: Vec<String> = SHIPPED_JVM_FLAGS.map(String::from).to_vec();
@@ -92,7 +90,7 @@ impl Settings {
         })
     }
 
-    /// Heap and collector of the broker's JVM.
+    /// Returns the heap and garbage collector flags of the broker's JVM.
     pub(super) fn jvm_flags(&self) -> Result<Vec<String>, DriverError> {
         let heap_mb = self.number("heap_mb", 1024)?;
         let mut flags = vec![format!("-Xms{heap_mb}m"), format!("-Xmx{heap_mb}m")];
@@ -102,31 +100,31 @@ impl Settings {
         Ok(flags)
     }
 
-    /// Heap of the Java client.
+    /// Returns the heap size of the Java client, in MiB.
     pub(super) fn client_heap_mb(&self) -> Result<u64, DriverError> {
         self.number("client_heap_mb", 512)
     }
 
-    /// librdkafka instances that the producers share; one for each if the profile says 0.
+    /// Returns the number of librdkafka instances. The setting 0 means one per producer.
     pub(super) fn instances(&self, producers: u32) -> Result<usize, DriverError> {
         let asked = self.number("instances", 0)? as usize;
         let each = producers.max(1) as usize;
         Ok(if asked == 0 { each } else { asked.min(each) })
     }
 
-    /// The port that the profile asks for, if any.
+    /// Returns the configured port, if any.
     pub(super) fn port(&self) -> Result<Option<u16>, DriverError> {
         let port = self.number("port", 0)?;
         let port = u16::try_from(port).map_err(|_| bad_setting("port", "a port number"))?;
         Ok((port != 0).then_some(port))
     }
 
-    /// Longest wait until the broker answers.
+    /// Returns the timeout for the broker to start.
     pub(super) fn ready_timeout(&self) -> Result<Duration, DriverError> {
         self.number("ready_timeout_s", 120).map(Duration::from_secs)
     }
 
-    /// The lines of `server.properties`; `fixed` (ports, directories) beats the profile.
+    /// Renders `server.properties`. The `fixed` entries (ports, directories) override the settings.
     pub(super) fn server_properties(&self, fixed: &[(&str, String)]) -> String {
         let mut lines: BTreeMap<String, String> =
             SHIPPED_PROPERTIES.iter().map(|&(k, v)| (k.into(), v.into())).collect();
@@ -136,15 +134,15 @@ impl Settings {
         for internal in ["transaction.state.log", "share.coordinator.state.topic"] {
             lines.insert(format!("{internal}.min.isr"), "1".into());
         }
-        // A topic exists because it was created: a mistyped name must not become one.
+        // A mistyped topic name must fail instead of creating a topic.
         lines.insert("auto.create.topics.enable".into(), "false".into());
         // Deleted topics leave the disk before the next run, not a minute later.
         lines.insert("log.segment.delete.delay.ms".into(), "1000".into());
-        // Also those of the warm-up: else nothing is deleted in the first 30 s, and then it is in the midst of a run.
+        // Otherwise nothing is deleted in the first 30 s, and the warm-up's topics are deleted in the middle of a run.
         lines.insert("log.initial.task.delay.ms".into(), "1000".into());
         lines.insert("message.max.bytes".into(), MESSAGE_BYTES_MAX.to_string());
         if self.nodes > 1 {
-            // `acks=all` waits for all replicas in sync; below two of three it refuses.
+            // `acks=all` waits for all in-sync replicas, and fails if fewer than two are in sync.
             lines.insert("min.insync.replicas".into(), "2".into());
         }
         lines.extend(self.with_prefix("broker.").map(|(k, v)| (k.into(), v.into())));
@@ -155,7 +153,7 @@ impl Settings {
         lines.iter().map(|(key, value)| format!("{key}={value}\n")).collect()
     }
 
-    /// Configuration of a producer instance.
+    /// Returns the configuration of a producer instance.
     pub(super) fn producer(&self, endpoint: &str) -> ClientConfig {
         let mut config = self.client(endpoint);
         config.set("message.max.bytes", MESSAGE_BYTES_MAX.to_string());
@@ -172,7 +170,7 @@ impl Settings {
         config
     }
 
-    /// Configuration of a consumer: it always checks the CRC of what it reads.
+    /// Returns the configuration of a consumer, which always checks CRCs.
     pub(super) fn consumer(&self, endpoint: &str) -> ClientConfig {
         let mut config = self.client(endpoint);
         config.set("receive.message.max.bytes", "200000000");
@@ -181,11 +179,11 @@ impl Settings {
         config
     }
 
-    /// What all clients share.
+    /// Returns the configuration that all clients share.
     pub(super) fn client(&self, endpoint: &str) -> ClientConfig {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", endpoint);
-        // A broker that is just starting is asked again soon, not after librdkafka's 10 s.
+        // Reconnect quickly to a broker that is starting, instead of after librdkafka's default of 10 s.
         config.set("reconnect.backoff.max.ms", "200");
         config.extend(self.with_prefix("client.").map(|(k, v)| (k.into(), v.into())));
         config.set_log_level(RDKafkaLogLevel::Emerg);
@@ -201,7 +199,7 @@ impl Settings {
     }
 }
 
-/// Nested tables become dotted keys; values become text, as both Kafka's sides want them.
+/// Flattens nested tables into dotted keys with string values, the form that broker and clients expect.
 fn flatten(prefix: &str, table: &toml::Table, into: &mut BTreeMap<String, String>) {
     for (name, value) in table {
         let key = format!("{prefix}{name}");
@@ -215,7 +213,7 @@ fn flatten(prefix: &str, table: &toml::Table, into: &mut BTreeMap<String, String
 
 fn bad_setting(key: &str, expected: &str) -> DriverError {
     DriverError::Unavailable {
-        cause: format!("the Kafka profile's setting `{key}` is not understood"),
+        cause: format!("the Kafka profile's setting `{key}` is invalid"),
         remedy: format!("it must be {expected}"),
     }
 }
@@ -242,29 +240,29 @@ mod tests {
     }
 
     #[test]
-    fn the_synced_tier_flushes_every_batch_whatever_the_profile_says() {
+    fn synced_durability_overrides_the_flush_interval() {
         let text = "broker.log.flush.interval.messages = 1000";
         let properties = settings(text, Durability::Synced).unwrap().server_properties(&[]);
         assert!(properties.contains("log.flush.interval.messages=1\n"), "{properties}");
     }
 
     #[test]
-    fn the_heap_and_its_regions_are_the_profiles() {
+    fn heap_and_region_size_come_from_the_settings() {
         let flags = |text| settings(text, Durability::PageCache).unwrap().jvm_flags().unwrap();
         let ours = flags("heap_mb = 2048\ng1_region_mb = 16");
         assert!(ours.contains(&"-Xmx2048m".into()) && ours.contains(&"-XX:G1HeapRegionSize=16m".into()), "{ours:?}");
-        assert!(!flags("").iter().any(|flag| flag.contains("RegionSize")), "as Kafka ships it");
+        assert!(!flags("").iter().any(|flag| flag.contains("RegionSize")), "the JVM chooses by default");
     }
 
     #[test]
-    fn a_mistyped_key_is_refused() {
+    fn a_mistyped_key_is_rejected() {
         let error = settings("heap = 3", Durability::PageCache).unwrap_err().to_string();
         assert!(error.contains("`heap`"), "{error}");
         assert!(settings("heap_mb = \"much\"", Durability::PageCache).unwrap().jvm_flags().is_err());
     }
 
     #[test]
-    fn consumers_check_crcs_even_if_a_profile_forgets() {
+    fn consumers_check_crcs_even_if_the_settings_disable_it() {
         let config = settings("consumer.check.crcs = false", Durability::PageCache).unwrap();
         assert_eq!(config.consumer("127.0.0.1:1").get("check.crcs"), Some("true"));
     }

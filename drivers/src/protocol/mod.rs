@@ -1,10 +1,10 @@
-//! What the harness speaks with a server. A system that speaks one of these needs no Rust.
+//! Client protocols. A server that speaks one of them needs no Rust driver.
 //!
 //! ```text
 //! redis.rs   streams: XADD, XREAD   socket.rs  many requests in flight on one connection
 //! nats.rs    JetStream: PUB, pull consumers
 //! ```
-//! Kafka's client is in `kafka`, ours in `walrus`.
+//! The Kafka and Walrus clients are in the modules `kafka` and `walrus`.
 
 mod nats;
 mod redis;
@@ -18,18 +18,18 @@ use crate::{Ack, DriverError, Session, Setup};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
-    /// Kafka's, by librdkafka.
+    /// Kafka's protocol, through librdkafka.
     Kafka,
-    /// NATS with `JetStream`: a stream a topic.
+    /// NATS `JetStream`, with one stream per topic.
     NatsJetstream,
-    /// Redis with its streams: a key a topic.
+    /// Redis streams, with one key per topic.
     RedisStreams,
-    /// Ours.
+    /// The Walrus text protocol.
     Walrus,
 }
 
 impl Protocol {
-    /// Was it built in?
+    /// Fails if the client for this protocol is not compiled in.
     pub(crate) fn check(self) -> Result<(), DriverError> {
         if self == Protocol::Kafka && !cfg!(feature = "kafka") {
             return Err(DriverError::Unavailable {
@@ -40,20 +40,20 @@ impl Protocol {
         Ok(())
     }
 
-    /// Does a server at `endpoint` answer?
-    pub(crate) fn is_answered(self, endpoint: &str) -> bool {
+    /// Returns true if a server at `endpoint` responds.
+    pub(crate) fn is_responding(self, endpoint: &str) -> bool {
         match self {
             #[cfg(feature = "kafka")]
-            Protocol::Kafka => crate::kafka::is_answered(endpoint),
+            Protocol::Kafka => crate::kafka::is_responding(endpoint),
             #[cfg(not(feature = "kafka"))]
             Protocol::Kafka => false,
-            Protocol::NatsJetstream => nats::is_answered(endpoint),
-            Protocol::RedisStreams => redis::is_answered(endpoint),
-            Protocol::Walrus => crate::walrus::is_answered(endpoint),
+            Protocol::NatsJetstream => nats::is_responding(endpoint),
+            Protocol::RedisStreams => redis::is_responding(endpoint),
+            Protocol::Walrus => crate::walrus::is_responding(endpoint),
         }
     }
 
-    /// The client side of one run.
+    /// Opens the client for one run.
     pub(crate) fn open(self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
         self.check()?;
         Ok(match self {
@@ -68,16 +68,16 @@ impl Protocol {
     }
 }
 
-/// The address of the setup's server.
+/// Returns the address of the setup's server.
 fn endpoint(setup: &Setup) -> Result<String, DriverError> {
     setup.endpoint.clone().ok_or_else(|| DriverError::System("the setup names no running server".into()))
 }
 
-/// Adds the outcome of one record; one that follows the last ones extends them.
-pub(crate) fn push_ack(acks: &mut Vec<Ack>, ticket: u64, ok: bool) {
+/// Records the outcome of one record, extending the last range if possible.
+pub(crate) fn push_ack(acks: &mut Vec<Ack>, sequence_number: u64, ok: bool) {
     match acks.last_mut() {
-        Some(last) if last.ok == ok && last.first_ticket + last.count == ticket => last.count += 1,
-        _ => acks.push(Ack { first_ticket: ticket, count: 1, ok }),
+        Some(last) if last.ok == ok && last.first_sequence + last.count == sequence_number => last.count += 1,
+        _ => acks.push(Ack { first_sequence: sequence_number, count: 1, ok }),
     }
 }
 
@@ -88,10 +88,10 @@ mod tests {
     #[test]
     fn outcomes_join_into_ranges() {
         let mut acks = Vec::new();
-        for (ticket, ok) in [(0, true), (1, true), (2, false), (3, true), (5, true), (6, true)] {
-            push_ack(&mut acks, ticket, ok);
+        for (sequence_number, ok) in [(0, true), (1, true), (2, false), (3, true), (5, true), (6, true)] {
+            push_ack(&mut acks, sequence_number, ok);
         }
-        let ranges: Vec<_> = acks.iter().map(|a| (a.first_ticket, a.count, a.ok)).collect();
+        let ranges: Vec<_> = acks.iter().map(|a| (a.first_sequence, a.count, a.ok)).collect();
         assert_eq!(ranges, [(0, 2, true), (2, 1, false), (3, 1, true), (5, 2, true)]);
     }
 }

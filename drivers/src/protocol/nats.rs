@@ -18,13 +18,13 @@ use super::{endpoint, push_ack};
 use crate::settings::Settings;
 use crate::{Ack, Consumer, DriverError, Producer, Session, Setup};
 
-/// Messages that one read asks for, at most.
+/// Maximum number of messages per pull request.
 const FETCH_MESSAGES_MAX: u64 = 10_000;
-/// How long the server keeps a read that finds nothing.
+/// How long the server holds a pull request that finds no messages.
 const FETCH_EXPIRES: Duration = Duration::from_secs(30);
 
-/// Does a server at `endpoint` answer, and is its `JetStream` up?
-pub(super) fn is_answered(endpoint: &str) -> bool {
+/// Returns true if a server at `endpoint` responds and `JetStream` is ready.
+pub(super) fn is_responding(endpoint: &str) -> bool {
     Connection::open(endpoint).and_then(|mut connection| connection.ask("INFO", &Value::Null)).is_ok()
 }
 
@@ -36,7 +36,7 @@ pub(super) struct NatsSession {
 }
 
 impl NatsSession {
-    /// Settings: `fetch_bytes`, what one read asks for.
+    /// Opens a session. Its only setting is `fetch_bytes`, the size of one read.
     pub(super) fn open(setup: &Setup) -> Result<NatsSession, DriverError> {
         let settings = Settings::new(setup, &["fetch_bytes"])?;
         let fetch_bytes = settings.number("fetch_bytes", 1 << 20)?;
@@ -73,8 +73,8 @@ impl Session for NatsSession {
             "inactive_threshold": Duration::from_mins(5).as_nanos() as u64,
             "mem_storage": true,
         });
-        let wish = json!({"stream_name": stream, "config": config});
-        connection.ask(&format!("CONSUMER.CREATE.{stream}.{name}"), &wish)?;
+        let request = json!({"stream_name": stream, "config": config});
+        connection.ask(&format!("CONSUMER.CREATE.{stream}.{name}"), &request)?;
         let next = format!("CONSUMER.MSG.NEXT.{stream}.{name}");
         let (fetch_bytes, record_bytes) = (self.fetch_bytes, 1 << 16);
         Ok(Box::new(NatsConsumer { connection, next, left: 0, asked: 0, fetch_bytes, record_bytes }))
@@ -88,7 +88,7 @@ impl Session for NatsSession {
     }
 }
 
-/// A connection with an inbox for answers.
+/// A connection with an inbox subject for responses.
 struct Connection {
     socket: Socket,
     inbox: String,
@@ -122,13 +122,13 @@ impl Connection {
         self.socket.request().extend_from_slice(request.as_bytes());
     }
 
-    /// A question of administration.
+    /// Sends a `JetStream` API request and waits for the response.
     fn ask(&mut self, subject: &str, body: &Value) -> Result<(), DriverError> {
         self.publish(subject, body);
         self.socket.answer(|socket| {
             loop {
                 let (outcome, bytes) = match next(socket)? {
-                    Ok((Event::Message { payload, .. }, bytes)) => (Some(judge(subject, payload)), bytes),
+                    Ok((Event::Message { payload, .. }, bytes)) => (Some(check_response(subject, payload)), bytes),
                     Ok((_, bytes)) => (None, bytes),
                     Err(error) => return Some(Err(error)),
                 };
@@ -141,33 +141,33 @@ impl Connection {
     }
 }
 
-/// Answers are JSON, with `error` if something went wrong; a server without `JetStream` answers with nothing.
-fn judge(subject: &str, answer: &[u8]) -> Result<(), DriverError> {
+/// Checks an API response: JSON, with an `error` field on failure. A server without `JetStream` sends an empty one.
+fn check_response(subject: &str, answer: &[u8]) -> Result<(), DriverError> {
     let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
     match &answer["error"] {
         Value::Null if answer.is_object() => Ok(()),
-        error => Err(DriverError::System(format!("JetStream refuses {subject}: {error}"))),
+        error => Err(DriverError::System(format!("JetStream rejected {subject}: {error}"))),
     }
 }
 
 struct NatsProducer {
     socket: Socket,
-    /// Of each topic, a `PUB` up to the record's length.
+    /// Per topic, the prefix of a `PUB` up to the record's length.
     heads: Vec<Vec<u8>>,
-    /// Tickets of each topic that were not answered: a stream answers in the order in which it stores.
+    /// Per topic, the unacknowledged sequence numbers. A stream responds in the order in which it stores.
     in_flight: Vec<VecDeque<u64>>,
 }
 
 impl Producer for NatsProducer {
-    fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let request = self.socket.request();
         request.extend_from_slice(&self.heads[topic]);
         // Writing to a vector cannot fail.
         let _ = write!(request, "{}\r\n", record.len());
         request.extend_from_slice(record);
         request.extend_from_slice(b"\r\n");
-        self.in_flight[topic].push_back(ticket);
-        self.socket.write_if_many()
+        self.in_flight[topic].push_back(sequence_number);
+        self.socket.write_if_full()
     }
 
     fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
@@ -176,10 +176,10 @@ impl Producer for NatsProducer {
         while let Some(event) = next(&mut self.socket) {
             let (event, bytes) = event?;
             if let Event::Message { subject, headers, payload } = event {
-                let ticket = topic_of(subject).and_then(|topic| self.in_flight.get_mut(topic)?.pop_front());
-                let ticket = ticket.ok_or_else(|| DriverError::System("an answer to nothing".into()))?;
-                // Headers have only the answers of a server that has no such stream.
-                push_ack(acks, ticket, headers.is_empty() && !payload.starts_with(b"{\"error\""));
+                let sequence_number = topic_of(subject).and_then(|topic| self.in_flight.get_mut(topic)?.pop_front());
+                let sequence_number = sequence_number.ok_or_else(|| DriverError::System("received a response with no request in flight".into()))?;
+                // A response has headers only if the stream does not exist.
+                push_ack(acks, sequence_number, headers.is_empty() && !payload.starts_with(b"{\"error\""));
             }
             self.socket.take(bytes);
         }
@@ -191,7 +191,7 @@ impl Producer for NatsProducer {
     }
 }
 
-/// The number at the end of an inbox.
+/// Parses the topic index at the end of an inbox subject.
 fn topic_of(subject: &[u8]) -> Option<usize> {
     let digits = subject.rsplit(|&byte| byte == b'.').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
@@ -199,9 +199,9 @@ fn topic_of(subject: &[u8]) -> Option<usize> {
 
 struct NatsConsumer {
     connection: Connection,
-    /// Subject on which more is asked for.
+    /// Subject for pull requests.
     next: String,
-    /// Messages that were asked for and did not come yet.
+    /// Messages that were requested and have not arrived yet.
     left: u64,
     /// Messages that the last request asked for.
     asked: u64,
@@ -215,12 +215,12 @@ impl Consumer for NatsConsumer {
         let deadline = Instant::now() + wait;
         let mut count = 0;
         loop {
-            // Ahead of time, so that the server never waits for the next request.
+            // Request the next batch early, so that the server is never idle.
             if self.left <= self.asked / 2 {
                 self.asked = (self.fetch_bytes / self.record_bytes.max(1)).clamp(1, FETCH_MESSAGES_MAX);
                 self.left += self.asked;
-                let wish = json!({"batch": self.asked, "expires": FETCH_EXPIRES.as_nanos() as u64});
-                self.connection.publish(&self.next, &wish);
+                let request = json!({"batch": self.asked, "expires": FETCH_EXPIRES.as_nanos() as u64});
+                self.connection.publish(&self.next, &request);
                 self.connection.socket.write()?;
             }
             while let Some(event) = next(&mut self.connection.socket) {
@@ -232,7 +232,7 @@ impl Consumer for NatsConsumer {
                         self.left = self.left.saturating_sub(1);
                         self.record_bytes = payload.len() as u64;
                     }
-                    // The read has expired: records have no headers.
+                    // Records have no headers, so this is the status message of an expired pull request.
                     Event::Message { .. } => self.left = 0,
                     Event::Pong | Event::Other => {}
                 }
@@ -246,7 +246,7 @@ impl Consumer for NatsConsumer {
     }
 }
 
-/// What a server says.
+/// A message from the server.
 #[derive(Debug, PartialEq, Eq)]
 enum Event<'a> {
     Message { subject: &'a [u8], headers: &'a [u8], payload: &'a [u8] },
@@ -254,7 +254,7 @@ enum Event<'a> {
     Other,
 }
 
-/// The next thing that was received completely, and its length. Answers a `PING`, as every client must.
+/// Returns the next complete event and its length in bytes. Answers a `PING`, as every client must.
 fn next(socket: &mut Socket) -> Option<Result<(Event<'_>, usize), DriverError>> {
     if socket.received().starts_with(b"PING\r\n") {
         socket.take(b"PING\r\n".len());
@@ -269,14 +269,14 @@ fn parse(input: &[u8]) -> Option<Result<(Event<'_>, usize), DriverError>> {
     let (line, after) = (&input[..end], end + 2);
     if let Some(text) = line.strip_prefix(b"-ERR") {
         let text = String::from_utf8_lossy(text);
-        return Some(Err(DriverError::System(format!("the server says:{text}"))));
+        return Some(Err(DriverError::System(format!("server error:{text}"))));
     }
     let has_headers = line.starts_with(b"HMSG ");
     if !has_headers && !line.starts_with(b"MSG ") {
         let event = if line == b"PONG" { Event::Pong } else { Event::Other };
         return (input.len() >= after).then_some(Ok((event, after)));
     }
-    // `MSG subject sid [reply] bytes`; with headers, their length comes before that of all.
+    // `MSG subject sid [reply] bytes`. `HMSG` has the header length before the total length.
     let mut words = line.split(|&byte| byte == b' ');
     let subject = words.nth(1)?;
     let mut number = || std::str::from_utf8(words.next_back()?).ok()?.parse::<usize>().ok();
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_taken_once_it_is_complete() {
+    fn a_message_is_parsed_once_it_is_complete() {
         let input = b"HMSG a.b.12 1 reply.x 4 7\r\nhhhha\r\n\r\n";
         for end in 0..input.len() {
             assert!(parse(&input[..end]).is_none(), "{end}");
@@ -308,10 +308,10 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_errors() {
+    fn error_responses_are_reported() {
         assert!(parse(b"-ERR 'Slow Consumer'\r\n").unwrap().is_err());
-        assert!(judge("X", br#"{"type":"x","error":{"code":400}}"#).is_err());
-        assert!(judge("X", b"").is_err());
-        assert!(judge("X", br#"{"type":"x"}"#).is_ok());
+        assert!(check_response("X", br#"{"type":"x","error":{"code":400}}"#).is_err());
+        assert!(check_response("X", b"").is_err());
+        assert!(check_response("X", br#"{"type":"x"}"#).is_ok());
     }
 }

@@ -1,7 +1,7 @@
 //! Redis streams: each topic is a key, each record an entry with one field.
 //!
-//! Written by hand, since a record in flight must not wait for the one before it, and an open loop must not wait
-//! for an answer longer than until its next record is due: the usual clients offer one or the other.
+//! The client is written by hand because the harness needs both pipelining and precise read timeouts (an open loop may
+//! wait only until its next record is due). The usual clients offer one or the other.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -13,13 +13,13 @@ use crate::{Ack, Consumer, DriverError, Producer, Session, Setup};
 
 /// The field that holds the record.
 const FIELD: &str = "d";
-/// An entry in an answer: `[id, [field, record]]`, as so many pieces.
-const ENTRY_PIECES: usize = 5;
-/// Entries that one read asks for, at most.
+/// Number of RESP tokens in a stream entry, `[id, [field, record]]`.
+const ENTRY_TOKENS: usize = 5;
+/// Maximum number of entries per read.
 const FETCH_ENTRIES_MAX: u64 = 10_000;
 
-/// Does a server at `endpoint` answer, and has it loaded its data?
-pub(super) fn is_answered(endpoint: &str) -> bool {
+/// Returns true if a server at `endpoint` responds and has loaded its data.
+pub(super) fn is_responding(endpoint: &str) -> bool {
     let ask = || {
         let mut socket = Socket::connect(endpoint)?;
         ask(&mut socket, &["PING"])
@@ -35,7 +35,7 @@ pub(super) struct RedisSession {
 }
 
 impl RedisSession {
-    /// Settings: `fetch_bytes`, what one read asks for.
+    /// Opens a session. Its only setting is `fetch_bytes`, the size of one read.
     pub(super) fn open(setup: &Setup) -> Result<RedisSession, DriverError> {
         let settings = Settings::new(setup, &["fetch_bytes"])?;
         let fetch_bytes = settings.number("fetch_bytes", 1 << 20)?;
@@ -44,7 +44,7 @@ impl RedisSession {
 }
 
 impl Session for RedisSession {
-    /// A key exists from its first entry on.
+    /// Does nothing: the first entry creates the key.
     fn create_topics(&self) -> Result<(), DriverError> {
         Ok(())
     }
@@ -56,7 +56,7 @@ impl Session for RedisSession {
             ["XADD", topic, "*", FIELD].iter().for_each(|word| put_bulk(&mut head, word.as_bytes()));
             head
         });
-        Ok(Box::new(RedisProducer { socket: Socket::connect(&self.endpoint)?, heads: heads.collect(), next_ticket: 0 }))
+        Ok(Box::new(RedisProducer { socket: Socket::connect(&self.endpoint)?, heads: heads.collect(), next_sequence: 0 }))
     }
 
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
@@ -83,27 +83,27 @@ impl Session for RedisSession {
 
 struct RedisProducer {
     socket: Socket,
-    /// Of each topic, an `XADD` up to the record.
+    /// Per topic, the prefix of an `XADD` up to the record.
     heads: Vec<Vec<u8>>,
-    /// Answers come in the order of the requests, whatever their topics.
-    next_ticket: u64,
+    /// Responses arrive in request order, across all topics.
+    next_sequence: u64,
 }
 
 impl Producer for RedisProducer {
-    fn send(&mut self, topic: usize, _ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, _sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let request = self.socket.request();
         request.extend_from_slice(&self.heads[topic]);
         put_bulk(request, record);
-        self.socket.write_if_many()
+        self.socket.write_if_full()
     }
 
     fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
         self.socket.write()?;
         self.socket.receive(wait)?;
-        while let Some((piece, bytes)) = Piece::parse(self.socket.received()) {
-            let ok = matches!(piece, Piece::Bulk(_));
-            push_ack(acks, self.next_ticket, ok);
-            self.next_ticket += 1;
+        while let Some((token, bytes)) = Token::parse(self.socket.received()) {
+            let ok = matches!(token, Token::Bulk(_));
+            push_ack(acks, self.next_sequence, ok);
+            self.next_sequence += 1;
             self.socket.take(bytes);
         }
         Ok(())
@@ -119,7 +119,7 @@ struct RedisConsumer {
     topic: String,
     /// Id of the last entry that was read.
     last_id: String,
-    /// Entries of the current answer that are still to come.
+    /// Entries of the current response that have not been read yet.
     left: usize,
     is_asked: bool,
     fetch_bytes: u64,
@@ -130,7 +130,7 @@ struct RedisConsumer {
 impl RedisConsumer {
     fn ask_for_more(&mut self, wait: Duration) -> Result<(), DriverError> {
         let count = (self.fetch_bytes / self.record_bytes.max(1)).clamp(1, FETCH_ENTRIES_MAX).to_string();
-        // 0 would be for ever.
+        // 0 would block forever.
         let block_ms = wait.as_millis().max(1).to_string();
         let words = ["XREAD", "COUNT", &count, "BLOCK", &block_ms, "STREAMS", &self.topic, &self.last_id];
         put_command(self.socket.request(), &words);
@@ -138,26 +138,26 @@ impl RedisConsumer {
         self.socket.write()
     }
 
-    /// `[[topic, [entry, …]]]`, or nothing when the time was over: the number of entries.
+    /// Consumes the head of `[[topic, [entry, …]]]` and returns the number of entries, which is 0 after a timeout.
     fn take_head(&mut self) -> Result<Option<usize>, DriverError> {
-        let Some((pieces, bytes)) = pieces::<4>(self.socket.received()) else {
-            return match Piece::parse(self.socket.received()) {
-                Some((Piece::Nothing, bytes)) => {
+        let Some((tokens, bytes)) = tokens::<4>(self.socket.received()) else {
+            return match Token::parse(self.socket.received()) {
+                Some((Token::Null, bytes)) => {
                     self.socket.take(bytes);
                     Ok(Some(0))
                 }
-                Some((Piece::Error(text), _)) => Err(refused(text)),
+                Some((Token::Error(text), _)) => Err(server_error(text)),
                 _ => Ok(None),
             };
         };
-        let Piece::Array(entries) = pieces[3] else { return Err(strange()) };
+        let Token::Array(entries) = tokens[3] else { return Err(unexpected_response()) };
         self.socket.take(bytes);
         Ok(Some(entries))
     }
 
     fn take_entry(&mut self, sink: &mut dyn FnMut(&[u8])) -> Result<bool, DriverError> {
-        let Some((pieces, bytes)) = pieces::<ENTRY_PIECES>(self.socket.received()) else { return Ok(false) };
-        let [_, Piece::Bulk(id), _, _, Piece::Bulk(record)] = pieces else { return Err(strange()) };
+        let Some((tokens, bytes)) = tokens::<ENTRY_TOKENS>(self.socket.received()) else { return Ok(false) };
+        let [_, Token::Bulk(id), _, _, Token::Bulk(record)] = tokens else { return Err(unexpected_response()) };
         sink(record);
         self.record_bytes = record.len() as u64;
         self.left -= 1;
@@ -194,7 +194,7 @@ impl Consumer for RedisConsumer {
             if count > 0 {
                 return Ok(count);
             }
-            // The server says when the time is over; it may be busy meanwhile.
+            // The server enforces the timeout, but may respond late when it is busy.
             if !self.socket.receive(deadline.saturating_duration_since(Instant::now()) + GRACE)? {
                 return Ok(0);
             }
@@ -202,19 +202,19 @@ impl Consumer for RedisConsumer {
     }
 }
 
-/// How much later than asked for a server may say that there is nothing.
+/// Extra time allowed for the server's timeout response.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Id of a topic's last entry.
+/// Returns the id of a topic's last entry.
 fn last_id(socket: &mut Socket, topic: &str) -> Result<String, DriverError> {
     put_command(socket.request(), &["XREVRANGE", topic, "+", "-", "COUNT", "1"]);
     socket.answer(|socket| {
-        let id = match Piece::parse(socket.received())? {
-            (Piece::Array(0), _) => Ok("0-0".to_owned()),
-            (Piece::Error(text), _) => Err(refused(text)),
-            (_, head_bytes) => match pieces::<ENTRY_PIECES>(&socket.received()[head_bytes..])?.0[1] {
-                Piece::Bulk(id) => Ok(String::from_utf8_lossy(id).into_owned()),
-                _ => Err(strange()),
+        let id = match Token::parse(socket.received())? {
+            (Token::Array(0), _) => Ok("0-0".to_owned()),
+            (Token::Error(text), _) => Err(server_error(text)),
+            (_, head_bytes) => match tokens::<ENTRY_TOKENS>(&socket.received()[head_bytes..])?.0[1] {
+                Token::Bulk(id) => Ok(String::from_utf8_lossy(id).into_owned()),
+                _ => Err(unexpected_response()),
             },
         };
         let all = socket.received().len();
@@ -223,23 +223,23 @@ fn last_id(socket: &mut Socket, topic: &str) -> Result<String, DriverError> {
     })?
 }
 
-/// Sends a command whose answer is one piece, which must be no error.
+/// Sends a command whose response is a single token, and fails if that is an error.
 fn ask(socket: &mut Socket, words: &[&str]) -> Result<(), DriverError> {
     put_command(socket.request(), words);
     socket.answer(|socket| {
-        let (piece, bytes) = Piece::parse(socket.received())?;
-        let answer = if let Piece::Error(text) = piece { Err(refused(text)) } else { Ok(()) };
+        let (token, bytes) = Token::parse(socket.received())?;
+        let answer = if let Token::Error(text) = token { Err(server_error(text)) } else { Ok(()) };
         socket.take(bytes);
         Some(answer)
     })?
 }
 
-fn refused(text: &[u8]) -> DriverError {
-    DriverError::System(format!("the server says: {}", String::from_utf8_lossy(text)))
+fn server_error(text: &[u8]) -> DriverError {
+    DriverError::System(format!("server error: {}", String::from_utf8_lossy(text)))
 }
 
-fn strange() -> DriverError {
-    DriverError::System("the server answered something that is no list of stream entries".into())
+fn unexpected_response() -> DriverError {
+    DriverError::System("unexpected response: expected a list of stream entries".into())
 }
 
 fn put_command(out: &mut Vec<u8>, words: &[&str]) {
@@ -254,47 +254,47 @@ fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A piece of an answer in RESP2; a list is its head, followed by its elements.
+/// A RESP2 token. An array is its header, followed by its elements as separate tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Piece<'a> {
+enum Token<'a> {
     Array(usize),
     Bulk(&'a [u8]),
     /// A status or a number.
     Line(&'a [u8]),
     Error(&'a [u8]),
-    Nothing,
+    Null,
 }
 
-impl Piece<'_> {
-    /// The first piece of `input` and its length; `None` until it is complete.
-    fn parse(input: &[u8]) -> Option<(Piece<'_>, usize)> {
+impl Token<'_> {
+    /// Parses the first token of `input` and returns it with its length, or `None` if it is incomplete.
+    fn parse(input: &[u8]) -> Option<(Token<'_>, usize)> {
         let end = input.iter().position(|&byte| byte == b'\r')?;
         let (line, after) = (input.get(1..end)?, end + 2);
         let length = || std::str::from_utf8(line).ok()?.parse::<usize>().ok();
-        let piece = match (input[0], length()) {
-            (b'*', Some(count)) => Piece::Array(count),
+        let token = match (input[0], length()) {
+            (b'*', Some(count)) => Token::Array(count),
             (b'$', Some(bytes)) => {
                 let all = after + bytes + 2;
-                return (input.len() >= all).then(|| (Piece::Bulk(&input[after..after + bytes]), all));
+                return (input.len() >= all).then(|| (Token::Bulk(&input[after..after + bytes]), all));
             }
-            (b'*' | b'$', None) => Piece::Nothing,
-            (b'-', _) => Piece::Error(line),
-            _ => Piece::Line(line),
+            (b'*' | b'$', None) => Token::Null,
+            (b'-', _) => Token::Error(line),
+            _ => Token::Line(line),
         };
-        Some((piece, after)).filter(|_| input.len() >= after)
+        Some((token, after)).filter(|_| input.len() >= after)
     }
 }
 
-/// The first `N` pieces and their length, once all are there.
-fn pieces<const N: usize>(input: &[u8]) -> Option<([Piece<'_>; N], usize)> {
-    let mut pieces = [Piece::Nothing; N];
+/// Parses the first `N` tokens and returns them with their total length, or `None` if they are incomplete.
+fn tokens<const N: usize>(input: &[u8]) -> Option<([Token<'_>; N], usize)> {
+    let mut tokens = [Token::Null; N];
     let mut at = 0;
-    for piece in &mut pieces {
-        let (parsed, bytes) = Piece::parse(input.get(at..)?)?;
-        *piece = parsed;
+    for token in &mut tokens {
+        let (parsed, bytes) = Token::parse(input.get(at..)?)?;
+        *token = parsed;
         at += bytes;
     }
-    (at <= input.len()).then_some((pieces, at))
+    (at <= input.len()).then_some((tokens, at))
 }
 
 #[cfg(test)]
@@ -302,20 +302,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_taken_once_it_is_complete() {
+    fn an_entry_is_parsed_once_it_is_complete() {
         let entry = b"*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nd\r\n$4\r\na\r\nb\r\n";
         for end in 0..entry.len() {
-            assert_eq!(pieces::<ENTRY_PIECES>(&entry[..end]), None, "{end}");
+            assert_eq!(tokens::<ENTRY_TOKENS>(&entry[..end]), None, "{end}");
         }
-        let (pieces, bytes) = pieces::<ENTRY_PIECES>(entry).unwrap_or(([Piece::Nothing; 5], 0));
-        assert_eq!((pieces[1], pieces[4], bytes), (Piece::Bulk(b"1-0"), Piece::Bulk(b"a\r\nb"), entry.len()));
+        let (tokens, bytes) = tokens::<ENTRY_TOKENS>(entry).unwrap_or(([Token::Null; 5], 0));
+        assert_eq!((tokens[1], tokens[4], bytes), (Token::Bulk(b"1-0"), Token::Bulk(b"a\r\nb"), entry.len()));
     }
 
     #[test]
-    fn errors_and_nothing_are_told_apart() {
-        assert_eq!(Piece::parse(b"-OOM no\r\n"), Some((Piece::Error(b"OOM no"), 9)));
-        assert_eq!(Piece::parse(b"*-1\r\n"), Some((Piece::Nothing, 5)));
-        assert_eq!(Piece::parse(b"+PONG\r"), None);
-        assert_eq!(Piece::parse(b"$3\r\n1-0\r"), None);
+    fn errors_nulls_and_incomplete_input_are_distinguished() {
+        assert_eq!(Token::parse(b"-OOM no\r\n"), Some((Token::Error(b"OOM no"), 9)));
+        assert_eq!(Token::parse(b"*-1\r\n"), Some((Token::Null, 5)));
+        assert_eq!(Token::parse(b"+PONG\r"), None);
+        assert_eq!(Token::parse(b"$3\r\n1-0\r"), None);
     }
 }

@@ -1,5 +1,4 @@
-//! A connection with many requests in flight: they are collected and written together, and what comes back
-//! is read as it comes.
+//! A pipelined connection: requests are buffered and written together, and responses are read as they arrive.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -10,20 +9,20 @@ use walrus_common::platform::net::unpace_loopback;
 
 use crate::DriverError;
 
-/// Requests are written once there are so many bytes of them.
+/// Buffered requests are written once they reach this size.
 const WRITE_BYTES: usize = 64 << 10;
-/// Room for what one read may take.
+/// Initial size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// Longest wait for an answer to a question of administration.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for connecting, for a blocked write, and for an admin request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A socket that never blocks, with a buffer for each direction.
+/// A non-blocking socket with a buffer in each direction.
 #[derive(Debug)]
 pub(super) struct Socket {
     stream: TcpStream,
     unsent: Vec<u8>,
     input: Vec<u8>,
-    /// What was received and not taken: `input[start..end]`.
+    /// `input[start..end]` has been received and not consumed yet.
     start: usize,
     end: usize,
 }
@@ -36,28 +35,27 @@ impl Socket {
         Ok(Socket { stream, unsent, input: vec![0; READ_BYTES], start: 0, end: 0 })
     }
 
-    /// Where the next request goes.
+    /// Returns the buffer to append the next request to.
     pub(super) fn request(&mut self) -> &mut Vec<u8> {
         &mut self.unsent
     }
 
-    /// Writes what was collected, if it is worth a write.
-    pub(super) fn write_if_many(&mut self) -> Result<(), DriverError> {
+    /// Writes the buffered requests if they have reached `WRITE_BYTES`.
+    pub(super) fn write_if_full(&mut self) -> Result<(), DriverError> {
         if self.unsent.len() >= WRITE_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Writes what was collected. What comes meanwhile is read, so that the server never waits for us to read
-    /// while we wait for it.
+    /// Writes the buffered requests. Reads responses meanwhile, so that the two sides cannot deadlock on full buffers.
     pub(super) fn write(&mut self) -> Result<(), DriverError> {
         let mut written = 0;
         while written < self.unsent.len() {
             match self.stream.write(&self.unsent[written..]) {
                 Ok(bytes) => written += bytes,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let ready = wait_for(&self.stream, libc::POLLIN | libc::POLLOUT, ANSWER_TIMEOUT);
+                    let ready = wait_for(&self.stream, libc::POLLIN | libc::POLLOUT, RESPONSE_TIMEOUT);
                     match ready.map_err(|source| failed("waiting for the server", source))? {
                         0 => {
-                            return Err(DriverError::System(format!("the server took nothing for {ANSWER_TIMEOUT:?}")));
+                            return Err(DriverError::System(format!("the server accepted no data for {RESPONSE_TIMEOUT:?}")));
                         }
                         ready if ready & libc::POLLIN != 0 => self.read()?,
                         _ => {}
@@ -70,17 +68,17 @@ impl Socket {
         Ok(())
     }
 
-    /// Bytes that were received and not taken yet.
+    /// Returns the bytes that have been received and not consumed yet.
     pub(super) fn received(&self) -> &[u8] {
         &self.input[self.start..self.end]
     }
 
-    /// The first of them are done with.
+    /// Consumes the first `bytes` received bytes.
     pub(super) fn take(&mut self, bytes: usize) {
         self.start += bytes;
     }
 
-    /// Reads what is there, and waits up to `wait` for it; false if nothing came.
+    /// Reads the available data, waiting up to `wait` for it. Returns false on timeout.
     pub(super) fn receive(&mut self, wait: Duration) -> Result<bool, DriverError> {
         let ready = wait_for(&self.stream, libc::POLLIN, wait);
         let came = ready.map_err(|source| failed("waiting for the server", source))? != 0;
@@ -107,15 +105,15 @@ impl Socket {
         }
     }
 
-    /// Sends what was collected and waits until `parse` finds an answer.
+    /// Sends the buffered requests and waits until `parse` returns a response.
     pub(super) fn answer<T>(&mut self, mut parse: impl FnMut(&mut Socket) -> Option<T>) -> Result<T, DriverError> {
         self.write()?;
         loop {
             if let Some(answer) = parse(self) {
                 return Ok(answer);
             }
-            if !self.receive(ANSWER_TIMEOUT)? {
-                return Err(DriverError::System(format!("the server gave no answer within {ANSWER_TIMEOUT:?}")));
+            if !self.receive(RESPONSE_TIMEOUT)? {
+                return Err(DriverError::System(format!("the server did not respond within {RESPONSE_TIMEOUT:?}")));
             }
         }
     }
@@ -125,7 +123,7 @@ fn connect(endpoint: &str) -> io::Result<TcpStream> {
     let address = endpoint.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
     unpace_loopback(&socket, address.ip());
-    socket.connect_timeout(&address.into(), ANSWER_TIMEOUT)?;
+    socket.connect_timeout(&address.into(), RESPONSE_TIMEOUT)?;
     socket.set_tcp_nodelay(true)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
@@ -135,15 +133,15 @@ fn failed(what: &str, source: io::Error) -> DriverError {
     DriverError::Io { what: what.to_owned(), source }
 }
 
-/// Waits for one of these events; 0 if the time is over first. `std` has no wait with less than a tick of the
-/// kernel, which an open loop needs.
+/// Waits for one of `events`, and returns 0 on timeout. Socket timeouts in `std` are limited to the kernel's tick,
+/// which is too coarse for an open loop.
 fn wait_for(stream: &TcpStream, events: libc::c_short, wait: Duration) -> io::Result<libc::c_short> {
     let mut descriptor = libc::pollfd { fd: stream.as_raw_fd(), events, revents: 0 };
     if poll(&mut descriptor, wait) >= 0 {
         return Ok(descriptor.revents);
     }
     match io::Error::last_os_error() {
-        // Whoever is woken early tries, and waits again.
+        // Report readiness: the caller tries the operation and waits again if it would block.
         error if error.kind() == io::ErrorKind::Interrupted => Ok(events),
         error => Err(error),
     }

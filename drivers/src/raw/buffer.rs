@@ -1,10 +1,10 @@
-//! Page-aligned write buffers, and what is known about a full one.
+//! Page-aligned write buffers.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::io::{self, Read};
 use std::ptr::NonNull;
 
-/// Alignment that `O_DIRECT` wants of memory, offset and length.
+/// Alignment that `O_DIRECT` requires of memory, offset and length.
 pub(super) const BLOCK_BYTES: usize = 4096;
 
 /// A fixed block of memory, filled from the front.
@@ -18,7 +18,7 @@ pub(super) struct Buffer {
 unsafe impl Send for Buffer {}
 
 impl Buffer {
-    /// Memory for at least `capacity` bytes, touched once so that page faults come before the run.
+    /// Allocates at least `capacity` zeroed bytes.
     pub(super) fn new(capacity: usize) -> Buffer {
         let capacity = capacity.max(1).next_multiple_of(BLOCK_BYTES);
         let layout = Self::layout(capacity);
@@ -33,7 +33,7 @@ impl Buffer {
             .expect("the capacity was rounded to the alignment and is far below isize::MAX")
     }
 
-    /// Copies `record` behind what is there; false when it does not fit.
+    /// Appends `record`. Returns false if it does not fit.
     pub(super) fn push(&mut self, record: &[u8]) -> bool {
         if record.len() > self.capacity - self.filled {
             return false;
@@ -48,13 +48,12 @@ impl Buffer {
         true
     }
 
-    /// Goes on to the end of the block, with whatever lies there: a write that begins and ends with a block
-    /// is cheaper for the page cache.
-    pub(super) fn end_at_a_block(&mut self) {
+    /// Pads to a block boundary with stale bytes, because block-aligned writes are cheaper for the page cache.
+    pub(super) fn pad_to_block(&mut self) {
         self.filled = self.filled.next_multiple_of(BLOCK_BYTES);
     }
 
-    /// Fills the rest with what `source` has; the bytes read, 0 at its end.
+    /// Reads from `source` into the free space. Returns the number of bytes read, or 0 at end of input.
     pub(super) fn read_from(&mut self, source: &mut impl Read) -> io::Result<usize> {
         // SAFETY: the range lies inside the allocation, whose bytes were all initialised (zeroed).
         let free = unsafe {
@@ -65,13 +64,12 @@ impl Buffer {
         Ok(read_bytes)
     }
 
-    /// The filled bytes.
     pub(super) fn bytes(&self) -> &[u8] {
         // SAFETY: the range lies inside the allocation, whose bytes were all initialised (zeroed).
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), self.filled) }
     }
 
-    /// What to hand to the kernel: the filled bytes, for `O_DIRECT` rounded up to whole blocks.
+    /// Returns the filled bytes as an `iovec`, optionally rounded up to whole blocks for `O_DIRECT`.
     pub(super) fn iovec(&self, whole_blocks: bool) -> libc::iovec {
         let length = if whole_blocks { self.filled.next_multiple_of(BLOCK_BYTES) } else { self.filled };
         libc::iovec { iov_base: self.memory.as_ptr().cast(), iov_len: length }
@@ -97,11 +95,11 @@ impl Drop for Buffer {
     }
 }
 
-/// A buffer on its way to the device, and the tickets that its arrival acknowledges.
+/// A buffer to be written, and the sequence numbers that its write acknowledges.
 pub(super) struct Filled {
     pub(super) buffer: Buffer,
     /// Which producer filled it.
     pub(super) producer: usize,
-    pub(super) first_ticket: u64,
+    pub(super) first_sequence: u64,
     pub(super) count: u64,
 }

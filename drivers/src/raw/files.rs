@@ -1,4 +1,4 @@
-//! The files that the ceilings write to: as many as there are topics, or one a connection.
+//! The files that the ceilings write to: one per topic, or one per connection.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -11,17 +11,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::buffer::BLOCK_BYTES;
 use super::writeback::{self, Writeback};
 
-/// Least and greatest growth of a file's allocation.
+/// Minimum and maximum step by which a file is preallocated.
 const STEP_BYTES_MIN: u64 = 1 << 20;
 const STEP_BYTES_MAX: u64 = 64 << 20;
 
 /// Where the next write goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// Behind the last one.
+    /// After the previous write.
     Append,
-    /// Behind the last one, and again from the start of a file of so many bytes, which were written
-    /// before: nothing but data goes to the device, no size and no extent of the file system.
+    /// After the previous write, wrapping around in a prewritten file of this size. Overwriting changes no file size or
+    /// extent, so only data goes to the device.
     Ring { bytes: u64 },
 }
 
@@ -53,7 +53,7 @@ impl LogFile {
         self.file.as_raw_fd()
     }
 
-    /// Takes the next `length` bytes of the file for one write and returns where they start.
+    /// Reserves the next `length` bytes of the file for one write and returns their offset.
     pub(super) fn reserve(&self, length: u64) -> u64 {
         if let Layout::Ring { bytes } = self.layout {
             return self.reserve_in_ring(length, bytes);
@@ -66,7 +66,7 @@ impl LogFile {
         start
     }
 
-    /// A write that is longer than the ring starts at its front.
+    /// Wraps around to offset 0 if the write does not fit.
     fn reserve_in_ring(&self, length: u64, ring_bytes: u64) -> u64 {
         let fits = |end: u64| if end + length <= ring_bytes { end } else { 0 };
         let taken = self.end.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(fits(end) + length));
@@ -74,15 +74,15 @@ impl LogFile {
         fits(taken.unwrap_or_default())
     }
 
-    /// A write to the page cache is done: once much of that waits, the device begins to get it.
-    pub(super) fn note_cached(&self, start: u64, length: u64) {
+    /// Records a write to the page cache, and starts writeback once enough has accumulated.
+    pub(super) fn record_cached(&self, start: u64, length: u64) {
         if let Some((from, bytes)) = self.writeback.due(start, length) {
             writeback::start(&self.file, from, bytes);
         }
     }
 
-    /// Allocates ahead, keeping the file's size (`FALLOC_FL_KEEP_SIZE`). A failure is left to the
-    /// write itself, which needs no allocation to be correct.
+    /// Preallocates without changing the file's size. Errors are ignored, because the write works without
+    /// preallocation.
     fn grow(&self, allocated: u64, wanted: u64) {
         let step = allocated.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX);
         let end = wanted.max(allocated + step);
@@ -101,7 +101,7 @@ impl LogFile {
     }
 }
 
-/// Writes `bytes` bytes of anything and flushes them.
+/// Fills the file with `bytes` arbitrary bytes and fsyncs it.
 fn fill(file: &File, bytes: u64) -> io::Result<()> {
     let piece = vec![0xA5; 256 * BLOCK_BYTES];
     let mut at = 0;

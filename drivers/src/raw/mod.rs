@@ -1,15 +1,14 @@
-//! The hardware's ceiling: records are copied into buffers, and the buffers written to as many
-//! files as there are topics. No index, no checksum, no reading back; so nothing is verified.
+//! The hardware ceiling: records are copied into buffers, which are written to one file per topic. There is no index,
+//! checksum or read path, so nothing is verified.
 //!
 //! ```text
 //! producer ─copy─▶ buffer ─full─▶ ┌ writers ≥ producers: written by the producer's own thread
-//!                                 └ fewer: handed to a writer thread, which writes all that wait
-//!                                   in one go (with one flush)
+//!                                 └ fewer: handed to a writer thread, which writes all queued buffers
+//!                                   at once (with one fsync)
 //! ```
 //!
-//! Which number of writers, buffer size and system call is fastest differs from machine to machine:
-//! the harness tries [`combinations`] and keeps the best. [`server`] is the ceiling of networked
-//! systems.
+//! The fastest number of writers, buffer size and system call depend on the machine, so the harness tries
+//! [`combinations`] and keeps the best. [`server`] is the ceiling of networked systems.
 
 mod buffer;
 mod files;
@@ -30,18 +29,18 @@ use crate::process::io_error;
 use crate::settings::Settings;
 use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
 
-/// Most buffers that a writer thread puts into one write.
+/// Maximum number of buffers in one write of a writer thread.
 const GROUP_BUFFERS_MAX: usize = 64;
 
-/// Size of a file that is written over and over, in bytes.
+/// Size of a ring file, which is overwritten repeatedly.
 const RING_BYTES: u64 = 16 << 20;
 
 /// The ceiling of an embedded system.
 #[derive(Debug, Default)]
 pub struct Raw;
 
-/// The settings that are worth trying for `durability`, likely winners first. Each is a complete table
-/// for [`Setup::settings`].
+/// Returns the settings worth trying for `durability`, likely winners first. Each is a complete [`Setup::settings`]
+/// table.
 pub fn combinations(durability: Durability) -> Vec<toml::Table> {
     let files: &[FileUse] = match durability {
         Durability::Memory | Durability::PageCache => &[("none", false, false), ("none", true, false)],
@@ -62,7 +61,7 @@ pub fn combinations(durability: Durability) -> Vec<toml::Table> {
     all
 }
 
-/// How data get to the device: flush, past the page cache?, over and over into the same file?
+/// The values of the settings `flush`, `direct` and `ring`.
 type FileUse = (&'static str, bool, bool);
 
 fn combination(writers: i64, buffer_bytes: i64, io: &str, (flush, direct, ring): FileUse) -> toml::Table {
@@ -102,7 +101,7 @@ impl System for Raw {
     }
 }
 
-/// What the profile chose.
+/// The parsed settings.
 #[derive(Debug, Clone, Copy)]
 struct Options {
     writers: usize,
@@ -123,7 +122,7 @@ impl Options {
         };
         if setup.durability == Durability::Synced && flush == Flush::None {
             return Err(DriverError::Unavailable {
-                cause: "raw would not flush in the synced tier".into(),
+                cause: "raw is set not to fsync, but the run needs synced durability".into(),
                 remedy: "set flush to dsync or fdatasync".into(),
             });
         }
@@ -141,7 +140,7 @@ impl Options {
     }
 }
 
-/// A finished buffer, or why its writer gave up.
+/// A written buffer, or the error that stopped its writer.
 type Done = Result<Filled, String>;
 
 struct RawSession {
@@ -204,7 +203,7 @@ impl RawSession {
 
     fn writer(&self) -> Result<Writer, DriverError> {
         Writer::new(Arc::clone(&self.files), self.options.mode, self.producers)
-            .map_err(|source| io_error("setting io_uring up", source))
+            .map_err(|source| io_error("setting up io_uring", source))
     }
 }
 
@@ -229,7 +228,7 @@ impl Session for RawSession {
             Path::Own(Box::new(self.writer()?))
         } else {
             let taken = self.returns[id].lock().unwrap_or_else(PoisonError::into_inner).take();
-            let from = taken.ok_or_else(|| DriverError::System(format!("producer {id} runs already")))?;
+            let from = taken.ok_or_else(|| DriverError::System(format!("producer {id} is already running")))?;
             Path::Shared { to: self.queues[id % self.queues.len()].clone(), from }
         };
         Ok(Box::new(RawProducer {
@@ -238,8 +237,8 @@ impl Session for RawSession {
             buffer_bytes: self.options.buffer_bytes,
             send_at_once: self.send_at_once,
             active: Buffer::new(self.options.buffer_bytes),
-            first_ticket: 0,
-            next_ticket: 0,
+            first_sequence: 0,
+            next_sequence: 0,
             outstanding: 0,
             spare: Vec::new(),
             done: Vec::new(),
@@ -254,7 +253,7 @@ impl Session for RawSession {
     }
 }
 
-/// A writer thread: takes whatever waits, writes it as one group, hands the buffers back.
+/// Runs a writer thread, which writes all queued buffers as one group and returns them to their producers.
 fn serve(mut writer: Writer, work: &Receiver<Filled>, senders: &[Sender<Done>]) {
     let mut done = Vec::new();
     loop {
@@ -293,10 +292,10 @@ struct RawProducer {
     buffer_bytes: usize,
     send_at_once: bool,
     active: Buffer,
-    /// First ticket in `active`.
-    first_ticket: u64,
-    next_ticket: u64,
-    /// Buffers given away and not yet back.
+    /// Sequence number of the first record in `active`.
+    first_sequence: u64,
+    next_sequence: u64,
+    /// Buffers submitted and not yet returned.
     outstanding: usize,
     spare: Vec<Buffer>,
     done: Vec<Filled>,
@@ -311,10 +310,10 @@ impl RawProducer {
         let filled = Filled {
             buffer: std::mem::replace(&mut self.active, fresh),
             producer: self.id,
-            first_ticket: self.first_ticket,
-            count: self.next_ticket - self.first_ticket,
+            first_sequence: self.first_sequence,
+            count: self.next_sequence - self.first_sequence,
         };
-        self.first_ticket = self.next_ticket;
+        self.first_sequence = self.next_sequence;
         self.outstanding += 1;
         match &mut self.path {
             Path::Own(writer) => writer.submit(vec![filled]).map_err(|source| io_error("writing a buffer", source)),
@@ -346,10 +345,10 @@ impl RawProducer {
 }
 
 impl Producer for RawProducer {
-    fn send(&mut self, _topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, _topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         if !self.active.push(record) {
-            // As Walrus does with its batches: the ceiling shall not be lower for want of it.
-            self.active.end_at_a_block();
+            // Walrus pads its batches too, so the ceiling must have the same advantage.
+            self.active.pad_to_block();
             self.submit()?;
             if record.len() > self.active.capacity() {
                 self.buffer_bytes = record.len();
@@ -358,18 +357,18 @@ impl Producer for RawProducer {
             }
             self.active.push(record);
         }
-        self.next_ticket = ticket + 1;
+        self.next_sequence = sequence_number + 1;
         if self.send_at_once { self.submit() } else { Ok(()) }
     }
 
     fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-        // Nothing is under way and the caller has to wait: what is half full must do.
+        // The caller is about to wait with nothing in flight, so submit the partial buffer.
         if self.outstanding == 0 && !wait.is_zero() {
             self.submit()?;
         }
         self.collect(wait)?;
         for mut filled in self.done.drain(..) {
-            acks.push(Ack { first_ticket: filled.first_ticket, count: filled.count, ok: true });
+            acks.push(Ack { first_sequence: filled.first_sequence, count: filled.count, ok: true });
             self.outstanding -= 1;
             filled.buffer.clear();
             if filled.buffer.capacity() >= self.buffer_bytes {

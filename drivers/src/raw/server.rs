@@ -1,9 +1,9 @@
-//! The networked ceiling: a process that takes the frames of the Walrus protocol, copies them to a
-//! file per connection, looks at nothing but their lengths, and answers each with `OK`.
+//! The networked ceiling: a process that copies Walrus protocol frames to one file per connection, parses only their
+//! lengths, and answers each with `OK`.
 //!
-//! One blocking thread a connection: read what the socket has, write it, answer the frames that
-//! are complete in one reply. In the synced tier each write goes straight to a file that was
-//! written before (`O_DIRECT` and `RWF_DSYNC`): to the device, and nothing but data.
+//! Each connection has a blocking thread that reads from the socket, writes to the file, and acknowledges all complete
+//! frames in one reply. With synced durability it overwrites a prewritten file using `O_DIRECT` and `RWF_DSYNC`, so
+//! only data goes to the device.
 
 use std::io::{self, Write};
 use std::net::{TcpListener, TcpStream};
@@ -27,16 +27,16 @@ use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System,
 /// Subcommand of the harness that runs [`run`].
 pub const SUBCOMMAND: &str = "raw-server";
 
-/// What the server needs to know; the harness's subcommand takes the same names as flags.
+/// Server settings. The harness's subcommand has flags of the same names.
 #[derive(Debug, Clone)]
 pub struct RawServerConfig {
     /// Existing directory for the files.
     pub data_dir: std::path::PathBuf,
     /// Port on the loopback interface.
     pub port: u16,
-    /// Flush each write before it is answered.
+    /// Makes each write durable before acknowledging it.
     pub synced: bool,
-    /// Bytes that one read takes at most.
+    /// Maximum number of bytes per read.
     pub read_bytes: usize,
 }
 
@@ -120,7 +120,7 @@ impl FrameCounter {
     }
 }
 
-/// The ceiling of a networked system, driven by our client.
+/// The ceiling of a networked system, driven by the Walrus client.
 #[derive(Debug, Default)]
 pub struct RawNetworked;
 

@@ -1,21 +1,21 @@
-//! When writing goes on for long, a ceiling must not run into the kernel's throttle either: what
-//! was written is handed to the device early, as every store does that is meant to write for long.
+//! Starts writeback early in long runs, as real stores do, so that the kernel's dirty-page throttling does not lower
+//! the ceiling.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes that are handed over in one go.
+/// Unit in which writeback is started.
 const CHUNK_BYTES: u64 = 8 << 20;
 
-/// Bytes that may wait where the kernel does not say when it begins by itself.
+/// Fallback for the kernel's background writeback threshold if it cannot be read.
 const WAITING_BYTES_UNKNOWN: u64 = 1 << 30;
 
-/// What all files of a run have written to the page cache.
+/// Counts the bytes that all files of a run have written to the page cache.
 #[derive(Debug)]
 pub(super) struct Writeback {
     written: AtomicU64,
-    /// Below this, the device gets nothing early: a burst keeps its CPU.
+    /// Early writeback begins above this many bytes, so that it takes no CPU from a short burst.
     begin_bytes: u64,
 }
 
@@ -26,8 +26,8 @@ impl Default for Writeback {
 }
 
 impl Writeback {
-    /// A file has got the range `start .. start + length`. Returns a range of it (start, length)
-    /// that should go to the device now: the chunks that end in it.
+    /// Records a write of `start .. start + length`. Returns the (start, length) of the chunks that it completes, if
+    /// they should be written back now.
     pub(super) fn due(&self, start: u64, length: u64) -> Option<(u64, u64)> {
         let written = self.written.fetch_add(length, Ordering::Relaxed) + length;
         let (from, to) = (start / CHUNK_BYTES, (start + length) / CHUNK_BYTES);
@@ -35,9 +35,8 @@ impl Writeback {
     }
 }
 
-/// The kernel begins to write by itself at this many dirty bytes (`vm.dirty_background_*`). Half as
-/// many again may wait here: a burst, which is sized below the kernel's limit, must not lose CPU to
-/// its own early writeback, and the hard limit (`vm.dirty_*`) is still far away.
+/// Returns 1.5 times the kernel's background writeback threshold (`vm.dirty_background_*`). A burst is sized below that
+/// threshold and must not trigger early writeback. The hard limit (`vm.dirty_*`) is still far away.
 fn begin_bytes() -> u64 {
     let background_bytes = background_bytes();
     background_bytes + background_bytes / 2

@@ -1,4 +1,4 @@
-//! Getting groups of buffers to the device, by `pwritev2` or by `io_uring`.
+//! Writes groups of buffers with `pwritev2` or `io_uring`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,11 +12,11 @@ use super::files::LogFile;
 /// When a write counts as done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flush {
-    /// Once the kernel has it.
+    /// Once it is in the page cache.
     None,
     /// The write itself is synchronous (`RWF_DSYNC`).
     Dsync,
-    /// After an `fdatasync` behind the write.
+    /// After an `fdatasync` that follows the write.
     Fdatasync,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Mode {
     pub(super) flush: Flush,
     pub(super) direct: bool,
     pub(super) uring: bool,
-    /// Groups under way at once (`io_uring` only).
+    /// Maximum number of groups in flight (`io_uring` only).
     pub(super) depth: usize,
 }
 
@@ -51,12 +51,12 @@ impl Writer {
         Ok(Writer { files, mode, ring, done: VecDeque::new(), groups_of: vec![0; producers] })
     }
 
-    /// Groups that were submitted and are not done.
+    /// Returns the number of submitted groups that have not completed.
     pub(super) fn in_flight(&self) -> usize {
         self.ring.as_ref().map_or(0, |ring| ring.in_flight)
     }
 
-    /// Writes `group` (not empty), or starts to; waits while `depth` groups are under way.
+    /// Writes or submits a non-empty `group`. Blocks while `depth` groups are in flight.
     pub(super) fn submit(&mut self, group: Vec<Filled>) -> io::Result<()> {
         let file = self.next_file(group[0].producer);
         let iovecs: Vec<libc::iovec> = group.iter().map(|filled| filled.buffer.iovec(self.mode.direct)).collect();
@@ -78,7 +78,7 @@ impl Writer {
         }
     }
 
-    /// Moves finished buffers to `done`; with `wait`, waits for at least one if any is under way.
+    /// Moves written buffers to `done`. With `wait`, blocks for at least one if any is in flight.
     pub(super) fn reap(&mut self, wait: bool, done: &mut Vec<Filled>) -> io::Result<()> {
         if let Some(ring) = &mut self.ring {
             let wait = wait && self.done.is_empty() && ring.in_flight > 0;
@@ -88,8 +88,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Each producer goes over files of its own where there are enough, so that writers do not
-    /// queue for one file's lock.
+    /// Picks the producer's next file. Producers use disjoint files if there are enough, to avoid contention on a file
+    /// lock.
     fn next_file(&mut self, producer: usize) -> usize {
         let turn = self.groups_of[producer];
         self.groups_of[producer] += 1;
@@ -111,7 +111,7 @@ pub(super) fn write_blocking(
     let written = unsafe { libc::pwritev2(fd, iovecs.as_ptr(), count, offset.cast_signed(), mode.write_flags()) };
     check_length(written, length)?;
     match mode.flush {
-        Flush::None if !mode.direct => file.note_cached(offset, length as u64),
+        Flush::None if !mode.direct => file.record_cached(offset, length as u64),
         Flush::None | Flush::Dsync => {}
         Flush::Fdatasync => {
             // SAFETY: plain system call on an open descriptor.
@@ -132,7 +132,7 @@ fn check_length(written: isize, wanted: usize) -> io::Result<()> {
     }
 }
 
-/// A group that the kernel works on; it keeps buffers and iovecs where they are.
+/// A group in flight. Keeps its buffers and iovecs alive for the kernel.
 struct Pending {
     group: Vec<Filled>,
     iovecs: Vec<libc::iovec>,
@@ -149,7 +149,7 @@ struct Ring {
     mode: Mode,
 }
 
-/// Set in `user_data` of a flush that follows its write.
+/// Set in the `user_data` of the fsync that is linked to a write.
 const FLUSH_TAG: u64 = 1 << 32;
 
 impl Ring {
@@ -159,13 +159,13 @@ impl Ring {
         Ok(Ring { uring, slots: (0..depth).map(|_| None).collect(), in_flight: 0, mode })
     }
 
-    /// Needs a free slot.
+    /// Submits a write. Requires a free slot.
     fn submit(&mut self, fd: i32, pending: Pending, offset: u64) -> io::Result<()> {
         let slot = self
             .slots
             .iter()
             .position(Option::is_none)
-            .expect("the caller waits until fewer groups than slots are under way");
+            .expect("the caller waits until fewer groups than slots are in flight");
         let linked = self.mode.flush == Flush::Fdatasync;
         let write = opcode::Writev::new(types::Fd(fd), pending.iovecs.as_ptr(), pending.iovecs.len() as u32)
             .offset(offset)
@@ -219,7 +219,7 @@ impl Drop for Ring {
         let mut done = VecDeque::new();
         while self.in_flight > 0 {
             if self.reap(true, &mut done).is_err() {
-                // Rather lose the memory than free it under the kernel's hands.
+                // Leak the buffers instead of freeing memory that the kernel may be reading.
                 self.slots.drain(..).for_each(std::mem::forget);
                 return;
             }

@@ -13,7 +13,7 @@ pub(super) enum KeyForm {
 #[derive(Debug, Clone)]
 pub(super) struct KeySpace {
     form: KeyForm,
-    /// What all keys start with; then the last key that was asked for.
+    /// The common prefix, followed by the suffix of the last key built.
     key: Vec<u8>,
     prefix_bytes: usize,
 }
@@ -27,7 +27,7 @@ impl KeySpace {
         KeySpace { form, prefix_bytes: key.len(), key }
     }
 
-    /// The key of a record.
+    /// Builds the key of a record.
     pub(super) fn key(&mut self, sequence: u64) -> &[u8] {
         self.key.truncate(self.prefix_bytes);
         match self.form {
@@ -37,7 +37,7 @@ impl KeySpace {
         &self.key
     }
 
-    /// The sequence of a key, if it is one of this space.
+    /// Returns the sequence number of `key` if it belongs to this key space.
     pub(super) fn sequence(&self, key: &[u8]) -> Option<u64> {
         let digits = key.strip_prefix(&self.key[..self.prefix_bytes])?;
         match self.form {

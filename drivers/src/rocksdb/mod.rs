@@ -1,12 +1,11 @@
 //! RocksDB as a log: one key per record, in order of topic, producer and sequence.
 //!
-//! Variants: `vanilla` (set up as the original's benchmark does it, one `Put` a record), `put`
-//! (tuned) and `batch` (tuned; one `WriteBatch` for many records). Settings are RocksDB's own,
-//! by its own names, as in its options files; the few that belong to this driver are listed in
-//! [`OWN_SETTINGS`].
+//! Variants: `vanilla` (configured like the original Walrus's benchmark, one `Put` per record), `put` (tuned) and
+//! `batch` (tuned, one `WriteBatch` for many records). Settings use the names of RocksDB's options files, except for
+//! those in [`OWN_SETTINGS`].
 //!
-//! Tiers: `memory` leaves the write-ahead log in the process (`manual_wal_flush`), `page-cache`
-//! writes it without a flush, `synced` flushes it before each acknowledgement (`sync`).
+//! Durability: `memory` buffers the write-ahead log in the process (`manual_wal_flush`), `page-cache` writes it without
+//! an fsync, and `synced` fsyncs it before each acknowledgement (`sync`).
 
 mod keys;
 mod session;
@@ -15,10 +14,12 @@ mod version;
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
 /// Settings that are not RocksDB options:
-/// `batch_bytes` (least bytes of a `WriteBatch` that is not the last), `fetch_bytes` (bytes that
-/// one fetch reads), `optimize_level_style_compaction` (memory budget for the function of that
-/// name), `wal_sync_interval_ms` (flush the write-ahead log in the background; 0: never),
-/// `text_keys` (`topic:producer:sequence` in decimal instead of binary).
+///
+/// - `batch_bytes`: size at which a `WriteBatch` is written
+/// - `fetch_bytes`: bytes per fetch
+/// - `optimize_level_style_compaction`: memory budget for the function of that name
+/// - `wal_sync_interval_ms`: interval of background fsyncs of the write-ahead log; 0 disables them
+/// - `text_keys`: decimal `topic:producer:sequence` keys instead of binary ones
 pub const OWN_SETTINGS: [&str; 5] =
     ["batch_bytes", "fetch_bytes", "optimize_level_style_compaction", "wal_sync_interval_ms", "text_keys"];
 

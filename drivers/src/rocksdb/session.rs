@@ -11,7 +11,7 @@ use super::OWN_SETTINGS;
 use super::keys::{KeyForm, KeySpace};
 use crate::process::io_error;
 use crate::settings::Settings;
-use crate::topic_batch::Runs;
+use crate::topic_batch::SequenceRanges;
 use crate::{Ack, Consumer, DriverError, Durability, Producer, Session, Setup};
 
 pub(super) struct RocksSession {
@@ -20,7 +20,7 @@ pub(super) struct RocksSession {
     producers: u32,
     key_form: KeyForm,
     sync: bool,
-    /// 0: one `Put` a record.
+    /// 0 means one `Put` per record.
     batch_bytes: usize,
     fetch_bytes: usize,
     syncer: Option<WalSyncer>,
@@ -52,7 +52,7 @@ impl RocksSession {
         KeySpace::new(self.key_form, topic, &self.topics[topic], producer)
     }
 
-    /// First sequence of the space that is not taken.
+    /// Returns the first unused sequence number of the key space.
     fn end_of(&self, space: &mut KeySpace) -> Result<u64, DriverError> {
         let mut entries = self.db.raw_iterator();
         entries.seek_for_prev(space.key(999_999_999_999));
@@ -75,7 +75,7 @@ fn options(setup: &Setup, settings: Settings<'_>) -> Result<Options, DriverError
     options.get_options_from_string(options_text(&setup.settings)).map_err(failed)
 }
 
-/// The profile's table in the syntax of RocksDB's options strings: `name=value;…`.
+/// Renders the settings as a RocksDB options string: `name=value;…`.
 fn options_text(table: &toml::Table) -> String {
     let own = |name: &&String| !OWN_SETTINGS.contains(&name.as_str());
     let text = |value: &toml::Value| match value {
@@ -94,7 +94,7 @@ impl Session for RocksSession {
     fn producer(&self, id: u32) -> Result<Box<dyn Producer + '_>, DriverError> {
         let mut write_options = WriteOptions::default();
         write_options.set_sync(self.sync);
-        // Keys of a batch rise within each topic, so the place of the last is near the next's.
+        // A batch's keys increase within each topic, so the previous insert position is a good hint for the next.
         write_options.set_memtable_insert_hint_per_batch(true);
         Ok(Box::new(RocksProducer {
             session: self,
@@ -103,8 +103,8 @@ impl Session for RocksSession {
             spaces: self.topics.iter().map(|_| None).collect(),
             batch: WriteBatch::default(),
             batch_bytes: 0,
-            batched: Runs::default(),
-            written: Runs::default(),
+            batched: SequenceRanges::default(),
+            written: SequenceRanges::default(),
             acks: Vec::new(),
         }))
     }
@@ -134,8 +134,8 @@ struct RocksProducer<'s> {
     spaces: Vec<Option<(KeySpace, u64)>>,
     batch: WriteBatch,
     batch_bytes: usize,
-    batched: Runs,
-    written: Runs,
+    batched: SequenceRanges,
+    written: SequenceRanges,
     acks: Vec<Ack>,
 }
 
@@ -148,13 +148,13 @@ impl RocksProducer<'_> {
         let batch = std::mem::replace(&mut self.batch, fresh);
         self.batch_bytes = 0;
         self.session.db.write_opt(batch, &self.write_options).map_err(failed)?;
-        self.batched.settle(true, &mut self.acks);
+        self.batched.complete(true, &mut self.acks);
         Ok(())
     }
 }
 
 impl Producer for RocksProducer<'_> {
-    fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let session = self.session;
         let (space, next) = match &mut self.spaces[topic] {
             Some(space) => space,
@@ -168,17 +168,17 @@ impl Producer for RocksProducer<'_> {
         *next += 1;
         if session.batch_bytes == 0 {
             session.db.put_opt(key, record, &self.write_options).map_err(failed)?;
-            self.written.push(ticket);
+            self.written.push(sequence_number);
             return Ok(());
         }
         self.batch.put(key, record);
-        self.batched.push(ticket);
+        self.batched.push(sequence_number);
         self.batch_bytes += key.len() + record.len();
         if self.batch_bytes >= session.batch_bytes { self.write_batch() } else { Ok(()) }
     }
 
     fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-        self.written.settle(true, &mut self.acks);
+        self.written.complete(true, &mut self.acks);
         if self.acks.is_empty() && !wait.is_zero() {
             self.write_batch()?;
         }
@@ -199,9 +199,9 @@ struct RocksConsumer<'s> {
     session: &'s RocksSession,
     /// Each producer's key space and the next sequence to read.
     positions: Vec<(KeySpace, u64)>,
-    /// Whose records were read last.
+    /// Index of the producer whose records are being read.
     turn: usize,
-    /// Where the last fetch stopped; it shows the database as it was when the iterator was made.
+    /// The iterator of the last fetch. It sees a snapshot from the time of its creation.
     entries: Option<DBRawIterator<'s>>,
 }
 
@@ -210,7 +210,7 @@ impl<'s> RocksConsumer<'s> {
         RocksConsumer { session, positions, turn: 0, entries: None }
     }
 
-    /// Reads on in one producer's records.
+    /// Reads the next records of the current producer.
     fn read(&mut self, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
         if let Some(entries) = self.entries.take() {
             let count = self.read_from(entries, sink)?;
@@ -226,7 +226,7 @@ impl<'s> RocksConsumer<'s> {
         self.read_from(entries, sink)
     }
 
-    /// Reads as much as a fetch may bring, and keeps the iterator if there may be more.
+    /// Reads up to `fetch_bytes`, and keeps the iterator if there may be more.
     fn read_from(&mut self, mut entries: DBRawIterator<'s>, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
         let (space, next) = &mut self.positions[self.turn];
         let (mut count, mut bytes) = (0, 0);
@@ -263,13 +263,13 @@ impl Consumer for RocksConsumer<'_> {
             if Instant::now() >= deadline {
                 return Ok(0);
             }
-            // A database cannot be waited on.
+            // RocksDB has no blocking read, so poll.
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// Flushes the write-ahead log at intervals, as the original's benchmark does.
+/// Fsyncs the write-ahead log periodically, as the original Walrus's benchmark does.
 struct WalSyncer {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -281,8 +281,8 @@ impl WalSyncer {
         let thread = std::thread::spawn(move || {
             while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 if let Err(error) = db.flush_wal(true) {
-                    // The tier promises nothing about this flush; writers see their own errors.
-                    eprintln!("rocksdb: flushing the write-ahead log: {error}");
+                    // Page-cache durability does not depend on this fsync, and writers see their own errors.
+                    eprintln!("rocksdb: failed to fsync the write-ahead log: {error}");
                 }
             }
         });

@@ -1,13 +1,13 @@
-//! Another build of the broker, an older one as a rule, to compare this one with.
+//! Another build of the broker, usually an older one, to compare with.
 //!
-//! Client and settings are the same for both, so that a difference is the broker's.
+//! Both builds use the same client and settings, so any difference comes from the broker.
 
 use std::process::Command;
 
 use super::Walrus;
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
-/// Its name among the systems.
+/// The baseline's system name.
 pub const BASELINE: &str = "walrus-baseline";
 
 /// The broker at [`Tools::baseline_bin`].
@@ -24,7 +24,7 @@ impl System for Baseline {
     }
 
     fn version(&self, tools: &Tools) -> String {
-        Walrus.version(&in_its_place(tools))
+        Walrus.version(&with_baseline_binary(tools))
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {
@@ -32,17 +32,17 @@ impl System for Baseline {
             cause: "there is no other build of the broker to compare with".into(),
             remedy: "name one with `harness run --baseline PATH`".into(),
         })?;
-        let wrong = |why: &str| DriverError::Unavailable {
-            cause: format!("{} is no Walrus broker: {why}", binary.display()),
+        let invalid = |why: &str| DriverError::Unavailable {
+            cause: format!("{} is not a Walrus broker: {why}", binary.display()),
             remedy: "name the `walrus` that `cargo build --release --bin walrus` made".into(),
         };
-        let output = Command::new(binary).arg("--version").output().map_err(|error| wrong(&error.to_string()))?;
+        let output = Command::new(binary).arg("--version").output().map_err(|error| invalid(&error.to_string()))?;
         let said = String::from_utf8_lossy(&output.stdout);
-        if said.starts_with("walrus ") { Ok(()) } else { Err(wrong("`--version` does not say `walrus`")) }
+        if said.starts_with("walrus ") { Ok(()) } else { Err(invalid("`--version` does not say `walrus`")) }
     }
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
-        let setup = Setup { tools: in_its_place(&setup.tools), ..setup.clone() };
+        let setup = Setup { tools: with_baseline_binary(&setup.tools), ..setup.clone() };
         Walrus.start(&setup).map_err(|error| match error {
             DriverError::Unavailable { cause, .. } => DriverError::Unavailable {
                 cause,
@@ -59,6 +59,6 @@ impl System for Baseline {
     }
 }
 
-fn in_its_place(tools: &Tools) -> Tools {
+fn with_baseline_binary(tools: &Tools) -> Tools {
     Tools { walrus_bin: tools.baseline_bin.clone(), ..tools.clone() }
 }

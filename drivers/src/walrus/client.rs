@@ -1,4 +1,4 @@
-//! The client side: one connection a producer, one a reader.
+//! The client side of a run: one connection per producer and per consumer.
 
 use std::time::{Duration, Instant};
 
@@ -8,28 +8,28 @@ use walrus_common::types;
 use walrus_common::types::AckPolicy;
 
 use super::CLIENT_SETTINGS;
-use super::producer::{Form, PipelineProducer};
+use super::producer::{RequestStyle, PipelineProducer};
 use super::routed::{Route, RoutedProducer};
 use crate::settings::Settings;
 use crate::{Consumer, DriverError, Durability, Producer, Session, Setup};
 
-/// How long the broker holds a `FETCH` at the tail back. Who reads a thousand topics back waits so long at the
-/// end of each.
+/// How long the broker holds a `FETCH` at the end of the log. Short, because reading back waits this long for each
+/// topic.
 const FETCH_WAIT: Duration = Duration::from_millis(20);
 
-/// Does a broker at `endpoint` answer?
-pub(crate) fn is_answered(endpoint: &str) -> bool {
+/// Returns true if a broker at `endpoint` responds.
+pub(crate) fn is_responding(endpoint: &str) -> bool {
     let config = ClientConfig { request_timeout: Duration::from_secs(1), ..ClientConfig::new(endpoint) };
     Client::with_config(config).and_then(|mut client| client.ping()).is_ok()
 }
 
 /// The options of the client, read once.
 pub(crate) struct ClientSession {
-    /// Of each node.
+    /// One configuration per node.
     nodes: Vec<ClientConfig>,
     topics: Vec<String>,
     topic_settings: TopicSettings,
-    form: Form,
+    style: RequestStyle,
     route: Route,
     pipeline: PipelineConfig,
     linger: Duration,
@@ -48,12 +48,12 @@ impl ClientSession {
         };
         let has_word = |wanted: &str| setup.variant.iter().any(|word| word == wanted);
         let append_bytes = settings.size("append_bytes", 256 << 10)?;
-        let form = if setup.one_in_flight {
-            Form::OneInFlight
+        let style = if setup.one_in_flight {
+            RequestStyle::OneInFlight
         } else if has_word("append") {
-            Form::Append { batch_bytes: append_bytes, window_bytes: setup.in_flight_bytes }
+            RequestStyle::Append { batch_bytes: append_bytes, window_bytes: setup.in_flight_bytes }
         } else {
-            Form::Put
+            RequestStyle::Put
         };
         let pipeline = PipelineConfig {
             max_write_bytes: settings.size("max_write_bytes", 256 << 10)?,
@@ -67,7 +67,7 @@ impl ClientSession {
                 acks: has_word("all").then_some(AckPolicy::All),
                 ..TopicSettings::default()
             },
-            form,
+            style,
             route: if has_word("direct") { Route::Leader } else { Route::Any },
             pipeline,
             linger: Duration::from_micros(settings.number("linger_us", 0)?),
@@ -79,7 +79,7 @@ impl ClientSession {
         self.connect_any().map_err(failed)
     }
 
-    /// A connection to the first node that takes one.
+    /// Connects to the first node that accepts a connection.
     fn connect_any(&self) -> Result<Client, ClientError> {
         let mut answers = self.nodes.iter().map(|node| Client::with_config(node.clone()));
         // There is at least one node: a list is never empty after `split`.
@@ -87,7 +87,7 @@ impl ClientSession {
         answers.fold(first, Result::or)
     }
 
-    /// First offset that is not yet acknowledged, from `STATE`.
+    /// Returns the high watermark that `STATE` reports.
     fn next_offset(&self, topic: &str) -> Result<u64, DriverError> {
         const FIELD: &str = "\"next_offset\":";
         let mut client = self.client()?;
@@ -116,7 +116,7 @@ impl Session for ClientSession {
         if self.nodes.len() > 1 {
             return Ok(Box::new(RoutedProducer::new(&self.nodes, self.pipeline, &self.topics, self.route, id)));
         }
-        let producer = PipelineProducer::connect(&self.nodes[0], self.pipeline, &self.topics, self.form, self.linger);
+        let producer = PipelineProducer::connect(&self.nodes[0], self.pipeline, &self.topics, self.style, self.linger);
         Ok(Box::new(producer.map_err(failed)?))
     }
 
@@ -124,7 +124,7 @@ impl Session for ClientSession {
         let mut client = self.client()?;
         for topic in &self.topics {
             let state: serde_json::Value = serde_json::from_str(client.state(topic).map_err(failed)?)
-                .map_err(|error| DriverError::System(format!("STATE {topic} is no JSON: {error}")))?;
+                .map_err(|error| DriverError::System(format!("STATE {topic} is not valid JSON: {error}")))?;
             if state["losses"].as_u64() != Some(0) {
                 return Ok(Some(format!("STATE: possible_loss {}", state["possible_loss"])));
             }

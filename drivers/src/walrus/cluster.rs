@@ -11,10 +11,10 @@ use crate::protocol::Protocol;
 use crate::server_process::spawn;
 use crate::{DriverError, Server, Setup};
 
-/// Longest wait until all nodes are one healthy cluster.
+/// Timeout for all nodes to form a healthy cluster.
 const HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
-/// Longest wait for one answer while it is formed.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for one status request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Raft ids hold a generation above the node id.
 const NODE_ID_MASK: u64 = 0xffff;
 
@@ -22,19 +22,19 @@ const NODE_ID_MASK: u64 = 0xffff;
 pub(super) struct Cluster {
     nodes: Vec<Node>,
     endpoint: String,
-    /// A leader that is to be killed has to lead Raft, too.
+    /// Makes `kill_leader_of` kill the Raft leader.
     wants_raft_leader: bool,
 }
 
 struct Node {
     launch: Launch,
-    /// `None` once it was killed alone.
+    /// `None` while the process is killed or stopped.
     child: Option<ChildProcess>,
     endpoint: String,
 }
 
 impl Cluster {
-    /// Starts the first node, which begins the cluster, then those that join it.
+    /// Starts the first node, which bootstraps the cluster, and then the nodes that join it.
     pub(super) fn start(setup: &Setup) -> Result<Cluster, DriverError> {
         let free = free_ports(2 * setup.nodes as usize)?;
         let ports: Vec<(u16, u16)> = free.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
@@ -73,21 +73,21 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Id of the node that leads the topic, as any node says; for `raft`, of the one that leads Raft.
+    /// Returns the id of the topic's leader or, for the `raft` variant, of the Raft leader.
     fn leader_of(&self, topic: &str) -> Option<u64> {
         let id = if self.wants_raft_leader {
-            let told = |node: &Node| node.ask(|client| Some(client.metrics().ok()?.to_owned()));
-            self.nodes.iter().find_map(|node| told(node)?["current_leader"].as_u64())
+            let query = |node: &Node| node.ask(|client| Some(client.metrics().ok()?.to_owned()));
+            self.nodes.iter().find_map(|node| query(node)?["current_leader"].as_u64())
         } else {
-            let told = |node: &Node| node.ask(|client| Some(client.state(topic).ok()?.to_owned()));
-            self.nodes.iter().find_map(|node| told(node)?["leader_node"].as_u64())
+            let query = |node: &Node| node.ask(|client| Some(client.state(topic).ok()?.to_owned()));
+            self.nodes.iter().find_map(|node| query(node)?["leader_node"].as_u64())
         };
         id.map(|id| id & NODE_ID_MASK)
     }
 }
 
 impl Node {
-    /// Is it ready, and does it count so many voters?
+    /// Returns true if the node is ready and sees exactly `voters` voters.
     fn is_healthy(&self, voters: usize) -> bool {
         let Some(metrics) = self.ask(|client| Some(client.metrics().ok()?.to_owned())) else { return false };
         let configs = &metrics["membership_config"]["membership"]["configs"];
@@ -98,8 +98,8 @@ impl Node {
 
     fn ask(&self, question: impl FnOnce(&mut Client) -> Option<String>) -> Option<serde_json::Value> {
         let config = ClientConfig {
-            connect_timeout: ANSWER_TIMEOUT,
-            request_timeout: ANSWER_TIMEOUT,
+            connect_timeout: RESPONSE_TIMEOUT,
+            request_timeout: RESPONSE_TIMEOUT,
             ..ClientConfig::new(&*self.endpoint)
         };
         let mut client = Client::with_config(config).ok()?;
@@ -119,7 +119,7 @@ impl Server for Cluster {
     fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
         let node = self.leader_of(topic).and_then(|leader| self.nodes.get_mut(leader.checked_sub(1)? as usize));
         let child = node.and_then(|node| node.child.take());
-        child.map_or_else(|| Err(DriverError::System(format!("nobody leads {topic}"))), |mut child| child.kill())
+        child.map_or_else(|| Err(DriverError::System(format!("{topic} has no leader"))), |mut child| child.kill())
     }
 
     fn kill(&mut self) -> Result<(), DriverError> {
@@ -127,7 +127,7 @@ impl Server for Cluster {
     }
 
     fn restart(&mut self) -> Result<(), DriverError> {
-        // All at once: none of them is ready without a majority.
+        // Start all nodes before waiting, because none is ready without a majority.
         for node in self.nodes.iter_mut().filter(|node| node.child.is_none()) {
             node.child = Some(node.launch.spawn()?);
         }

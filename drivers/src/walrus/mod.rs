@@ -1,10 +1,12 @@
-//! Our broker over TCP: the shipped `walrus` binary as a process of its own.
+//! The Walrus broker over TCP: the `walrus` release binary, in its own process.
 //!
-//! Variants: `put` (one record a request, pipelined) and `append` (records of a topic coalesced
-//! into `APPEND` batches). On a cluster `put` talks to any node, and `put-direct` to the node that
-//! leads the topic, which it learns from `STATE`, as Kafka's clients do from metadata. With `all`,
-//! every replica must have a record before it is acknowledged (`acks=all` at `REGISTER`), not only
-//! most of them. `raft` is for runs in which a leader is killed: it is a node that leads Raft, too.
+//! Variants:
+//!
+//! - `put`: one record per request, pipelined. In a cluster it sends to any node.
+//! - `put-direct`: sends to the topic's leader, found with `STATE`, as Kafka's clients do with metadata.
+//! - `append`: batches the records of a topic into `APPEND` requests.
+//! - `all`: an acknowledgement needs every replica (`acks=all` in `REGISTER`) instead of a majority.
+//! - `raft`: a failover run kills the Raft leader.
 //!
 //! Settings: `server`, a table of the binary's own flags without dashes, and those of the client,
 //! listed in [`CLIENT_SETTINGS`].
@@ -20,14 +22,16 @@ use std::path::Path;
 use std::process::Command;
 
 pub use baseline::{BASELINE, Baseline};
-pub(crate) use client::{ClientSession, is_answered};
+pub(crate) use client::{ClientSession, is_responding};
 
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
 /// Settings of the client:
-/// `max_write_bytes` (requests are collected up to this many bytes, then written), `linger_us`
-/// (the longest that a collected request waits for more), `append_bytes` (bytes of records in one
-/// `APPEND`), `fetch_bytes` (bytes that one `FETCH` asks for).
+///
+/// - `max_write_bytes`: buffered requests are written once they reach this size
+/// - `linger_us`: maximum time that a buffered request waits for more
+/// - `append_bytes`: record bytes per `APPEND`
+/// - `fetch_bytes`: bytes per `FETCH`
 pub const CLIENT_SETTINGS: [&str; 4] = ["max_write_bytes", "linger_us", "append_bytes", "fetch_bytes"];
 
 /// The `walrus` broker.

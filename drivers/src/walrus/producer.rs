@@ -1,4 +1,4 @@
-//! Many requests in flight on one connection.
+//! A producer for a single node, which pipelines requests on one connection.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,53 +6,52 @@ use std::time::{Duration, Instant};
 use walrus_client::{ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
 
 use super::client::failed;
-use crate::topic_batch::Runs;
+use crate::topic_batch::SequenceRanges;
 use crate::{Ack, DriverError, Producer};
 
 /// How records become requests.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Form {
-    /// A `PUT` each, sent at once.
+pub(super) enum RequestStyle {
+    /// One `PUT` per record, sent immediately.
     OneInFlight,
-    /// A `PUT` each, collected.
+    /// One `PUT` per record, buffered.
     Put,
-    /// An `APPEND` for as many records of a topic.
+    /// One `APPEND` per batch of a topic's records.
     Append {
-        /// A list this large is sent.
+        /// A batch is sent once it reaches this size.
         batch_bytes: usize,
-        /// Payload that may be in flight.
+        /// Maximum payload in flight.
         window_bytes: u64,
     },
 }
 
-/// Room in a list for the record that makes it large enough to be sent.
-const RECORD_ROOM_BYTES: usize = 4 << 10;
+/// Extra capacity in a batch for the record that takes it past `batch_bytes`.
+const BATCH_SLACK_BYTES: usize = 4 << 10;
 
-/// Records of one topic on their way into an `APPEND`, and the tickets that belong to them.
+/// The records of one topic's next `APPEND`, with their sequence numbers.
 #[derive(Debug, Default)]
-struct Collected {
+struct PendingBatch {
     records: RecordBatch,
-    tickets: Runs,
+    sequences: SequenceRanges,
 }
 
-/// Memory of lists that were sent and of requests that were answered, to be used again: the last first,
-/// which may still be in the processor's cache.
+/// Reusable buffers. The most recently freed one is used first, because it may still be in the CPU cache.
 #[derive(Debug, Default)]
 struct Spare {
     lists: Vec<RecordBatch>,
-    tickets: Vec<Runs>,
+    sequences: Vec<SequenceRanges>,
 }
 
 pub(super) struct PipelineProducer<'s> {
     pipeline: Pipeline,
     topics: &'s [String],
-    form: Form,
+    style: RequestStyle,
     linger: Duration,
-    /// When the oldest record came that was not written to the socket yet.
+    /// Arrival time of the oldest record that has not been written to the socket.
     collecting_since: Option<Instant>,
     in_flight: InFlight,
-    /// What each topic has collected; the memory of those that have nothing is among the spare.
-    batches: Vec<Collected>,
+    /// The pending batch of each topic. An empty batch holds no memory; its buffers are in `spare`.
+    batches: Vec<PendingBatch>,
     spare: Spare,
     /// Topics whose batch holds something.
     waiting: Vec<usize>,
@@ -63,36 +62,36 @@ impl<'s> PipelineProducer<'s> {
         client: &ClientConfig,
         config: PipelineConfig,
         topics: &'s [String],
-        form: Form,
+        style: RequestStyle,
         linger: Duration,
     ) -> Result<Self, ClientError> {
-        let in_flight = match form {
-            Form::OneInFlight | Form::Put => InFlight::Puts { next_ticket: 0 },
-            Form::Append { .. } => InFlight::Appends(VecDeque::new()),
+        let in_flight = match style {
+            RequestStyle::OneInFlight | RequestStyle::Put => InFlight::Puts { next_sequence: 0 },
+            RequestStyle::Append { .. } => InFlight::Appends(VecDeque::new()),
         };
         Ok(PipelineProducer {
             pipeline: Pipeline::connect(client, config)?,
             topics,
-            form,
+            style,
             linger,
             collecting_since: None,
             in_flight,
-            batches: topics.iter().map(|_| Collected::default()).collect(),
-            spare: Spare { lists: lists(form), tickets: Vec::new() },
+            batches: topics.iter().map(|_| PendingBatch::default()).collect(),
+            spare: Spare { lists: lists(style), sequences: Vec::new() },
             waiting: Vec::new(),
         })
     }
 
-    fn collect(&mut self, topic: usize, ticket: u64, record: &[u8], batch_bytes: usize) -> Result<(), ClientError> {
+    fn collect(&mut self, topic: usize, sequence_number: u64, record: &[u8], batch_bytes: usize) -> Result<(), ClientError> {
         let batch = &mut self.batches[topic];
         if batch.records.is_empty() {
             self.waiting.push(topic);
             batch.records =
-                self.spare.lists.pop().unwrap_or_else(|| RecordBatch::with_capacity(batch_bytes + RECORD_ROOM_BYTES));
-            batch.tickets = self.spare.tickets.pop().unwrap_or_default();
+                self.spare.lists.pop().unwrap_or_else(|| RecordBatch::with_capacity(batch_bytes + BATCH_SLACK_BYTES));
+            batch.sequences = self.spare.sequences.pop().unwrap_or_default();
         }
         batch.records.push(record);
-        batch.tickets.push(ticket);
+        batch.sequences.push(sequence_number);
         if batch.records.bytes() >= batch_bytes {
             self.waiting.retain(|&waiting| waiting != topic);
             self.push_batch(topic)?;
@@ -101,12 +100,12 @@ impl<'s> PipelineProducer<'s> {
     }
 
     fn push_batch(&mut self, topic: usize) -> Result<(), ClientError> {
-        let Collected { mut records, tickets } = std::mem::take(&mut self.batches[topic]);
+        let PendingBatch { mut records, sequences } = std::mem::take(&mut self.batches[topic]);
         self.pipeline.push_append(&self.topics[topic], &records)?;
         records.clear();
         self.spare.lists.push(records);
         if let InFlight::Appends(requests) = &mut self.in_flight {
-            requests.push_back(tickets);
+            requests.push_back(sequences);
         }
         Ok(())
     }
@@ -119,7 +118,7 @@ impl<'s> PipelineProducer<'s> {
         self.pipeline.flush()
     }
 
-    /// What is left of the linger, or `None` when nothing is being collected.
+    /// Returns the remaining linger time, or `None` if nothing is buffered.
     fn linger_left(&self) -> Option<Duration> {
         let collecting = self.pipeline.unsent_bytes() > 0 || !self.waiting.is_empty();
         let since = self.collecting_since.filter(|_| collecting)?;
@@ -127,31 +126,31 @@ impl<'s> PipelineProducer<'s> {
     }
 
     fn receive(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<u64, ClientError> {
-        let (in_flight, spare) = (&mut self.in_flight, &mut self.spare.tickets);
+        let (in_flight, spare) = (&mut self.in_flight, &mut self.spare.sequences);
         self.pipeline.recv_replies(wait, |outcome| match outcome {
-            Outcome::Ok(requests) => in_flight.settle(requests, true, acks, spare),
-            Outcome::Err { .. } => in_flight.settle(1, false, acks, spare),
+            Outcome::Ok(requests) => in_flight.complete(requests, true, acks, spare),
+            Outcome::Err { .. } => in_flight.complete(1, false, acks, spare),
         })
     }
 }
 
-/// As many lists as the window can fill, made before anything is measured.
-fn lists(form: Form) -> Vec<RecordBatch> {
-    let Form::Append { batch_bytes, window_bytes } = form else { return Vec::new() };
+/// Allocates enough batches for a full window, before the measurement starts.
+fn lists(style: RequestStyle) -> Vec<RecordBatch> {
+    let RequestStyle::Append { batch_bytes, window_bytes } = style else { return Vec::new() };
     let count = window_bytes.div_ceil(batch_bytes as u64);
-    (0..count).map(|_| RecordBatch::with_capacity(batch_bytes + RECORD_ROOM_BYTES)).collect()
+    (0..count).map(|_| RecordBatch::with_capacity(batch_bytes + BATCH_SLACK_BYTES)).collect()
 }
 
 impl Producer for PipelineProducer<'_> {
-    fn send(&mut self, topic: usize, ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let unsent_bytes = self.pipeline.unsent_bytes();
-        match self.form {
-            Form::OneInFlight => {
+        match self.style {
+            RequestStyle::OneInFlight => {
                 self.pipeline.push_put(&self.topics[topic], record).map_err(failed)?;
                 return self.pipeline.flush().map_err(failed);
             }
-            Form::Put => self.pipeline.push_put(&self.topics[topic], record).map_err(failed)?,
-            Form::Append { batch_bytes, .. } => self.collect(topic, ticket, record, batch_bytes).map_err(failed)?,
+            RequestStyle::Put => self.pipeline.push_put(&self.topics[topic], record).map_err(failed)?,
+            RequestStyle::Append { batch_bytes, .. } => self.collect(topic, sequence_number, record, batch_bytes).map_err(failed)?,
         }
         // Fewer bytes than before: a full write went out, and this record starts the next one.
         if self.collecting_since.is_none() || self.pipeline.unsent_bytes() < unsent_bytes {
@@ -181,28 +180,28 @@ impl Producer for PipelineProducer<'_> {
     }
 }
 
-/// Tickets of requests that were not answered yet, in the order of the requests.
+/// Sequence numbers of the unanswered requests, in request order.
 enum InFlight {
-    /// One ticket a request, and tickets rise by one.
+    /// Each request has one record, so a counter is enough.
     Puts {
-        next_ticket: u64,
+        next_sequence: u64,
     },
-    Appends(VecDeque<Runs>),
+    Appends(VecDeque<SequenceRanges>),
 }
 
 impl InFlight {
-    /// The oldest `requests` were answered. Memory that this sets free goes to `spare`.
-    fn settle(&mut self, requests: u64, ok: bool, acks: &mut Vec<Ack>, spare: &mut Vec<Runs>) {
+    /// Completes the oldest `requests` requests and returns their buffers to `spare`.
+    fn complete(&mut self, requests: u64, ok: bool, acks: &mut Vec<Ack>, spare: &mut Vec<SequenceRanges>) {
         match self {
-            InFlight::Puts { next_ticket } => {
-                acks.push(Ack { first_ticket: *next_ticket, count: requests, ok });
-                *next_ticket += requests;
+            InFlight::Puts { next_sequence } => {
+                acks.push(Ack { first_sequence: *next_sequence, count: requests, ok });
+                *next_sequence += requests;
             }
             InFlight::Appends(queue) => {
                 for _ in 0..requests {
-                    if let Some(mut tickets) = queue.pop_front() {
-                        tickets.settle(ok, acks);
-                        spare.push(tickets);
+                    if let Some(mut sequences) = queue.pop_front() {
+                        sequences.complete(ok, acks);
+                        spare.push(sequences);
                     }
                 }
             }

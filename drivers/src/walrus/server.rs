@@ -1,4 +1,4 @@
-//! The broker's process, or one node's of a cluster.
+//! Starts the broker as a single node or as a cluster.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::protocol::Protocol;
 use crate::server_process::ServerProcess;
 use crate::{DriverError, Durability, Server, Setup, Tools};
 
-/// The binary, if it is there.
+/// Returns the path of the binary, or an error if it is missing.
 pub(super) fn binary(tools: &Tools) -> Result<&Path, DriverError> {
     let found = tools.walrus_bin.as_deref().filter(|binary| binary.is_file());
     found.ok_or_else(|| DriverError::Unavailable {
@@ -21,19 +21,19 @@ pub(super) fn start(setup: &Setup) -> Result<Box<dyn Server>, DriverError> {
     if setup.durability == Durability::Memory {
         return Err(DriverError::Unavailable {
             cause: "Walrus never acknowledges from process memory".into(),
-            remedy: "run it in the page-cache or the synced tier".into(),
+            remedy: "use page-cache or synced durability".into(),
         });
     }
     if setup.nodes > 1 {
         return Ok(Box::new(Cluster::start(setup)?));
     }
     let launch = launch(setup, 1)?;
-    // Nobody joins a single node, so any free port will do.
+    // No node joins this one, so any free Raft port will do.
     let start = |port: u16| Ok(launch.arg("--client-port").arg(port.to_string()).arg("--raft-port").arg("0"));
     Ok(Box::new(ServerProcess::start(start, Protocol::Walrus)?))
 }
 
-/// How a node is started, but for its ports.
+/// Builds a node's command line, without its ports.
 pub(super) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError> {
     let dir = if setup.nodes > 1 { setup.data_dir.join(format!("node{node_id}")) } else { setup.data_dir.clone() };
     let launch = Launch::new(binary(&setup.tools)?, dir.join("server.log"))
@@ -45,14 +45,14 @@ pub(super) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError>
     Ok(flags(setup)?.iter().fold(launch, Launch::arg))
 }
 
-/// The profile's `server` table as flags: `pool_bytes = 1` becomes `--pool-bytes=1`.
+/// Converts the `server` table to flags: `pool_bytes = 1` becomes `--pool-bytes=1`.
 fn flags(setup: &Setup) -> Result<Vec<String>, DriverError> {
     let Some(table) = setup.settings.get("server") else {
         return Ok(Vec::new());
     };
     let table = table.as_table().ok_or_else(|| DriverError::Unavailable {
         cause: "setting `server` is not a table of flags".into(),
-        remedy: "mend drivers/systems/walrus/system.toml".into(),
+        remedy: "fix drivers/systems/walrus/system.toml".into(),
     })?;
     let flag = |(name, value): (&String, &toml::Value)| {
         let name = name.replace('_', "-");

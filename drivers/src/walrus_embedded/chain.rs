@@ -1,4 +1,4 @@
-//! A topic as a chain of segments, kept in the files' names alone.
+//! A partition as a chain of segments, recorded only in the file names.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -16,7 +16,7 @@ pub(super) struct Limits {
     pub(super) segment_bytes: u64,
 }
 
-/// One topic; only its last segment takes records.
+/// One partition. Only its last segment accepts records.
 pub(super) struct Chain {
     store: Store,
     partition_id: u64,
@@ -24,7 +24,7 @@ pub(super) struct Chain {
     segments: Mutex<Vec<Segment>>,
 }
 
-/// Recovers what an earlier session left, and opens one new segment a topic.
+/// Recovers the segments of an earlier session, and opens a new segment for each topic.
 pub(super) fn open(store: &Store, limits: Limits, topics: usize) -> Result<Vec<Chain>, DriverError> {
     let mut chains: Vec<Chain> = (0..topics as u64)
         .map(|topic| Chain { store: store.clone(), partition_id: topic + 1, limits, segments: Mutex::default() })
@@ -34,8 +34,8 @@ pub(super) fn open(store: &Store, limits: Limits, topics: usize) -> Result<Vec<C
             continue;
         };
         let (segment, recovered) = store.recover(chain.spec(uid)).map_err(failed)?;
-        if let Some(range) = recovered.damaged.first() {
-            return Err(DriverError::System(format!("segment {uid} is damaged at {range:?}")));
+        if let Some(range) = recovered.corrupt_ranges.first() {
+            return Err(DriverError::System(format!("segment {uid} is corrupt at {range:?}")));
         }
         chain.segments().push(segment);
     }
@@ -65,15 +65,15 @@ impl Chain {
         segments.push(self.store.create(self.spec(SegmentUid { partition_id: self.partition_id, number })));
     }
 
-    /// The open segment and its position.
+    /// Returns the open segment and its position in the chain.
     pub(super) fn last(&self) -> (usize, Segment) {
         let segments = self.segments();
         let position = segments.len() - 1;
         (position, segments[position].clone())
     }
 
-    /// The open segment, once the one at `full` takes nothing more. The producer that comes first
-    /// seals it.
+    /// Returns the open segment after the one at `full` has filled up. The first producer to call this seals the full
+    /// one.
     pub(super) fn roll_over(&self, full: usize) -> Result<(usize, Segment), DriverError> {
         let mut segments = self.segments();
         if full + 1 == segments.len() {
@@ -96,7 +96,7 @@ impl Chain {
         position + 1 < self.segments().len()
     }
 
-    /// Position and index of the next record that becomes durable.
+    /// Returns the position and local end of the open segment.
     pub(super) fn end(&self) -> (usize, u64) {
         let (position, segment) = self.last();
         (position, segment.local_end())

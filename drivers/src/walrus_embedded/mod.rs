@@ -1,8 +1,7 @@
-//! Our own segment store in process: a chain of segments per topic and nothing else (no metadata,
-//! no network).
+//! The Walrus segment store in process: one chain of segments per topic, without metadata or network.
 //!
-//! One in flight appends and waits; windowed appends go on while earlier ones are being written,
-//! and the segment's watermark acknowledges them.
+//! With one record in flight, each append waits for its write. Otherwise appends are pipelined, and a record is
+//! acknowledged once the segment's local end passes it.
 
 mod chain;
 mod unpark;
@@ -50,7 +49,7 @@ impl System for WalrusEmbedded {
     }
 }
 
-/// Settings of the profile; but for `fetch_bytes` they are the broker's own.
+/// Supported settings. All except `fetch_bytes` are passed to the store.
 const SETTINGS: [&str; 6] =
     ["pool_bytes", "flush_interval_ms", "disable_io_uring", "segment_entries", "segment_bytes", "fetch_bytes"];
 
@@ -75,7 +74,7 @@ impl StoreSession {
         .map_err(failed)?;
         let limits = Limits {
             durability: match setup.durability {
-                Durability::Memory => return Err(no_memory_tier()),
+                Durability::Memory => return Err(no_memory_durability()),
                 Durability::PageCache => types::Durability::PageCache,
                 Durability::Synced => types::Durability::Synced,
             },
@@ -92,7 +91,7 @@ impl StoreSession {
 }
 
 impl Session for StoreSession {
-    /// Their files, as the broker does it for a new topic.
+    /// Creates the segment files in advance, as the broker does for a new topic.
     fn create_topics(&self) -> Result<(), DriverError> {
         self.chains.iter().for_each(|chain| chain.last().1.make_file_ahead());
         Ok(())
@@ -104,7 +103,7 @@ impl Session for StoreSession {
             writing: self.chains.iter().map(Chain::last).collect(),
             send_and_wait: self.send_and_wait,
             waiting: VecDeque::with_capacity(1024),
-            first_ticket: 0,
+            first_sequence: 0,
         }))
     }
 
@@ -115,10 +114,10 @@ impl Session for StoreSession {
     }
 }
 
-/// Records of consecutive tickets at consecutive indices of one segment, not yet acknowledged.
+/// Unacknowledged records with consecutive sequence numbers and consecutive indices in one segment.
 struct Run {
     topic: usize,
-    /// Of the segment in the topic's chain.
+    /// Position of the segment in the topic's chain.
     position: usize,
     first_index: u64,
     count: u64,
@@ -129,10 +128,10 @@ struct StoreProducer<'s> {
     /// The open segment of each topic, as far as this producer knows.
     writing: Vec<(usize, Segment)>,
     send_and_wait: bool,
-    /// In the order of their tickets, with none missing.
+    /// Unacknowledged records in sequence order, without gaps.
     waiting: VecDeque<Run>,
-    /// Ticket of the first that waits.
-    first_ticket: u64,
+    /// Sequence number of the first record in `waiting`.
+    first_sequence: u64,
 }
 
 impl StoreProducer<'_> {
@@ -153,7 +152,7 @@ impl StoreProducer<'_> {
         }
     }
 
-    /// Acknowledges, from the oldest on, what has passed its watermark.
+    /// Acknowledges, oldest first, the records below their segment's local end.
     fn collect(&mut self, acks: &mut Vec<Ack>) {
         let mut count = 0;
         while let Some(run) = self.waiting.front() {
@@ -167,14 +166,14 @@ impl StoreProducer<'_> {
             self.waiting.pop_front();
         }
         if count > 0 {
-            acks.push(Ack { first_ticket: self.first_ticket, count, ok: true });
-            self.first_ticket += count;
+            acks.push(Ack { first_sequence: self.first_sequence, count, ok: true });
+            self.first_sequence += count;
         }
     }
 }
 
 impl Producer for StoreProducer<'_> {
-    fn send(&mut self, topic: usize, _ticket: u64, record: &[u8]) -> Result<(), DriverError> {
+    fn send(&mut self, topic: usize, _sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let (position, segment) = &mut self.writing[topic];
         let appended = loop {
             match segment.append_blocking(&[record], walrus_store::SplitPolicy::UpToLimit) {
@@ -219,7 +218,7 @@ struct StoreConsumer<'s> {
 }
 
 impl StoreConsumer<'_> {
-    /// Reads on; 0 at the end of what is durable.
+    /// Reads the next records. Returns 0 at the end of the durable records.
     fn read(&mut self, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
         loop {
             let segment = self.chain.segment(self.position);
@@ -243,8 +242,8 @@ impl StoreConsumer<'_> {
 
 impl Consumer for StoreConsumer<'_> {
     fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
-        /// A rollover moves the tail to another segment, which the wait does not see.
-        const LOOK_AGAIN: Duration = Duration::from_millis(10);
+        /// A wait on one segment does not notice a rollover, so it is repeated at this interval.
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
         let deadline = Instant::now() + wait;
         loop {
             let count = self.read(sink)?;
@@ -253,15 +252,15 @@ impl Consumer for StoreConsumer<'_> {
                 return Ok(count);
             }
             let segment = self.chain.segment(self.position);
-            wait_local_end(&segment, self.index + 1, left.min(LOOK_AGAIN)).map_err(failed)?;
+            wait_local_end(&segment, self.index + 1, left.min(POLL_INTERVAL)).map_err(failed)?;
         }
     }
 }
 
-fn no_memory_tier() -> DriverError {
+fn no_memory_durability() -> DriverError {
     DriverError::Unavailable {
         cause: "Walrus never acknowledges from process memory".into(),
-        remedy: "run it in the page-cache or the synced tier".into(),
+        remedy: "use page-cache or synced durability".into(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Waiting for a watermark with a time limit, in a thread without a runtime.
+//! Waits for a segment's local end with a timeout, on a thread without an async runtime.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -23,7 +23,7 @@ thread_local! {
     static WAKER: Waker = Waker::from(Arc::new(Unpark(std::thread::current())));
 }
 
-/// Returns once the watermark has reached `index`, or after `timeout`.
+/// Blocks until the local end reaches `index` or `timeout` expires.
 pub(super) fn wait_local_end(segment: &Segment, index: u64, timeout: Duration) -> Result<(), StoreError> {
     let deadline = Instant::now() + timeout;
     WAKER.with(|waker| {

@@ -1,4 +1,4 @@
-//! What every driver must do: take records, acknowledge each once, give them back in order.
+//! Checks that every driver must pass: it accepts records, acknowledges each once, and reads them back in order.
 
 // Each test file is a crate of its own and uses a part of this.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
@@ -12,7 +12,7 @@ pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
 pub const RECORDS_PER_PRODUCER: u64 = 5_000;
 
-/// A run over a few topics in the page-cache tier, with the driver's own defaults.
+/// Returns a setup with a few topics, page-cache durability and default settings.
 pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
     Setup {
         data_dir: data_dir.to_owned(),
@@ -29,12 +29,12 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
     }
 }
 
-/// Bytes that only this record of this producer has.
-pub fn record(producer: u32, ticket: u64) -> Vec<u8> {
+/// Returns a record that is unique to this producer and sequence number.
+pub fn record(producer: u32, sequence_number: u64) -> Vec<u8> {
     let mut record = producer.to_le_bytes().to_vec();
-    record.extend_from_slice(&ticket.to_le_bytes());
-    let body_bytes = 100 + (ticket * 37 % 900) as usize;
-    record.extend((0..body_bytes).map(|index| (ticket as usize + index) as u8));
+    record.extend_from_slice(&sequence_number.to_le_bytes());
+    let body_bytes = 100 + (sequence_number * 37 % 900) as usize;
+    record.extend((0..body_bytes).map(|index| (sequence_number as usize + index) as u8));
     record
 }
 
@@ -45,22 +45,22 @@ pub fn produce(producer: &mut dyn Producer, id: u32, setup: &Setup) {
     let mut acks = Vec::new();
     let mut take = |producer: &mut dyn Producer, wait| {
         producer.poll(wait, &mut acks).unwrap();
-        for Ack { first_ticket, count, ok } in acks.drain(..) {
-            assert!(ok, "tickets from {first_ticket} were refused");
-            for ticket in first_ticket..first_ticket + count {
-                assert!(!std::mem::replace(&mut acked[ticket as usize], true), "{ticket} acked twice");
+        for Ack { first_sequence, count, ok } in acks.drain(..) {
+            assert!(ok, "records from {first_sequence} were rejected");
+            for sequence_number in first_sequence..first_sequence + count {
+                assert!(!std::mem::replace(&mut acked[sequence_number as usize], true), "{sequence_number} acked twice");
                 left -= 1;
             }
         }
         left
     };
-    for ticket in 0..RECORDS_PER_PRODUCER {
-        let topic = ticket as usize % setup.topics.len();
-        producer.send(topic, ticket, &record(id, ticket)).unwrap();
-        let wait_for_it = setup.one_in_flight || ticket % 500 == 499;
+    for sequence_number in 0..RECORDS_PER_PRODUCER {
+        let topic = sequence_number as usize % setup.topics.len();
+        producer.send(topic, sequence_number, &record(id, sequence_number)).unwrap();
+        let wait_for_it = setup.one_in_flight || sequence_number % 500 == 499;
         while take(producer, Duration::ZERO) > 0
             && wait_for_it
-            && take(producer, Duration::from_millis(100)) > RECORDS_PER_PRODUCER - ticket - 1
+            && take(producer, Duration::from_millis(100)) > RECORDS_PER_PRODUCER - sequence_number - 1
         {}
     }
     producer.flush().unwrap();
@@ -85,23 +85,23 @@ pub fn produce_all(session: &dyn Session, setup: &Setup) {
 pub fn read_back(session: &dyn Session, setup: &Setup) {
     for topic in 0..setup.topics.len() {
         let mut consumer = session.consumer(topic, false).unwrap();
-        let in_topic = |ticket: &u64| *ticket as usize % setup.topics.len() == topic;
+        let in_topic = |sequence_number: &u64| *sequence_number as usize % setup.topics.len() == topic;
         let mut expected: Vec<_> =
             (0..setup.producers).map(|_| (0..RECORDS_PER_PRODUCER).filter(in_topic).peekable()).collect();
-        while expected.iter_mut().any(|tickets| tickets.peek().is_some()) {
+        while expected.iter_mut().any(|sequences| sequences.peek().is_some()) {
             let count = consumer.fetch(Duration::from_secs(5), &mut |bytes| {
                 let producer = u32::from_le_bytes(bytes[..4].try_into().unwrap());
-                let ticket = expected[producer as usize].next().expect("one record too many");
-                assert!(bytes == record(producer, ticket), "producer {producer} ticket {ticket}");
+                let sequence_number = expected[producer as usize].next().expect("one record too many");
+                assert!(bytes == record(producer, sequence_number), "producer {producer} sequence {sequence_number}");
             });
             assert!(count.unwrap() > 0, "records are missing from topic {topic}");
         }
         let more = consumer.fetch(Duration::ZERO, &mut |_| ()).unwrap();
-        assert_eq!(more, 0, "records that nobody sent in topic {topic}");
+        assert_eq!(more, 0, "unexpected records in topic {topic}");
     }
 }
 
-/// Write, read, close, open again, read again.
+/// Writes, reads, reopens the store, and reads again.
 pub fn embedded_round_trip(system: &dyn System, setup: &Setup) {
     let session = system.open(setup).unwrap();
     produce_all(&*session, setup);
@@ -111,7 +111,7 @@ pub fn embedded_round_trip(system: &dyn System, setup: &Setup) {
     read_back(&*session, setup);
 }
 
-/// Write, kill the server, start it again, read.
+/// Writes, kills and restarts the server, and reads.
 pub fn networked_round_trip(system: &dyn System, setup: &mut Setup) -> Box<dyn Server> {
     let mut server = system.start(setup).unwrap().expect("a networked system has a server");
     setup.endpoint = Some(server.endpoint().to_owned());
