@@ -1,36 +1,34 @@
 ---------------------------- MODULE Coordinator ----------------------------
-(***************************************************************************)
-(* HOW A GROUP'S POSITIONS OUTLIVE ITS COORDINATOR. The coordinator of a    *)
-(* group is the leader of an internal partition. Its state is what the log  *)
-(* of that partition says: the last entry of each key counts. Whoever leads *)
-(* next reads the log, and has the same state.                              *)
-(*                                                                          *)
-(*   log     k1=1  k2=1  k1=2 | k1=2  k2=1                                  *)
-(*                            |  written again, piece by piece: now what is  *)
-(*           may be trimmed   |  before it can go                            *)
-(*                                                                          *)
-(* So that the log does not grow for ever, the coordinator writes everything*)
-(* once more from time to time, between new entries.                        *)
-(***************************************************************************)
+(********************************************************************************************************)
+(* Committed offsets of a consumer group survive a change of coordinator.                               *)
+(*                                                                                                      *)
+(* The coordinator is the leader of an internal partition. Its state is the last entry of each key in   *)
+(* that partition's log, so the next leader rebuilds the state by reading the log. To bound the log,    *)
+(* the coordinator periodically rewrites every key, interleaved with new entries, and then trims the    *)
+(* prefix.                                                                                              *)
+(*                                                                                                      *)
+(*   log     k1=1  k2=1  k1=2 | k1=2  k2=1                                                              *)
+(*           may be trimmed   | rewritten, one key at a time                                            *)
+(********************************************************************************************************)
 EXTENDS Integers, Sequences
 
 CONSTANTS
     Keys,
-    MaxValue,       \* bounds: values of a key, which rise ...
-    MaxEntries,     \*   ... entries of the log ...
-    MaxChanges      \*   ... and changes of the leader
+    MaxValue,       \* bound on a key's value, which only increases
+    MaxEntries,     \* bound on the length of the log
+    MaxChanges      \* bound on leader changes
 
 VARIABLES
     log,            \* entries [key, value]
-    first,          \* the first one that is kept
-    committed,      \* how many are committed; the others may be cut off
-    state,          \* the coordinator's: a value for each key; 0: none
-    told,           \* the newest value of each key that somebody was told is stored
-    owed,           \* answers that wait for a commit: [key, value, place]
-    again,          \* what is being written again: [from, left, end]
+    first,          \* index of the first entry that is not trimmed
+    committed,      \* number of committed entries; later ones may be truncated
+    state,          \* the coordinator's value for each key; 0: none
+    acked,          \* the newest acknowledged value of each key
+    pending,        \* responses that wait for a commit: [key, value, offset]
+    rewrite,        \* the rewrite in progress: [from, left, end]
     changes
 
-vars == <<log, first, committed, state, told, owed, again, changes>>
+vars == <<log, first, committed, state, acked, pending, rewrite, changes>>
 
 Max(a, b) == IF a > b THEN a ELSE b
 Nothing == [k \in Keys |-> 0]
@@ -43,7 +41,7 @@ Read(entries, from, found) ==
 
 Init ==
     /\ log = <<>> /\ first = 1 /\ committed = 0
-    /\ state = Nothing /\ told = Nothing /\ owed = {} /\ again = Idle /\ changes = 0
+    /\ state = Nothing /\ acked = Nothing /\ pending = {} /\ rewrite = Idle /\ changes = 0
 
 ----------------------------------------------------------------------------
 Stores(k) ==
@@ -51,60 +49,60 @@ Stores(k) ==
     /\ LET entry == [key |-> k, value |-> state[k] + 1]
        IN  /\ log' = Append(log, entry)
            /\ state' = [state EXCEPT ![k] = entry.value]
-           /\ owed' = owed \cup {[key |-> k, value |-> entry.value, place |-> Len(log')]}
-    /\ UNCHANGED <<first, committed, told, again, changes>>
+           /\ pending' = pending \cup {[key |-> k, value |-> entry.value, offset |-> Len(log')]}
+    /\ UNCHANGED <<first, committed, acked, rewrite, changes>>
 
 Commits ==
     /\ committed < Len(log)
     /\ committed' = committed + 1
-    /\ UNCHANGED <<log, first, state, told, owed, again, changes>>
+    /\ UNCHANGED <<log, first, state, acked, pending, rewrite, changes>>
 
 Answers ==
-    \E o \in owed :
-        /\ o.place <= committed
-        /\ owed' = owed \ {o}
-        /\ told' = [told EXCEPT ![o.key] = Max(@, o.value)]
-        /\ UNCHANGED <<log, first, committed, state, again, changes>>
+    \E o \in pending :
+        /\ o.offset <= committed
+        /\ pending' = pending \ {o}
+        /\ acked' = [acked EXCEPT ![o.key] = Max(@, o.value)]
+        /\ UNCHANGED <<log, first, committed, state, rewrite, changes>>
 
-BeginsAgain ==
-    /\ again = Idle /\ Len(log) > 0
-    /\ again' = [from |-> Len(log) + 1, left |-> Keys, end |-> 0]
-    /\ UNCHANGED <<log, first, committed, state, told, owed, changes>>
+BeginsRewrite ==
+    /\ rewrite = Idle /\ Len(log) > 0
+    /\ rewrite' = [from |-> Len(log) + 1, left |-> Keys, end |-> 0]
+    /\ UNCHANGED <<log, first, committed, state, acked, pending, changes>>
 
-\* Read and appended in one step, so that it is never older than what stands before it.
+\* The value is read and appended in one step, so a rewritten entry is never older than the entries before it.
 Piece(k) == state[k]
-WritesAgain(k) ==
-    /\ k \in again.left /\ Len(log) < MaxEntries
+Rewrites(k) ==
+    /\ k \in rewrite.left /\ Len(log) < MaxEntries
     /\ log' = Append(log, [key |-> k, value |-> Piece(k)])
-    /\ again' = [again EXCEPT !.left = @ \ {k}, !.end = Len(log')]
-    /\ UNCHANGED <<first, committed, state, told, owed, changes>>
+    /\ rewrite' = [rewrite EXCEPT !.left = @ \ {k}, !.end = Len(log')]
+    /\ UNCHANGED <<first, committed, state, acked, pending, changes>>
 
-MayTrim == again.left = {} /\ committed >= again.end
+MayTrim == rewrite.left = {} /\ committed >= rewrite.end
 Trims ==
-    /\ again # Idle /\ MayTrim
-    /\ first' = again.from
-    /\ again' = Idle
-    /\ UNCHANGED <<log, committed, state, told, owed, changes>>
+    /\ rewrite # Idle /\ MayTrim
+    /\ first' = rewrite.from
+    /\ rewrite' = Idle
+    /\ UNCHANGED <<log, committed, state, acked, pending, changes>>
 
-\* Another node leads the next segment, and reads what there is.
+\* Another node leads the next segment and rebuilds the state from the log.
 Changes ==
     /\ changes < MaxChanges
     /\ changes' = changes + 1
     /\ \E end \in committed..Len(log) :
         /\ log' = SubSeq(log, 1, end) /\ committed' = end
         /\ state' = Read(SubSeq(log, 1, end), first, Nothing)
-    /\ owed' = {} /\ again' = Idle
-    /\ UNCHANGED <<first, told>>
+    /\ pending' = {} /\ rewrite' = Idle
+    /\ UNCHANGED <<first, acked>>
 
-Next == Commits \/ Answers \/ BeginsAgain \/ Trims \/ Changes \/ (\E k \in Keys : Stores(k) \/ WritesAgain(k))
+Next == Commits \/ Answers \/ BeginsRewrite \/ Trims \/ Changes \/ (\E k \in Keys : Stores(k) \/ Rewrites(k))
 Spec == Init /\ [][Next]_vars
 
 ----------------------------------------------------------------------------
 TypeOK == committed <= Len(log) /\ Len(log) <= MaxEntries
 
-\* Whatever was acknowledged is in the state of every later coordinator.
-Remembers == \A k \in Keys : told[k] <= state[k]
+\* Every later coordinator has every acknowledged value.
+Remembers == \A k \in Keys : acked[k] <= state[k]
 
-\* Deliberately false: a coordinator reads a log whose beginning is gone, and finds a position that was written again.
-ReachTrimmed == [][~(changes' > changes /\ first > 1 /\ \E k \in Keys : told[k] > 0 /\ state'[k] = told[k])]_vars
+\* Deliberately false: a new coordinator reads a trimmed log and finds a rewritten value.
+ReachTrimmed == [][~(changes' > changes /\ first > 1 /\ \E k \in Keys : acked[k] > 0 /\ state'[k] = acked[k])]_vars
 =============================================================================

@@ -1,112 +1,110 @@
 ----------------------------- MODULE Producers -----------------------------
-(***************************************************************************)
-(* HOW A PRODUCER THAT TRIES AGAIN WRITES NOTHING TWICE. One partition, one *)
-(* producer that numbers its batches, some of them in flight at a time. It  *)
-(* sends a batch again until it is told where it lies, and what was sent    *)
-(* once can arrive late.                                                    *)
-(*                                                                          *)
-(*   producer   1  2  3        3 again                                      *)
-(*   leader a  [1][2][3]  ✗                                                 *)
-(*   leader b  [1][2]           reads in the log that 2 was the last: takes 3 *)
-(*                                                                          *)
-(* A leader remembers the last batches with their places. That is no state  *)
-(* of its own: it reads it in the log before it takes its first batch. Who  *)
-(* has led before reads on from where it ended, or all again if a recovery  *)
-(* has cut something off there. (How a segment is replicated and where it   *)
-(* ends: Replication.tla.)                                                  *)
-(*                                                                          *)
-(* Retention and DeleteRecords remove a prefix of the log. A node that      *)
-(* skips removed batches while reading accepts any later batch, and may     *)
-(* store the retry of a removed batch again. Not modelled: eviction, and    *)
-(* the DUPLICATE_SEQUENCE_NUMBER reply, which changes neither log nor table.*)
-(***************************************************************************)
+(********************************************************************************************************)
+(* Idempotent producers: a retry never stores a batch twice.                                            *)
+(*                                                                                                      *)
+(* There is one partition and one producer, which gives its batches sequence numbers and has several in *)
+(* flight. It resends a batch until it is acknowledged, and any earlier send may arrive late.           *)
+(*                                                                                                      *)
+(*   producer   1  2  3        retries 3                                                                *)
+(*   leader a  [1][2][3]  x                                                                             *)
+(*   leader b  [1][2]          finds in the log that 2 was the last batch, and accepts 3                *)
+(*                                                                                                      *)
+(* A leader keeps a table of the last batches and their offsets. It derives the table from the log      *)
+(* before it accepts its first batch. A node that has led before continues reading where it stopped, or *)
+(* starts over if a recovery truncated the log there. Replication.tla covers how a segment is           *)
+(* replicated and sealed.                                                                               *)
+(*                                                                                                      *)
+(* Retention and DeleteRecords remove a prefix of the log. A node that skips removed batches while      *)
+(* reading accepts any later batch, and may store the retry of a removed batch again. Not modelled:     *)
+(* eviction, and the DUPLICATE_SEQUENCE_NUMBER reply, which changes neither log nor table.              *)
+(********************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
     Nodes,
-    InFlight,       \* batches that a producer has in flight at most, and that a leader remembers
-    MaxBatches,     \* bounds: batches ...
-    MaxChanges      \*   ... and changes of the leader, or of the segment
+    InFlight,       \* maximum batches in flight, and the size of a leader's table
+    MaxBatches,     \* bound on batches
+    MaxChanges      \* bound on changes of leader or segment
 
 VARIABLES
     sent,           \* how many batches were sent for the first time
-    told,           \* the place that the producer was told for each batch; 0: none yet
-    log,            \* the numbers of the batches in the partition, in order; past `committed` they may be cut off
+    acked,          \* the acknowledged offset of each batch; 0: none yet
+    log,            \* sequence numbers of the stored batches; those past `committed` may be truncated
     committed,      \* how many of them are committed
     removed,        \* how many of them were removed: the log start offset
     maySkip,        \* nodes whose table ends before removed batches that they did not read
     leader,
-    knows,          \* nodes whose table is that of the log
-    table,          \* what each node remembers: places by batch, the last ones only
-    upto,           \* how much of the log each node's table is made of
-    owed,           \* answers that wait for a commit: [batch, place]
+    knows,          \* nodes whose table is up to date with the log
+    table,          \* each node's last batches, with their offsets
+    upto,           \* length of the log prefix that each node's table reflects
+    pending,        \* responses that wait for a commit: [batch, offset]
     changes
 
-vars == <<sent, told, log, committed, removed, maySkip, leader, knows, table, upto, owed, changes>>
+vars == <<sent, acked, log, committed, removed, maySkip, leader, knows, table, upto, pending, changes>>
 
 Batches == 1..MaxBatches
 Max(S) == CHOOSE x \in S : \A y \in S : y <= x
 
-\* Of a set of [batch, place], the last ones. A batch that was stored again replaces itself and its successors.
-Later(entries, e) == {f \in entries : f.place > e.place}
+\* The last of a set of [batch, offset]. A batch that was stored again replaces itself and its successors.
+Later(entries, e) == {f \in entries : f.offset > e.offset}
 Last(entries) == {e \in entries : /\ Cardinality(Later(entries, e)) < InFlight
                                   /\ \A f \in Later(entries, e) : f.batch > e.batch}
 Newest(entries) == Max({e.batch : e \in entries})
-InLog(first, end) == {[batch |-> log[i], place |-> i] : i \in first..end}
+InLog(first, end) == {[batch |-> log[i], offset |-> i] : i \in first..end}
 
 Init ==
-    /\ sent = 0 /\ told = [b \in Batches |-> 0]
+    /\ sent = 0 /\ acked = [b \in Batches |-> 0]
     /\ log = <<>> /\ committed = 0 /\ removed = 0 /\ maySkip = {}
     /\ leader \in Nodes /\ knows = {leader} /\ table = [n \in Nodes |-> {}] /\ upto = [n \in Nodes |-> 0]
-    /\ owed = {} /\ changes = 0
+    /\ pending = {} /\ changes = 0
 
 ----------------------------------------------------------------------------
-Unanswered == {b \in 1..sent : told[b] = 0}
+Unanswered == {b \in 1..sent : acked[b] = 0}
 
 Sends ==
     /\ sent < MaxBatches /\ Cardinality(Unanswered) < InFlight
     /\ sent' = sent + 1
-    /\ UNCHANGED <<told, log, committed, leader, knows, table, upto, owed, changes, removed, maySkip>>
+    /\ UNCHANGED <<acked, log, committed, leader, knows, table, upto, pending, changes, removed, maySkip>>
 
 IsKnown == leader \in knows
 Follows(b) == IF table[leader] = {} THEN TRUE
               ELSE b = Newest(table[leader]) + 1 \/ (leader \in maySkip /\ b > Newest(table[leader]))
 
-\* A batch arrives, for the first time, again, or late.
-Takes(b) ==
+\* The leader accepts a batch: a first attempt, a retry, or a delayed send.
+Accepts(b) ==
     /\ b <= sent /\ IsKnown
     /\ \A e \in table[leader] : e.batch # b
     /\ Follows(b)
     /\ log' = Append(log, b)
-    /\ LET entry == [batch |-> b, place |-> Len(log')]
+    /\ LET entry == [batch |-> b, offset |-> Len(log')]
        IN  /\ table' = [table EXCEPT ![leader] = Last(@ \cup {entry})]
-           /\ owed' = owed \cup {entry}
+           /\ pending' = pending \cup {entry}
     /\ upto' = [upto EXCEPT ![leader] = Len(log')]
     /\ maySkip' = maySkip \ {leader}
-    /\ UNCHANGED <<sent, told, committed, removed, leader, knows, changes>>
+    /\ UNCHANGED <<sent, acked, committed, removed, leader, knows, changes>>
 
-\* It has it already: the answer waits for the same commit as the first one.
+\* The leader recognises a duplicate. Its response waits for the same commit as the original's.
 Recognises(b) ==
     /\ b <= sent /\ IsKnown
-    /\ \E e \in table[leader] : e.batch = b /\ owed' = owed \cup {e}
-    /\ UNCHANGED <<sent, told, log, committed, leader, knows, table, upto, changes, removed, maySkip>>
+    /\ \E e \in table[leader] : e.batch = b /\ pending' = pending \cup {e}
+    /\ UNCHANGED <<sent, acked, log, committed, leader, knows, table, upto, changes, removed, maySkip>>
 
 Commits ==
     /\ committed < Len(log)
     /\ committed' = committed + 1
-    /\ UNCHANGED <<sent, told, log, leader, knows, table, upto, owed, changes, removed, maySkip>>
+    /\ UNCHANGED <<sent, acked, log, leader, knows, table, upto, pending, changes, removed, maySkip>>
 
-MayAnswer(e) == e.place <= committed
+MayAnswer(e) == e.offset <= committed
 Answers ==
-    \E e \in owed :
+    \E e \in pending :
         /\ MayAnswer(e)
-        /\ owed' = owed \ {e}
-        /\ told' = [told EXCEPT ![e.batch] = IF @ = 0 THEN e.place ELSE @]
+        /\ pending' = pending \ {e}
+        /\ acked' = [acked EXCEPT ![e.batch] = IF @ = 0 THEN e.offset ELSE @]
         /\ UNCHANGED <<sent, log, committed, leader, knows, table, upto, changes, removed, maySkip>>
 
-\* The segment ends, with all that is committed and perhaps more; another node leads the next one, or the same. That one
-\* keeps its table if nothing was cut off: else the batches before those that it remembers are in the log, and not in there.
-\* Removal only matters to a node that reads the log, so it is modelled as a part of this step.
+\* The segment is sealed at or past the committed length, and node n leads the next one. The old leader keeps its table
+\* only if nothing was truncated; otherwise the table would lack earlier batches that are now the last ones. Removal
+\* only matters to a node that reads the log, so it is modelled as a part of this step.
 KeepsTable(end) == end = Len(log)
 Changes(n) ==
     /\ changes < MaxChanges
@@ -116,10 +114,10 @@ Changes(n) ==
         /\ knows' = IF KeepsTable(end) THEN knows \cap {leader} \cap {n} ELSE {}
         /\ upto' = IF KeepsTable(end) THEN upto ELSE [upto EXCEPT ![leader] = 0]
     /\ leader' = n
-    /\ owed' = {}
-    /\ UNCHANGED <<sent, told, table, maySkip>>
+    /\ pending' = {}
+    /\ UNCHANGED <<sent, acked, table, maySkip>>
 
-\* A leader reads in the log what it has to remember, but for what it still does.
+\* A leader reads the part of the log that its table does not reflect yet.
 SkipsRemoved == upto[leader] < removed
 Learns ==
     /\ ~IsKnown
@@ -129,9 +127,9 @@ Learns ==
     /\ maySkip' = IF Max({upto[leader], removed}) < Len(log) THEN maySkip \ {leader}
                   ELSE IF SkipsRemoved THEN maySkip \cup {leader} ELSE maySkip
     /\ upto' = [upto EXCEPT ![leader] = Len(log)]
-    /\ UNCHANGED <<sent, told, log, committed, removed, leader, owed, changes>>
+    /\ UNCHANGED <<sent, acked, log, committed, removed, leader, pending, changes>>
 
-Next == Sends \/ Commits \/ Answers \/ Learns \/ (\E b \in Batches : Takes(b) \/ Recognises(b)) \/ (\E n \in Nodes : Changes(n))
+Next == Sends \/ Commits \/ Answers \/ Learns \/ (\E b \in Batches : Accepts(b) \/ Recognises(b)) \/ (\E n \in Nodes : Changes(n))
 Spec == Init /\ [][Next]_vars
 
 ----------------------------------------------------------------------------
@@ -144,9 +142,9 @@ Remembers == IsKnown => /\ Last(InLog(removed + 1, Len(log))) \subseteq table[le
 \* The batch after the last one in the log is accepted, also if that one was removed.
 Continues == IsKnown /\ log # <<>> /\ log[Len(log)] = Max({log[i] : i \in DOMAIN log}) => Follows(log[Len(log)] + 1)
 
-\* An acknowledged batch is committed at the acknowledged place, and the remaining log has it at most once.
-Once == \A b \in Batches : told[b] > 0 => /\ told[b] <= committed /\ log[told[b]] = b
-                                          /\ Cardinality({i \in removed + 1..committed : log[i] = b}) <= 1
+\* An acknowledged batch is committed at the acknowledged offset, and the remaining log has it at most once.
+Once == \A b \in Batches : acked[b] > 0 => /\ acked[b] <= committed /\ log[acked[b]] = b
+                                           /\ Cardinality({i \in removed + 1..committed : log[i] = b}) <= 1
 
 \* The remaining log has no duplicates, and is in the order in which it was sent.
 Order == \A i, j \in removed + 1..committed : i < j => log[i] < log[j]
@@ -154,6 +152,6 @@ Order == \A i, j \in removed + 1..committed : i < j => log[i] < log[j]
 \* Bounds the model: removed batches can be stored again any number of times.
 Bounded == Len(log) <= MaxBatches + 1
 
-\* Deliberately false: a batch is cut off with its leader, and the producer's next attempt is taken.
-ReachTakenAgain == [][~(\E b \in Batches : Takes(b) /\ changes > 0 /\ leader' = leader /\ b < sent /\ told[b] = 0)]_vars
+\* Deliberately false: a failover truncates a batch, and the producer's retry is accepted.
+ReachRetryAccepted == [][~(\E b \in Batches : Accepts(b) /\ changes > 0 /\ leader' = leader /\ b < sent /\ acked[b] = 0)]_vars
 =============================================================================

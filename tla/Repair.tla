@@ -1,106 +1,99 @@
 ------------------------------- MODULE Repair -------------------------------
-(***************************************************************************)
-(* THE COPIES OF ONE SEALED SEGMENT, for as long as it is kept: disks are  *)
-(* lost and replaced, nodes leave and join, copies are made anew, handed   *)
-(* over and thrown away. The records never change any more, and everybody  *)
-(* who knows the metadata knows how many there are. What can go wrong is   *)
-(* that too few nodes have them.                                           *)
-(*                                                                         *)
-(*   metadata  {n1, n2} ----------------> {n1, n2} ---------> {n1, n3}     *)
-(*             sealed       n2 registers             SetReplicas           *)
-(*                          its new disk             |                     *)
-(*   n1   [whole] ----------------.                  |                     *)
-(*   n2   [whole] x disk lost [ ] | fetch            | "I have it all"     *)
-(*   n3   [ ]                     '---> [whole] -----'                     *)
-(*                                                                         *)
-(* Then n3 starts again, and the metadata that it has lack the last entry. *)
-(* They do not name it: is its copy a leftover that can go? It is the only *)
-(* one beside n1's, and nobody knows that it is gone.                      *)
-(*                                                                         *)
-(* HOW TO READ THIS. `Next` at the end lists the steps that are possible,  *)
-(* in any order; x' is the value of x after a step. A pause, a message     *)
-(* that is lost and an error that passes (a file that cannot be opened     *)
-(* now, a node that does not answer now) need no step of their own: what   *)
-(* they hold up just does not happen yet, and nothing follows from it.     *)
-(*                                                                         *)
-(* WHAT IS ABSTRACT. Raft is one log; each node acts on a prefix of it     *)
-(* (`view`). A proposal is in `flight` until it is applied, which may be   *)
-(* long after its sender has given it up, or has died. How the             *)
-(* segment came to be sealed is in Replication.tla: at least W nodes hold  *)
-(* it then, and others may be named that do not (`Short`).                 *)
-(***************************************************************************)
+(********************************************************************************************************)
+(* The replicas of one sealed segment, until retention removes it. Disks are lost and replaced, nodes   *)
+(* leave and join, and replicas are rebuilt, moved and deleted. The records no longer change and the    *)
+(* metadata has their count, so the only risk is that too few nodes hold them.                          *)
+(*                                                                                                      *)
+(*   metadata  {n1, n2} ----------------> {n1, n2} ---------> {n1, n3}                                  *)
+(*             sealed       n2 registers                SetReplicas                                     *)
+(*                          its new disk                |                                               *)
+(*   n1   [complete] ----------------.                  |                                               *)
+(*   n2   [complete] x disk lost [ ] | fetch            | "my replica is complete"                      *)
+(*   n3   [ ]                        '--> [complete] ---'                                               *)
+(*                                                                                                      *)
+(* Suppose that n3 now restarts with metadata that lacks the last entry. Its replica looks like an      *)
+(* orphan. If n3 deleted it, only n1's would remain, and the cluster would not notice.                  *)
+(*                                                                                                      *)
+(* Pauses, lost messages and transient errors (a file that cannot be opened, a node that does not       *)
+(* respond) need no steps of their own: they only delay other steps.                                    *)
+(*                                                                                                      *)
+(* Abstractions. Raft is one log, and each node acts on a prefix of it (`view`). A proposal stays in    *)
+(* `flight` until it is applied, which may be long after its sender timed out or died. Replication.tla  *)
+(* covers sealing: at least W nodes hold the sealed segment, and the replica set may list others that   *)
+(* do not (`Incomplete`).                                                                               *)
+(********************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
 
 CONSTANTS
     Node,           \* all nodes
-    First,          \* those that the seal names
-    Short,          \* those of them that lack the segment's end
+    First,          \* the replica set at the seal
+    Incomplete,     \* those of them that lack the segment's last records
     Outside,        \* nodes that have not joined the cluster yet
     W,              \* how many nodes hold the segment when it is sealed
-    Copies,         \* how many copies the topic asks for
+    ReplicationFactor, \* the topic's replication factor
     Lag,            \* how many of its last metadata entries a restarted node may lack
-    InFlight,       \* bounds: SetReplicas commands whose outcome is open ...
-    MaxLosses,      \*   ... lost or damaged copies ...
-    MaxRestarts,    \*   ... restarts of a process ...
-    MaxLeaves       \*   ... nodes that are told to leave
+    InFlight,       \* bound on SetReplicas commands in flight
+    MaxLosses,      \* bound on lost or corrupt replicas
+    MaxRestarts,    \* bound on process restarts
+    MaxLeaves       \* bound on decommissioned nodes
 
-ASSUME Short \subseteq First /\ First \subseteq Node \ Outside /\ Cardinality(First \ Short) >= W
+ASSUME Incomplete \subseteq First /\ First \subseteq Node \ Outside /\ Cardinality(First \ Incomplete) >= W
 
 VARIABLES
   \* --- metadata
-    metas,          \* the state after each command: who is named, who is registered with which disk, who leaves.
-                    \* What no node can come back to is dropped from the front
+    metas,          \* the state after each command: replica set, each node's registered disk, leaving nodes.
+                    \* States that no node can return to are dropped from the front
     view,           \* view[n]: node n has applied them up to this one
     flight,         \* SetReplicas commands that may still be applied
   \* --- each node
-    copy,           \* copy[n]: "none", "part" or "whole", on the disk that it has now
-    disk,           \* disk[n]: which disk that is; a new one for each that was lost, 0 once it has left
-    goal,           \* goal[n]: what it has to apply before it may throw anything away; 0: this run does not know yet
+    replica,        \* replica[n]: "none", "partial" or "complete", on n's current disk
+    disk,           \* disk[n]: the id of that disk; incremented by each loss, 0 once the node has left
+    goal,           \* goal[n]: the entry that n must apply before it may delete anything; 0: not known yet
   \* --- bookkeeping
-    damaged,        \* nodes whose whole copy a fault has shortened
-    gone,           \* whole copies that were named and went with their disks, less those that were made in their place
+    corrupt,        \* nodes whose complete replica a fault has shortened
+    gone,           \* complete, listed replicas that were lost with their disks and are not replaced yet
     losses,
     restarts,
     leaves
 
-excuses == <<damaged, gone>>
+faultEffects == <<corrupt, gone>>
 faults == <<losses, restarts, leaves>>
-vars == <<metas, view, flight, copy, disk, goal, excuses, faults>>
+vars == <<metas, view, flight, replica, disk, goal, faultEffects, faults>>
 
 ----------------------------------------------------------------------------
-\* Words
+\* Definitions
 
-Now == metas[Len(metas)]                            \* what the metadata say
-M(n) == metas[view[n]]                              \* what node n takes them to say
-Me(n) == [node |-> n, disk |-> disk[n]]             \* a copy is named with its disk
+Now == metas[Len(metas)]                            \* the current metadata
+M(n) == metas[view[n]]                              \* node n's view of it
+Me(n) == [node |-> n, disk |-> disk[n]]             \* a replica is identified by node and disk
 Smaller(a, b) == IF a < b THEN a ELSE b
 Larger(a, b) == IF a > b THEN a ELSE b
 
 Members(m) == {n \in Node : m.disk[n] # 0}
-Exists(m, r) == m.disk[r.node] = r.disk             \* the disk that this copy was on is still the node's
-Sound(m) == {r \in m.set : Exists(m, r)}
-Stays(m) == {r \in Sound(m) : r.node \notin m.leaving}
-Wanted(m) == Smaller(Copies, Cardinality(Members(m) \ m.leaving))
-Lacks(m) == Cardinality(Stays(m)) < Wanted(m)       \* the segment is to get another copy
+Exists(m, r) == m.disk[r.node] = r.disk             \* the replica's disk is still the node's registered disk
+Intact(m) == {r \in m.set : Exists(m, r)}
+Stays(m) == {r \in Intact(m) : r.node \notin m.leaving}
+Wanted(m) == Smaller(ReplicationFactor, Cardinality(Members(m) \ m.leaving))
+Lacks(m) == Cardinality(Stays(m)) < Wanted(m)       \* the segment is under-replicated
 
-Holds(r) == disk[r.node] = r.disk /\ copy[r.node] = "whole"
-Counts(r) == Holds(r) \/ (disk[r.node] = r.disk /\ r.node \in damaged)
+Holds(r) == disk[r.node] = r.disk /\ replica[r.node] = "complete"
+Counts(r) == Holds(r) \/ (disk[r.node] = r.disk /\ r.node \in corrupt)
 
 Init ==
     /\ metas = <<[set |-> [node : First, disk : {1}], leaving |-> {},
                   disk |-> [n \in Node |-> IF n \in Outside THEN 0 ELSE 1]]>>
     /\ view = [n \in Node |-> 1]
     /\ flight = {}
-    /\ copy = [n \in Node |-> IF n \in Short THEN "part" ELSE IF n \in First THEN "whole" ELSE "none"]
+    /\ replica = [n \in Node |-> IF n \in Incomplete THEN "partial" ELSE IF n \in First THEN "complete" ELSE "none"]
     /\ disk = [n \in Node |-> 1]
     /\ goal = [n \in Node |-> IF n \in Outside THEN 0 ELSE 1]
-    /\ damaged = {} /\ gone = 0
+    /\ corrupt = {} /\ gone = 0
     /\ losses = 0 /\ restarts = 0 /\ leaves = 0
 
 ----------------------------------------------------------------------------
 \* Metadata
 
-\* The entries that stay are those that somebody has to apply yet, and the last ones that a restart may take back.
+\* Keeps the entries that some node has yet to apply, and the last `Lag` entries, which a restart may roll back.
 Keep(entries, v, g) ==
     LET least == CHOOSE i \in {v[n] : n \in Node} : \A n \in Node : i <= v[n]
         dropped == Larger(least - Lag, 1) - 1
@@ -111,22 +104,22 @@ Keep(entries, v, g) ==
 Applies(n) ==
     /\ view[n] < Len(metas)
     /\ Keep(metas, [view EXCEPT ![n] = @ + 1], goal)
-    /\ UNCHANGED <<flight, copy, disk, excuses, faults>>
+    /\ UNCHANGED <<flight, replica, disk, faultEffects, faults>>
 
-\* A started process registers its run, and its disk if that is a new one; who does so for the first time joins. From then
-\* on a SetReplicas of an earlier run is refused. Once the node has applied the entry, it has caught up: it knows
-\* everything that a quorum had committed before. (Until then it is repeated, so that is one step.)
+\* A started process registers its incarnation and, if it is new, its disk. A node's first registration joins it to the
+\* cluster. From then on a SetReplicas of an earlier incarnation is rejected. A node that has applied its registration
+\* has caught up with everything committed before. (The code retries until it commits, so this is one step.)
 Registers(n) ==
     /\ goal[n] = 0 /\ disk[n] # 0
-    /\ flight' = {c \in flight : c.by # n}     \* an earlier run's
+    /\ flight' = {c \in flight : c.by # n}     \* drops those of earlier incarnations
     /\ LET entries == IF Now.disk[n] = disk[n] THEN metas
                       ELSE Append(metas, [Now EXCEPT !.disk[n] = disk[n], !.leaving = @ \ {n}])
        IN  Keep(entries, view, [goal EXCEPT ![n] = Len(entries)])
-    /\ UNCHANGED <<copy, disk, excuses, faults>>
+    /\ UNCHANGED <<replica, disk, faultEffects, faults>>
 CaughtUp(n) == goal[n] # 0 /\ view[n] >= goal[n]
 
-\* Compare-and-set: it changes nothing if the segment has other copies than its proposer knew. Until the run that proposed
-\* it has applied the change, it throws nothing away. (What it throws away *before* the change, it has to make again.)
+\* Compare-and-set: the command has no effect if the replica set differs from the one its proposer saw. The proposing
+\* incarnation deletes nothing until it has applied the change. (A replica deleted before the change is fetched again.)
 Outcome(c) == IF c.awaited THEN [goal EXCEPT ![c.by] = Len(metas) + 1] ELSE goal
 SetReplicasApplies == \E c \in flight :
     /\ flight' = flight \ {c}
@@ -135,109 +128,109 @@ SetReplicasApplies == \E c \in flight :
             /\ goal' = Outcome(c)
             /\ gone' = Larger(gone - Cardinality({r \in c.to \ c.from : Counts(r)}), 0)
        ELSE UNCHANGED <<metas, goal, gone>>
-    /\ UNCHANGED <<view, copy, disk, damaged, faults>>
+    /\ UNCHANGED <<view, replica, disk, corrupt, faults>>
 
 SetReplicasIsLost == \E c \in flight :
     /\ flight' = flight \ {c}
-    /\ UNCHANGED <<metas, view, copy, disk, goal, excuses, faults>>
+    /\ UNCHANGED <<metas, view, replica, disk, goal, faultEffects, faults>>
 
-\* The proposal of a run that is registered.
+\* Only a registered incarnation proposes.
 Propose(n, from, to) ==
     /\ goal[n] # 0 /\ Cardinality(flight) < InFlight
     /\ flight' = flight \cup {[by |-> n, awaited |-> TRUE, from |-> from, to |-> to]}
-NobodyWaits(n) == flight' = {[c EXCEPT !.awaited = @ /\ c.by # n] : c \in flight}
+AbandonProposals(n) == flight' = {[c EXCEPT !.awaited = @ /\ c.by # n] : c \in flight}
 
 ----------------------------------------------------------------------------
-\* Repair (log/lifecycle/repair.rs)
+\* Repair (engine/src/log/lifecycle/repair/)
 
-\* A node that is named and lacks records fetches them; so does one that could give the segment a copy that it lacks. It
-\* gets what its source has, which may be a part.
+\* A node fetches records if it is in the replica set and lacks some, or if it could add a replica to an
+\* under-replicated segment. It gets what its source has, which may be partial.
 MayTake(n, m) == Lacks(m) /\ n \in Members(m) \ m.leaving
 Fetches(n) ==
     /\ Me(n) \in M(n).set \/ MayTake(n, M(n))
     /\ \E source \in M(n).set :
          /\ disk[source.node] = source.disk
-         /\ <<copy[n], copy[source.node]>> \in {<<"none", "part">>, <<"none", "whole">>, <<"part", "whole">>}
-         /\ copy' = [copy EXCEPT ![n] = copy[source.node]]
-    /\ damaged' = IF copy'[n] = "whole" THEN damaged \ {n} ELSE damaged
+         /\ <<replica[n], replica[source.node]>> \in {<<"none", "partial">>, <<"none", "complete">>, <<"partial", "complete">>}
+         /\ replica' = [replica EXCEPT ![n] = replica[source.node]]
+    /\ corrupt' = IF replica'[n] = "complete" THEN corrupt \ {n} ELSE corrupt
     /\ UNCHANGED <<metas, view, flight, disk, goal, gone, faults>>
 
-\* It has the whole segment, flushed: it asks to be named, in the place of those whose disks are gone.
+\* A node with a complete, fsynced replica proposes to join the set, replacing the replicas whose disks are gone.
 Adopts(n) ==
-    /\ copy[n] = "whole"
+    /\ replica[n] = "complete"
     /\ Me(n) \notin M(n).set /\ MayTake(n, M(n))
-    /\ Propose(n, M(n).set, Sound(M(n)) \cup {Me(n)})
-    /\ UNCHANGED <<metas, view, copy, disk, goal, excuses, faults>>
+    /\ Propose(n, M(n).set, Intact(M(n)) \cup {Me(n)})
+    /\ UNCHANGED <<metas, view, replica, disk, goal, faultEffects, faults>>
 
-\* A copy that is not named goes.
+\* A node deletes a replica that is not in the set.
 Discards(n) ==
-    /\ copy[n] # "none"
+    /\ replica[n] # "none"
     /\ Me(n) \notin M(n).set
     /\ CaughtUp(n)
-    /\ copy' = [copy EXCEPT ![n] = "none"]
-    /\ UNCHANGED <<metas, view, flight, disk, goal, excuses, faults>>
+    /\ replica' = [replica EXCEPT ![n] = "none"]
+    /\ UNCHANGED <<metas, view, flight, disk, goal, faultEffects, faults>>
 
 ----------------------------------------------------------------------------
-\* Leaving (log/lifecycle/decommission.rs)
+\* Decommissioning (engine/src/log/lifecycle/decommission.rs)
 
-\* An operator tells a node to leave. (If fewer than W stayed, there would be fewer copies, as they have been told.)
+\* An operator decommissions a node. The model requires that at least W nodes stay.
 Leaves(n) ==
     /\ leaves < MaxLeaves
     /\ n \in Members(Now) \ Now.leaving
     /\ Cardinality(Members(Now) \ Now.leaving) > W
     /\ leaves' = leaves + 1
     /\ metas' = Append(metas, [Now EXCEPT !.leaving = @ \cup {n}])
-    /\ UNCHANGED <<view, goal, flight, copy, disk, excuses, losses, restarts>>
+    /\ UNCHANGED <<view, goal, flight, replica, disk, faultEffects, losses, restarts>>
 
-\* Node n has asked all that stay: each of them holds everything. So those that leave need be named no more.
-LetsGo(n) ==
+\* Node n has confirmed that every staying replica is complete, so it proposes to drop the leaving nodes from the set.
+DropsLeaving(n) ==
     /\ \E r \in M(n).set : r.node \in M(n).leaving
     /\ Me(n) \in Stays(M(n)) /\ ~Lacks(M(n))
     /\ \A r \in Stays(M(n)) : Holds(r)
     /\ Propose(n, M(n).set, Stays(M(n)))
-    /\ UNCHANGED <<metas, view, copy, disk, goal, excuses, faults>>
+    /\ UNCHANGED <<metas, view, replica, disk, goal, faultEffects, faults>>
 
-\* Nothing names it any more: it is no member, is told so, and its machine is taken away.
+\* A leaving node that is in no replica set is removed from the cluster, and its machine is taken away.
 HasLeft(n) ==
     /\ n \in Now.leaving
     /\ \A r \in Now.set : r.node # n
     /\ metas' = Append(metas, [Now EXCEPT !.disk[n] = 0, !.leaving = @ \ {n}])
     /\ goal' = [goal EXCEPT ![n] = 0]
-    /\ copy' = [copy EXCEPT ![n] = "none"]
+    /\ replica' = [replica EXCEPT ![n] = "none"]
     /\ disk' = [disk EXCEPT ![n] = 0]
     /\ flight' = {c \in flight : c.by # n}
-    /\ UNCHANGED <<view, excuses, faults>>
+    /\ UNCHANGED <<view, faultEffects, faults>>
 
 ----------------------------------------------------------------------------
 \* Faults
 
-\* The process starts again, and its metadata may lack any number of entries that the run before had applied.
+\* The process restarts. Its view may lack up to `Lag` entries that the previous incarnation had applied.
 Restarts(n) ==
     /\ restarts < MaxRestarts /\ disk[n] # 0
     /\ restarts' = restarts + 1
     /\ \E v \in Larger(view[n] - Lag, 1)..view[n] : Keep(metas, [view EXCEPT ![n] = v], [goal EXCEPT ![n] = 0])
-    /\ NobodyWaits(n)
-    /\ UNCHANGED <<copy, disk, excuses, losses, leaves>>
+    /\ AbandonProposals(n)
+    /\ UNCHANGED <<replica, disk, faultEffects, losses, leaves>>
 
 \* The disk is lost, with everything on it; the node comes back with an empty one.
 DiskIsLost(n) ==
     /\ losses < MaxLosses /\ disk[n] # 0
     /\ losses' = losses + 1
     /\ gone' = IF Me(n) \in Now.set /\ Counts(Me(n)) THEN gone + 1 ELSE gone
-    /\ damaged' = damaged \ {n}
-    /\ copy' = [copy EXCEPT ![n] = "none"]
+    /\ corrupt' = corrupt \ {n}
+    /\ replica' = [replica EXCEPT ![n] = "none"]
     /\ disk' = [disk EXCEPT ![n] = @ + 1]
     /\ Keep(metas, [view EXCEPT ![n] = 1], [goal EXCEPT ![n] = 0])
-    /\ NobodyWaits(n)
+    /\ AbandonProposals(n)
     /\ UNCHANGED <<restarts, leaves>>
 
-\* Some records are lost: damage, or in the page-cache tier a power cut before they were flushed.
-CopyIsDamaged(n) ==
+\* A replica loses records: through corruption or, with page-cache durability, a power failure before the fsync.
+ReplicaIsCorrupted(n) ==
     /\ losses < MaxLosses
     /\ losses' = losses + 1
-    /\ copy[n] = "whole"
-    /\ damaged' = damaged \cup {n}
-    /\ copy' = [copy EXCEPT ![n] = "part"]
+    /\ replica[n] = "complete"
+    /\ corrupt' = corrupt \cup {n}
+    /\ replica' = [replica EXCEPT ![n] = "partial"]
     /\ UNCHANGED <<metas, view, flight, disk, goal, gone, restarts, leaves>>
 
 ----------------------------------------------------------------------------
@@ -246,45 +239,45 @@ Next ==
     \/ \E n \in Node :
          \/ Applies(n) \/ Registers(n)
          \/ Fetches(n) \/ Adopts(n) \/ Discards(n)
-         \/ Leaves(n) \/ LetsGo(n) \/ HasLeft(n)
-         \/ Restarts(n) \/ DiskIsLost(n) \/ CopyIsDamaged(n)
+         \/ Leaves(n) \/ DropsLeaving(n) \/ HasLeft(n)
+         \/ Restarts(n) \/ DiskIsLost(n) \/ ReplicaIsCorrupted(n)
 
 Spec == Init /\ [][Next]_vars
 
-\* Nodes that begin alike are alike, so TLC need not look at both of two mirrored states.
-Mirror == Permutations(First \ Short) \cup Permutations(Node \ (First \cup Outside))
+\* Symmetry: nodes with the same initial role are interchangeable.
+Mirror == Permutations(First \ Incomplete) \cup Permutations(Node \ (First \cup Outside))
 
 ----------------------------------------------------------------------------
-\* Always true
+\* Safety
 
 TypeOK ==
-    /\ \A n \in Node : view[n] \in 1..Len(metas) /\ copy[n] \in {"none", "part", "whole"}
+    /\ \A n \in Node : view[n] \in 1..Len(metas) /\ replica[n] \in {"none", "partial", "complete"}
 
-\* S1 after the seal: W of those that are named hold every record, not counting what faults took and nobody has made good.
+\* S1 after the seal: W replicas in the set hold every record, counting those lost to faults and not yet repaired.
 S1 == Cardinality({r \in Now.set : Counts(r)}) + gone >= W
 
 ----------------------------------------------------------------------------
-\* Sooner or later true, if what can be done is done, and proposals get through in the end.
+\* Liveness, assuming that enabled steps are taken and repeated proposals eventually commit.
 
 Fairness ==
     /\ \A n \in Node : WF_vars(Applies(n)) /\ WF_vars(Registers(n)) /\ WF_vars(Fetches(n)) /\ WF_vars(HasLeft(n))
     /\ SF_vars(\E n \in Node : Adopts(n))
-    /\ SF_vars(\E n \in Node : LetsGo(n))
+    /\ SF_vars(\E n \in Node : DropsLeaving(n))
     /\ WF_vars(SetReplicasApplies) /\ SF_vars(SetReplicasApplies /\ metas' # metas)
 
 FairSpec == Spec /\ Fairness
 
-\* L5: the segment gets its copies back, and whoever is told to leave can.
+\* L5: the segment regains its replication factor, and every decommissioned node leaves.
 L5 == <>[](/\ Cardinality({r \in Now.set : Holds(r)}) >= Wanted(Now)
            /\ Now.leaving = {})
 
 ----------------------------------------------------------------------------
-\* Deliberately false: TLC must find a run that violates each, else the model does not explore what it should.
+\* Deliberately false: TLC must violate each of these, which shows that the model reaches the case.
 
-\* a started node does not know that it is named, and has the copy
+\* a restarted node holds a replica and does not know yet that it is in the set
 ReachOldView  == ~(\E n \in Node : goal[n] = 0 /\ Me(n) \in Now.set \ M(n).set /\ Holds(Me(n)))
-\* a request of a run that is dead is applied
+\* a proposal of a dead incarnation is applied
 ReachLate     == [][~(\E c \in flight \ flight' : ~c.awaited /\ Now.set # c.to /\ metas'[Len(metas')].set = c.to)]_vars
-\* a node that lacked the end, and one that was not named, hold the segment when another one has left
-ReachHandOver == ~(\E n \in First : disk[n] = 0 /\ Cardinality({r \in Now.set : Holds(r) /\ (r.node \in Short \/ r.node \notin First)}) > 0)
+\* after a node has left, a node that was incomplete or outside the set holds the segment
+ReachHandOver == ~(\E n \in First : disk[n] = 0 /\ Cardinality({r \in Now.set : Holds(r) /\ (r.node \in Incomplete \/ r.node \notin First)}) > 0)
 =============================================================================

@@ -1,107 +1,107 @@
 ------------------------------ MODULE Restart ------------------------------
-(***************************************************************************)
-(* WHAT A STARTED PROCESS MAY BELIEVE OF ITS OWN DISK. One node, one copy  *)
-(* of a segment, page-cache tier: what was acknowledged may lie in the     *)
-(* kernel's memory only. That survives the process, but not the machine.   *)
-(*                                                                         *)
-(*   run 1   OK, OK, OK   killed                                           *)
-(*   kernel     [1 2 3] ------------------ power cut                       *)
-(*   disk       [1] ------------------------- [1]                          *)
-(*   run 2                 starts, ends          |                         *)
-(*   run 3                                       starts: are 2 and 3 mine? *)
-(*                                                                         *)
-(* The directory has a note (store.json): in which boot of the machine the *)
-(* last run began, whether it ended with everything flushed, and how often *)
-(* the machine went down when that was not so. A copy that was last known  *)
-(* whole at a lower number is in doubt: it says "at least so many records",*)
-(* never "exactly". Replication.tla shows what a wrong "exactly" does.     *)
-(***************************************************************************)
+(********************************************************************************************************)
+(* When a restarted process may trust its own disk.                                                     *)
+(*                                                                                                      *)
+(* There is one node with one replica of a segment, with page-cache durability: acknowledged records    *)
+(* may exist only in the page cache, which survives a process crash but not a power failure.            *)
+(*                                                                                                      *)
+(*   incarnation 1   OK, OK, OK   killed                                                                *)
+(*   page cache         [1 2 3] ------------------ power failure                                        *)
+(*   disk               [1] ------------------------- [1]                                               *)
+(*   incarnation 2                 starts, stops         |                                              *)
+(*   incarnation 3                                       starts: were 2 and 3 acknowledged?             *)
+(*                                                                                                      *)
+(* store.json records the boot in which the last incarnation started, whether it stopped with           *)
+(* everything fsynced (the clean marker), and how often the machine went down without that marker. A    *)
+(* replica that was last known to be complete at a lower crash count is suspect: it reports its length  *)
+(* as a lower bound, never as exact. Replication.tla shows what a wrong exact answer does.              *)
+(********************************************************************************************************)
 EXTENDS Integers
 
 CONSTANTS
-    MaxRecords,     \* bounds: records ...
-    MaxBoots        \*   ... and boots of the machine
+    MaxRecords,     \* bound on records
+    MaxBoots        \* bound on boots of the machine
 
 VARIABLES
-    told,           \* how many records this copy has ever acknowledged
-    written,        \* how many there are, in the kernel's memory or on the disk
-    flushed,        \* how many of them are on the disk
+    acked,          \* how many records this replica has ever acknowledged
+    written,        \* how many it has, in the page cache or on disk
+    fsynced,        \* how many of them are on the disk
     boot,           \* which boot of the machine this is
-    runs,           \* a process runs
-    dirty,          \* it has written something that it has not flushed
-    note,           \* the note: [boot, clean, crashes]
-    whole           \* the number of crashes at which this copy was last known to be whole; always durable
+    running,        \* a process is running
+    dirty,          \* that process has written records that it has not fsynced
+    storeJson,      \* store.json: [boot, clean, crashes]
+    completeAt      \* the crash count at which the replica was last known to be complete; always durable
 
-vars == <<told, written, flushed, boot, runs, dirty, note, whole>>
+vars == <<acked, written, fsynced, boot, running, dirty, storeJson, completeAt>>
 
 Init ==
-    /\ told = 0 /\ written = 0 /\ flushed = 0
-    /\ boot = 1 /\ runs = FALSE /\ dirty = FALSE
-    /\ note = [boot |-> 1, clean |-> TRUE, crashes |-> 0]
-    /\ whole = 0
+    /\ acked = 0 /\ written = 0 /\ fsynced = 0
+    /\ boot = 1 /\ running = FALSE /\ dirty = FALSE
+    /\ storeJson = [boot |-> 1, clean |-> TRUE, crashes |-> 0]
+    /\ completeAt = 0
 
-InDoubt == whole < note.crashes
+Suspect == completeAt < storeJson.crashes
 
 ----------------------------------------------------------------------------
-\* A process begins. What it finds out about the last one, and that it is here itself, is one write.
+\* A process starts. One write counts the previous crash, records the boot and removes the clean marker.
 Starts ==
-    /\ ~runs
-    /\ runs' = TRUE
-    /\ LET crashed == ~note.clean /\ note.boot # boot
-       IN  note' = [boot |-> boot, clean |-> FALSE, crashes |-> note.crashes + (IF crashed THEN 1 ELSE 0)]
-    /\ UNCHANGED <<told, written, flushed, boot, dirty, whole>>
+    /\ ~running
+    /\ running' = TRUE
+    /\ LET crashed == ~storeJson.clean /\ storeJson.boot # boot
+       IN  storeJson' = [boot |-> boot, clean |-> FALSE, crashes |-> storeJson.crashes + (IF crashed THEN 1 ELSE 0)]
+    /\ UNCHANGED <<acked, written, fsynced, boot, dirty, completeAt>>
 
 Acknowledges ==
-    /\ runs /\ written < MaxRecords
+    /\ running /\ written < MaxRecords
     /\ written' = written + 1
-    /\ told' = IF written' > told THEN written' ELSE told
+    /\ acked' = IF written' > acked THEN written' ELSE acked
     /\ dirty' = TRUE
-    /\ UNCHANGED <<flushed, boot, runs, note, whole>>
+    /\ UNCHANGED <<fsynced, boot, running, storeJson, completeAt>>
 
-Flushes ==
-    /\ runs /\ flushed < written
-    /\ flushed' = written
+Fsyncs ==
+    /\ running /\ fsynced < written
+    /\ fsynced' = written
     /\ dirty' = FALSE
-    /\ UNCHANGED <<told, written, boot, runs, note, whole>>
+    /\ UNCHANGED <<acked, written, boot, running, storeJson, completeAt>>
 
-\* The leader has sent everything again that was missing.
-IsWholeAgain ==
-    /\ runs /\ InDoubt
-    /\ written' = told
+\* The leader has resent every missing record.
+CatchesUp ==
+    /\ running /\ Suspect
+    /\ written' = acked
     /\ dirty' = TRUE
-    /\ whole' = note.crashes
-    /\ UNCHANGED <<told, flushed, boot, runs, note>>
+    /\ completeAt' = storeJson.crashes
+    /\ UNCHANGED <<acked, fsynced, boot, running, storeJson>>
 
-\* It ends in order, perhaps at once, since a setting was wrong. "Clean" speaks for the whole directory, so also for what
-\* earlier runs have left in the kernel's memory.
-MaySayClean == flushed = written
+\* The process shuts down in order, perhaps immediately because of a bad setting. The clean marker covers the whole
+\* directory, including what earlier incarnations left in the page cache.
+MayMarkClean == fsynced = written
 Ends ==
-    /\ runs
-    /\ runs' = FALSE
-    /\ note' = [note EXCEPT !.clean = MaySayClean]
-    /\ UNCHANGED <<told, written, flushed, boot, dirty, whole>>
+    /\ running
+    /\ running' = FALSE
+    /\ storeJson' = [storeJson EXCEPT !.clean = MayMarkClean]
+    /\ UNCHANGED <<acked, written, fsynced, boot, dirty, completeAt>>
 
 IsKilled ==
-    /\ runs
-    /\ runs' = FALSE /\ dirty' = FALSE
-    /\ UNCHANGED <<told, written, flushed, boot, note, whole>>
+    /\ running
+    /\ running' = FALSE /\ dirty' = FALSE
+    /\ UNCHANGED <<acked, written, fsynced, boot, storeJson, completeAt>>
 
 PowerCut ==
     /\ boot < MaxBoots
     /\ boot' = boot + 1
-    /\ runs' = FALSE /\ dirty' = FALSE
-    /\ written' \in flushed..written
-    /\ UNCHANGED <<told, flushed, note, whole>>
+    /\ running' = FALSE /\ dirty' = FALSE
+    /\ written' \in fsynced..written
+    /\ UNCHANGED <<acked, fsynced, storeJson, completeAt>>
 
-Next == Starts \/ Acknowledges \/ Flushes \/ IsWholeAgain \/ Ends \/ IsKilled \/ PowerCut
+Next == Starts \/ Acknowledges \/ Fsyncs \/ CatchesUp \/ Ends \/ IsKilled \/ PowerCut
 Spec == Init /\ [][Next]_vars
 
 ----------------------------------------------------------------------------
-TypeOK == flushed <= written /\ written <= told /\ told <= MaxRecords /\ whole <= note.crashes
+TypeOK == fsynced <= written /\ written <= acked /\ acked <= MaxRecords /\ completeAt <= storeJson.crashes
 
-\* Who is not in doubt has everything that it ever acknowledged.
-Honest == (runs /\ ~InDoubt) => written = told
+\* A replica that is not suspect has every record that it ever acknowledged.
+NoSilentLoss == (running /\ ~Suspect) => written = acked
 
-\* Deliberately false: the machine goes down after a clean end, and nobody will have to doubt the records.
-ReachSpared == [][~(boot' > boot /\ told > 0 /\ note.clean)]_vars
+\* Deliberately false: the power fails after a clean shutdown, so the replica will not become suspect.
+ReachCleanShutdown == [][~(boot' > boot /\ acked > 0 /\ storeJson.clean)]_vars
 =============================================================================

@@ -1,22 +1,22 @@
 -------------------------- MODULE SegmentChainAsBuilt -------------------------
-(***************************************************************************)
-(* SegmentChain.tla, and what the code does beside it, as traces showed.   *)
-(***************************************************************************)
+(********************************************************************************************************)
+(* SegmentChain.tla plus the steps that trace checking found in the code.                               *)
+(********************************************************************************************************)
 EXTENDS SegmentChain
 
-\* Takes the place of QuorumUp: what a quorum has said counts, also if it comes, or is acted upon, when those nodes are down.
+\* Replaces QuorumUp: a quorum's answers count even if those nodes are down when the answers arrive or are used.
 QuorumHasAnswered == TRUE
 
-\* Every run of a process that there was or is.
-Runs == {r \in [node : Node, run : 0..Crashes] : r.run < run[r.node] \/ (r.run = run[r.node] /\ r.node \in up)}
+\* Every past and current incarnation.
+Incarnations == {r \in [node : Node, incarnation : 0..Crashes] : r.incarnation < incarnation[r.node] \/ (r.incarnation = incarnation[r.node] /\ r.node \in up)}
 
-\* Whoever is Raft leader names the next leader, or the recoverer, when it appends a proposal to its log: anybody whose lease
-\* runs, even if that process is dead by now. In SegmentChain.tla it is always the next live node of the ring.
+\* The Raft leader picks the next leader or the recoverer when it appends the proposal. It may pick any incarnation with
+\* a valid lease, even a dead one. SegmentChain.tla always picks the next live node of the ring.
 AppliesWith(c, who) ==
     /\ c.t \in {"BeginSeal", "SealAndOpen"}
     /\ ApplyOne([c EXCEPT !.who = who])
 
-\* A segment is also closed without a record in it: it is old, or its leader is to leave.
+\* An empty segment is also sealed, when it is old or its leader is being decommissioned.
 DrainEmpty(s) ==
     /\ Led(s)
     /\ seg[s].st = "open"
@@ -25,16 +25,16 @@ DrainEmpty(s) ==
     /\ seg' = [seg EXCEPT ![s].st = "draining"]
     /\ UNCHANGED <<Local, flight, high>>
 
-\* A recovery of which too few copies are certain seals what is left, and says that acknowledged records may be missing.
+\* A recovery with too few exact answers seals the remaining records and reports possible data loss.
 RecoverRest(n, count) ==
     LET s == Tip(M(n))
         g == M(n).chain[s]
     IN /\ n \in up /\ g.st = "Sealing" /\ g.rec = Me(n)
        /\ count <= seg[s].asg
-       /\ Propose([SealAndOpen(s, g.epoch, count, Nobody, NoCursors) EXCEPT !.t = "SealRest"])
+       /\ Propose([SealAndOpen(s, g.epoch, count, NoProcess, NoCursors) EXCEPT !.t = "SealRest"])
        /\ UNCHANGED <<Local, seg, high>>
 
-\* Once that is applied, the promises are about what is left. (Offsets go on behind a gap, which readers skip.)
+\* After that seal the guarantees cover the remaining records. Offsets continue after a gap, which readers skip.
 AppliesRest(c, who) ==
     LET m == Effect(Now, [c EXCEPT !.t = "SealAndOpen", !.who = who])
         Rest(g) == [g EXCEPT !.stored = c.count, !.tail = IF g.tail > c.count THEN c.count ELSE g.tail, !.fence = c.epoch]
@@ -42,15 +42,15 @@ AppliesRest(c, who) ==
        /\ m # Now
        /\ metas' = Append(metas, m)
        /\ seg' = Append([seg EXCEPT ![c.seg] = Rest(@)], SegInit(m.chain[Tip(m)].e0))
-       /\ UNCHANGED <<view, flight, up, run, high, rd, sus, seeker, stale>>
+       /\ UNCHANGED <<view, flight, up, incarnation, high, rd, sus, seeker, stale>>
 
 NextAsBuilt ==
     \/ Next
     \/ \E n \in Node, count \in 0..MaxRecords : RecoverRest(n, count)
-    \/ \E c \in flight, who \in Runs : AppliesWith(c, who) \/ AppliesRest(c, who)
+    \/ \E c \in flight, who \in Incarnations : AppliesWith(c, who) \/ AppliesRest(c, who)
     \/ \E s \in Segs : DrainEmpty(s)
 
-\* A bound: one failover, and what follows. (The dead could be named for ever.)
+\* Bounds the model to one failover and its aftermath, since dead incarnations could be picked indefinitely.
 FewEpochs == Now.chain[Tip(Now)].epoch <= 3
 
 SpecAsBuilt == Init /\ [][NextAsBuilt]_vars

@@ -1,45 +1,43 @@
 --------------------------- MODULE TraceReplication ---------------------------
-(***************************************************************************)
-(* Is what the code has done a behaviour of Replication.tla?               *)
-(*                                                                         *)
-(* The code writes down each step that it takes (engine/crates/common/src/sim/steps.rs); *)
-(* scripts/tlc_tool/steps.py turns what concerns one segment into a        *)
-(* sequence of the steps below. TLC goes through it: each one must be      *)
-(* possible where it stands, and have the outcome that was written down.   *)
-(* A trace is accepted if its end can be reached.                          *)
-(*                                                                         *)
-(* Many traces are checked at once, each from an initial state of its own. *)
-(***************************************************************************)
+(********************************************************************************************************)
+(* Checks that traces of the code are behaviours of Replication.tla.                                    *)
+(*                                                                                                      *)
+(* The simulation logs every protocol step (engine/crates/common/src/sim/steps.rs), and                 *)
+(* scripts/tlc_tool/steps.py turns the steps of one segment into a trace. TLC replays it: each step     *)
+(* must be enabled and have the logged outcome. A trace is accepted if TLC reaches its end.             *)
+(*                                                                                                      *)
+(* One TLC run checks many traces, each from its own initial state.                                     *)
+(********************************************************************************************************)
 EXTENDS ReplicationAsBuilt, Traces      \* Traces is written by the script: a sequence of traces
 
 VARIABLES
-    trace,          \* which one
-    ahead           \* its steps that are still to come
+    trace,          \* index of the trace
+    ahead           \* its remaining steps
 
 \* What the metadata say after this step.
 Later == hist'[Len(hist')]
 
-\* A machine that had nothing of the segment loses nothing with its power: it is as if its process had crashed. (The
-\* code knows that it never acknowledged anything, and its answer is exact.)
+\* For a machine with no records of the segment, a power failure is equivalent to a process crash. The code knows that
+\* it never acknowledged anything, and answers exactly.
 PowerFails(n) == MachineCrashes(n) \/ (log[n] = <<>> /\ acks[n] = 0 /\ ProcessCrashes(n))
 
-\* A copy has told a recovery that it holds everything it was sent: with this step, or with the one before.
+\* A replica has confirmed to a recovery that it holds everything it was sent, in this step or the previous one.
 Has(e, n) ==
-    \/ StandInSaysWhatItHas(e, n)
+    \/ SubstituteReportsLength(e, n)
     \/ (\E r \in replies : r.epoch = e /\ r.node = n /\ r.len = Len(log[n])) /\ UNCHANGED vars
 
 \* `s.at` is a length: after this step, if it is one that adds a record.
-Takes(s) ==
+Replay(s) ==
     CASE s.do = "send"    -> Assigned = s.at - 1 /\ LeaderAssigns
       [] s.do = "append"  -> Len(log[s.node]) = s.at - 1 /\ ReplicaAppends(s.node)
-      [] s.do = "flush"   -> Len(log[s.node]) = s.at /\ ReplicaFlushes(s.node)
+      [] s.do = "flush"   -> Len(log[s.node]) = s.at /\ ReplicaFsyncs(s.node)
       [] s.do = "ack"     -> acked = s.at - 1 /\ LeaderAcks
       [] s.do = "close"   -> acked = s.at /\ LeaderProposesSealAndOpen
       [] s.do = "begin"   -> BeginSeal /\ Later.epoch = s.epoch
       [] s.do = "fence"   -> /\ Answer(s.node) = s.kind
                              /\ s.kind # "Unknown" => Len(log[s.node]) = s.at
                              /\ ReplicaFences(s.epoch, s.node)
-      [] s.do = "copy"    -> Len(log[s.node]) = s.at - 1 /\ (ReplicaTakesCopy(s.epoch, s.node) \/ ReplicaTakesLateCopy(s.epoch, s.node))
+      [] s.do = "copy"    -> Len(log[s.node]) = s.at - 1 /\ (ReplicaStoresWriteBack(s.epoch, s.node) \/ ReplicaStoresLateWriteBack(s.epoch, s.node))
       [] s.do = "has"     -> Has(s.epoch, s.node)
       [] s.do = "propose" -> /\ RecovererProposesSealAndOpen(s.epoch) \/ (s.at = 0 /\ RecovererClosesEmpty(s.epoch))
                              /\ \E p \in props' \ props : p.count = s.at /\ p.loss = s.loss /\ s.holders \subseteq p.replicas
@@ -50,16 +48,16 @@ Takes(s) ==
       [] s.do = "power"   -> PowerFails(s.node)
       [] s.do = "disk"    -> DiskIsLost(s.node)
       [] s.do = "start"   -> NodeStarts(s.node)
-      \* (It may have promised more, to a recovery that has not heard of it.)
-      [] s.do = "found"   -> Len(log[s.node]) = s.at /\ promised[s.node] <= s.epoch /\ UNCHANGED vars
-      \* The leader finds a copy whole, and its message may arrive or not. More may have been assigned when it does.
-      [] s.do = "whole"   -> DoubtIsCleared(s.node) \/ UNCHANGED vars
-      [] s.do = "cleared" -> ~doubt[s.node] /\ UNCHANGED vars
+      \* The code may have a higher fence epoch, from a recovery that never received its answer.
+      [] s.do = "found"   -> Len(log[s.node]) = s.at /\ fenceEpoch[s.node] <= s.epoch /\ UNCHANGED vars
+      \* The leader finds a replica complete. Its message may be lost, or arrive after more records were assigned.
+      [] s.do = "whole"   -> SuspectIsCleared(s.node) \/ UNCHANGED vars
+      [] s.do = "cleared" -> ~suspect[s.node] /\ UNCHANGED vars
 
-\* Steps that nobody writes down, each only right before the one that shows it.
-Unseen(s) ==
-    \/ s.do = "start" /\ NodeMarksDoubt(s.node)
-    \* a record was in the file, and its flush had not returned, when the node crashed
+\* Steps that are not logged. Each is allowed only directly before the step that implies it.
+Unlogged(s) ==
+    \/ s.do = "start" /\ NodeMarksSuspect(s.node)
+    \* the node crashed after writing a record and before its fsync returned
     \/ s.do \in {"process", "power"} /\ Synced /\ ReplicaAppends(s.node)
 
 TraceInit ==
@@ -68,10 +66,10 @@ TraceInit ==
 
 TraceNext ==
     /\ ahead # <<>>
-    /\ \/ Takes(Head(ahead)) /\ ahead' = Tail(ahead)
-       \/ Unseen(Head(ahead)) /\ ahead' = ahead
+    /\ \/ Replay(Head(ahead)) /\ ahead' = Tail(ahead)
+       \/ Unlogged(Head(ahead)) /\ ahead' = ahead
     /\ trace' = trace
 
-\* Always true: tells the script how far each trace is possible.
-Told == PrintT(<<trace, Len(ahead)>>)
+\* Always true. Reports to the script how far each trace has been replayed.
+PrintProgress == PrintT(<<trace, Len(ahead)>>)
 =============================================================================
