@@ -1,6 +1,4 @@
-"""Headless Chromium for tests of pages. Speaks the browser's own debugging protocol through a pipe, so that nothing
-but Chromium is needed.
-"""
+"""Headless Chromium for page tests. Speaks the DevTools protocol over a pipe, so it needs no other dependency."""
 
 import base64
 import contextlib
@@ -29,8 +27,7 @@ class Browser:
         if os.geteuid() == 0:
             # Chromium refuses to start its sandbox as root.
             flags.append("--no-sandbox")
-        # The browser reads from descriptor 3 and writes to 4. The shell puts them there: high
-        # numbers first, so that neither overwrites the other.
+        # The browser reads from descriptor 3 and writes to descriptor 4. The shell sets up these redirections.
         script = f'exec "$@" 3<&{to_browser} 4>&{from_browser}'
         self.process = subprocess.Popen(
             ["bash", "-c", script, "bash", program, *flags, "about:blank"],
@@ -41,7 +38,7 @@ class Browser:
         self.buffer, self.next_id, self.session, self.errors = b"", 1, None, []
 
     def call(self, method: str, **parameters):
-        """One command and its result."""
+        """Sends one command and returns its result."""
         message = {"id": self.next_id, "method": method, "params": parameters}
         if self.session:
             message["sessionId"] = self.session
@@ -62,7 +59,7 @@ class Browser:
         while b"\0" not in self.buffer:
             read = os.read(self.answers, 1 << 16)
             if not read:
-                raise RuntimeError("the browser ended")
+                raise RuntimeError("the browser exited")
             self.buffer += read
         message, self.buffer = self.buffer.split(b"\0", 1)
         return json.loads(message)
@@ -72,7 +69,7 @@ class Browser:
         self.session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
         for domain in ("Page", "Runtime", "Log"):
             self.call(f"{domain}.enable")
-        # A window is never as narrow as a phone.
+        # A real window cannot be as narrow as a phone screen.
         self.call("Emulation.setDeviceMetricsOverride", width=self.width, height=1000, deviceScaleFactor=1, mobile=False)
         self.call("Page.navigate", url=url)
 
@@ -91,10 +88,10 @@ class Browser:
 
 @contextlib.contextmanager
 def chromium(width: int = 1200, dark: bool = False):
-    """A browser that ends with the block. Ends the program with NO_CHROMIUM where there is none."""
+    """Yields a browser and closes it afterwards. Exits with NO_CHROMIUM if Chromium is not installed."""
     program = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
     if program is None:
-        print("no Chromium here", file=sys.stderr)
+        print("Chromium is not installed", file=sys.stderr)
         sys.exit(NO_CHROMIUM)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         browser = Browser(program, profile, width, dark)

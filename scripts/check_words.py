@@ -21,7 +21,7 @@ REPLACED = {
     "stands? still|stood still": "stall",
     "as shipped": "with default settings",
     "in doubt": "suspect",
-    "in step": "caught up",
+    r"in step(?!\.items|\})": "caught up",
     "laggards?": "lagging follower",
     "patience": "timeout",
     "(?:is|are|was|were) told": "receives",

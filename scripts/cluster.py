@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
 """A Walrus cluster of plain processes on this machine, for trying things out.
 
-    cluster.py bootstrap [--nodes 3]    start it (again, with all its nodes), and wait until it is one healthy cluster
+    cluster.py bootstrap [--nodes 3]    start or restart all nodes, and wait until the cluster is healthy
     cluster.py status                   nodes, leases, leaders, segments
     cluster.py kill N                   SIGKILL node N, as a crash would
-    cluster.py stop N                   end node N in an orderly way
+    cluster.py stop N                   shut node N down cleanly
     cluster.py restart N                start node N again with its data (stop it first if it runs)
-    cluster.py down                     end all nodes; the data stay
+    cluster.py down                     stop all nodes and keep their data
 
 Everything is below one directory (--dir, default .cluster): nodeN/data, nodeN/log, nodeN/pid.
 Node N has client port 9090+N, peer port 6000+N, admin port 8090+N (--port-offset adds to all).
-Node 1 begins the cluster; every other start joins the nodes that are there.
+Node 1 bootstraps the cluster; every later start joins the existing nodes.
 """
 
 import argparse
@@ -28,19 +28,19 @@ from pathlib import Path
 HOST = "127.0.0.1"
 START_TIMEOUT_S = 60
 STOP_TIMEOUT_S = 20
-ANSWER_TIMEOUT_S = 3
+RESPONSE_TIMEOUT_S = 3
 POLL_S = 0.1
-# Not through a proxy, which would look for 127.0.0.1 on its own machine.
+# Bypass proxies, which would resolve 127.0.0.1 to their own machine.
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class Problem(Exception):
-    """What went wrong, and what to do about it: shown as it is, without a traceback."""
+    """An error with its remedy, shown to the user without a traceback."""
 
 
 @dataclass(frozen=True)
 class Node:
-    """One node of the cluster: where its files and ports are, and its process."""
+    """One node of the cluster: its files, ports and process."""
 
     number: int
     dir: Path
@@ -67,7 +67,7 @@ class Node:
         return (self.dir / "data").is_dir()
 
     def pid(self) -> int | None:
-        """Id of the running process, or None. A pid that was taken by something else does not count."""
+        """Returns the id of the running process, or None. Ignores a pid that another process has reused."""
         try:
             pid = int((self.dir / "pid").read_text())
         except (FileNotFoundError, ValueError):
@@ -75,7 +75,7 @@ class Node:
         return pid if str(self.dir / "data") in command_line(pid) else None
 
     def signal(self, number: int) -> None:
-        """Sends a signal and waits for the end of the process."""
+        """Sends a signal and waits for the process to exit."""
         pid = self.pid()
         if pid is None:
             raise Problem(f"node {self.number} is not running; `make cluster-status` shows which are")
@@ -83,17 +83,17 @@ class Node:
         deadline = time.monotonic() + STOP_TIMEOUT_S
         while self.pid() is not None:
             if time.monotonic() > deadline:
-                raise Problem(f"node {self.number} (process {pid}) did not end within {STOP_TIMEOUT_S} s; its log: {self.log}")
+                raise Problem(f"node {self.number} (process {pid}) did not exit within {STOP_TIMEOUT_S} s; its log: {self.log}")
             time.sleep(POLL_S)
         (self.dir / "pid").unlink(missing_ok=True)
 
     def get(self, path: str) -> str:
-        """The body of an admin page; an OSError if there is none (a 503 is one)."""
-        with DIRECT.open(f"http://{HOST}:{self.admin_port}{path}", timeout=ANSWER_TIMEOUT_S) as answer:
+        """Returns the body of an admin page. Raises OSError on any failure, including a 503."""
+        with DIRECT.open(f"http://{HOST}:{self.admin_port}{path}", timeout=RESPONSE_TIMEOUT_S) as answer:
             return answer.read().decode()
 
     def status(self) -> dict | None:
-        """The cluster as this node sees it, if it answers."""
+        """Returns this node's view of the cluster, or None if it does not respond."""
         try:
             return json.loads(self.get("/status.json"))
         except (OSError, ValueError):
@@ -105,7 +105,7 @@ class Node:
 
 
 def command_line(pid: int) -> str:
-    """The command line of a process; empty if there is none (any more)."""
+    """Returns the command line of a process, or "" if it does not exist."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
     except FileNotFoundError:
@@ -115,7 +115,7 @@ def command_line(pid: int) -> str:
 
 
 class Cluster:
-    """All nodes below one directory. The ports of a cluster stay what they were at its bootstrap."""
+    """All nodes in one directory. The port offset is stored at bootstrap and reused."""
 
     def __init__(self, directory: Path, port_offset: int | None, walrus: Path):
         self.dir, self.walrus = directory.resolve(), walrus
@@ -123,7 +123,7 @@ class Cluster:
         self.port_offset = int(remembered.read_text()) if remembered.exists() else 0
         if port_offset not in (None, self.port_offset):
             if any(node.pid() for node in self.nodes()):
-                raise Problem("nodes run on other ports: `make cluster-down` ends them, and then all can get new ones")
+                raise Problem("nodes are running on other ports; stop them with `make cluster-down` before changing ports")
             self.port_offset = port_offset
 
     def remember_ports(self) -> None:
@@ -134,7 +134,7 @@ class Cluster:
         return Node(number, self.dir / f"node{number}", self.port_offset)
 
     def nodes(self) -> list[Node]:
-        """The nodes that were ever started here, by number."""
+        """Returns every node that has been started here, in order."""
         numbers = [path.name.removeprefix("node") for path in self.dir.glob("node*")]
         return [self.node(number) for number in sorted(int(text) for text in numbers if text.isdigit())]
 
@@ -147,7 +147,7 @@ class Cluster:
         return self.node(number)
 
     def start(self, node: Node) -> subprocess.Popen:
-        """Starts one process. Only the very first node begins a cluster; all others join the rest."""
+        """Starts one process. Only the very first node bootstraps a cluster; all others join."""
         check_ports(node)
         others = [other for other in self.nodes() if other.number != node.number]
         fresh_cluster = node.number == 1 and not any(other.has_data for other in others)
@@ -161,7 +161,7 @@ class Cluster:
             *(["--join", ",".join(join)] if join else []),
         ]
         with open(node.log, "ab") as log:
-            # A session of its own: Ctrl-C in this terminal is not meant for the cluster.
+            # Use a new session, so that Ctrl-C in this terminal does not stop the cluster.
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                                        start_new_session=True, env={"NO_COLOR": "1", **os.environ})
         (node.dir / "pid").write_text(f"{process.pid}\n")
@@ -169,7 +169,7 @@ class Cluster:
 
 
 def check_ports(node: Node) -> None:
-    """Says who holds a port that is needed, before a node fails for it."""
+    """Fails, naming the process, if one of the node's ports is in use."""
     for what, port in (("client", node.client_port), ("peer", node.peer_port), ("admin", node.admin_port)):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -178,13 +178,13 @@ def check_ports(node: Node) -> None:
             except OSError as error:
                 raise Problem(
                     f"the {what} port {port} of node {node.number} is taken by {holder_of(port)} ({error.strerror}).\n"
-                    "End that process, or choose other ports for all nodes:\n"
+                    "Stop that process, or choose other ports for all nodes:\n"
                     "make cluster-down && make cluster-bootstrap PORT_OFFSET=100"
                 ) from None
 
 
 def holder_of(port: int) -> str:
-    """The process that listens on a port, as far as this user may know."""
+    """Describes the process that listens on a port, if this user can see it."""
     try:
         out = subprocess.run(["ss", "-Hltnp", f"sport = :{port}"], capture_output=True, text=True).stdout
         name, pid = out.split('users:(("')[1].split('"')[0], out.split("pid=")[1].split(",")[0]
@@ -193,14 +193,14 @@ def holder_of(port: int) -> str:
         return "another process"
 
 
-def ended_early(node: Node, process: subprocess.Popen) -> None:
+def check_running(node: Node, process: subprocess.Popen) -> None:
     if process.poll() is not None:
         (node.dir / "pid").unlink(missing_ok=True)
-        raise Problem(f"node {node.number} ended at once. The end of its log ({node.log}):\n{node.log_tail()}")
+        raise Problem(f"node {node.number} exited during start-up. The end of its log ({node.log}):\n{node.log_tail()}")
 
 
 def why_unhealthy(node: Node, numbers: list[int]) -> str | None:
-    """What this node still misses to be part of one healthy cluster of these nodes."""
+    """Returns why this node is not yet part of a healthy cluster of these nodes, or None."""
     status = node.status()
     if status is None:
         return "does not answer on its admin port"
@@ -209,18 +209,18 @@ def why_unhealthy(node: Node, numbers: list[int]) -> str | None:
     voters = sorted(row["node_id"] for row in status["nodes"] if row["raft_role"] == "voter")
     if voters != numbers:
         return f"counts the voters {voters}, not {numbers} yet"
-    silent = [row["node_id"] for row in status["nodes"] if not row["ready"]]
-    return f"sees that node {silent[0]} is not ready" if silent else None
+    unready = [row["node_id"] for row in status["nodes"] if not row["ready"]]
+    return f"sees that node {unready[0]} is not ready" if unready else None
 
 
 def wait_healthy(cluster: Cluster, started: dict[Node, subprocess.Popen], nodes: list[Node]) -> None:
-    """Returns when every one of `nodes` sees the same cluster with all of them in it."""
+    """Waits until each of `nodes` sees every node as a ready voter."""
     numbers = [node.number for node in cluster.nodes()]
     deadline = time.monotonic() + START_TIMEOUT_S
     for node in nodes:
         while reason := why_unhealthy(node, numbers):
-            for young, process in started.items():
-                ended_early(young, process)
+            for started_node, process in started.items():
+                check_running(started_node, process)
             if time.monotonic() > deadline:
                 raise Problem(f"after {START_TIMEOUT_S} s node {node.number} {reason}. The end of its log ({node.log}):\n{node.log_tail()}")
             time.sleep(POLL_S)
@@ -242,7 +242,7 @@ def bootstrap(cluster: Cluster, count: int) -> None:
     cluster.remember_ports()
     for node in stopped:
         node.dir.mkdir(parents=True, exist_ok=True)
-    # With data, nobody begins a new cluster, and a quorum needs several at once.
+    # With existing data no node bootstraps, and a quorum needs several nodes, so start them all at once.
     again = any(node.has_data for node in nodes)
     for node in stopped:
         print(f"node {node.number}: {'starts again' if node.has_data else 'starts'}", flush=True)
@@ -255,14 +255,14 @@ def bootstrap(cluster: Cluster, count: int) -> None:
 
 
 def wait_until_serving(node: Node, process: subprocess.Popen) -> None:
-    """The first node must have begun the cluster before the others look for one."""
+    """Waits until the first node has bootstrapped the cluster, so that the others can join it."""
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
             node.get("/readyz")
             return
         except OSError as error:
-            ended_early(node, process)
+            check_running(node, process)
             if time.monotonic() > deadline:
                 raise Problem(f"node {node.number} is not ready after {START_TIMEOUT_S} s ({error}); its log: {node.log}") from None
             time.sleep(POLL_S)
@@ -292,12 +292,12 @@ def restart(cluster: Cluster, number: int) -> None:
     if 2 * len(running) <= len(cluster.nodes()):
         print(f"node {number} runs; the cluster works again once {len(cluster.nodes()) // 2 + 1} nodes do")
         while node.status() is None:
-            ended_early(node, process)
+            check_running(node, process)
             time.sleep(POLL_S)
         return
     deadline = time.monotonic() + START_TIMEOUT_S
     while (status := node.status()) is None or status["not_ready"]:
-        ended_early(node, process)
+        check_running(node, process)
         if time.monotonic() > deadline:
             reason = status["not_ready"] if status else "does not answer"
             raise Problem(f"after {START_TIMEOUT_S} s node {number}: {reason}. The end of its log ({node.log}):\n{node.log_tail()}")
@@ -309,7 +309,7 @@ def down(cluster: Cluster) -> None:
     running = [(node, pid) for node in cluster.nodes() if (pid := node.pid()) is not None]
     if not running:
         print("no node is running")
-    # All at once: a node that goes alone would first hand its work to those that go next.
+    # Signal all nodes at once. Otherwise each would first hand its partitions to nodes that are about to stop.
     for _, pid in running:
         os.kill(pid, signal.SIGTERM)
     for node, _ in running:
@@ -317,7 +317,7 @@ def down(cluster: Cluster) -> None:
         while node.pid() is not None and time.monotonic() < deadline:
             time.sleep(POLL_S)
         if node.pid() is not None:
-            print(f"node {node.number} did not end within {STOP_TIMEOUT_S} s and is killed")
+            print(f"node {node.number} did not exit within {STOP_TIMEOUT_S} s and is killed")
             node.signal(signal.SIGKILL)
         (node.dir / "pid").unlink(missing_ok=True)
         print(f"node {node.number}: stopped")
@@ -329,14 +329,14 @@ def show_status(cluster: Cluster) -> None:
         raise Problem(f"there is no cluster in {cluster.dir}; `make cluster-bootstrap` makes one")
     pids = {node.number: node.pid() for node in nodes}
     statuses = [status for node in nodes if pids[node.number] and (status := node.status())]
-    # A node that takes requests knows more than one that does not.
+    # Prefer the view of a ready node, which is more current.
     status = min(statuses, key=lambda status: status["not_ready"] is not None, default=None)
     rows = [("node", "process", "state", "raft", "lease left", "leads", "segments", "behind", "client", "status page")]
     known = {row["node_id"]: row for row in status["nodes"]} if status else {}
     for node in nodes:
         row = known.get(node.number, {})
         if pids[node.number] is None:
-            # What it said last is older than its end.
+            # The node's last reported state predates its exit.
             row = {**row, "reachable": False, "lease_left_ms": None, "applied": None}
         rows.append((str(node.number), str(pids[node.number] or "–"), state_of(pids[node.number], row), raft_of(status, row),
                      milliseconds(row.get("lease_left_ms")), str(row.get("leads", "–")), str(row.get("segments", "–")),
@@ -346,7 +346,7 @@ def show_status(cluster: Cluster) -> None:
         print("\nno node answers" + ("; `make cluster-bootstrap` starts them again" if not any(pids.values()) else ""))
         return
     loss = f", {status['possible_losses']} with possible loss" if status["possible_losses"] else ""
-    loss += f", {status['under_replicated']} lack copies" if status["under_replicated"] else ""
+    loss += f", {status['under_replicated']} under-replicated" if status["under_replicated"] else ""
     trouble = f"; not ready: {status['not_ready']}" if status["not_ready"] else ""
     print(f"\n{counted(status['topics_total'], 'topic')}, {counted(status['segments_total'], 'segment')}{loss}; as node {status['node_id']} sees it{trouble}")
 
@@ -376,7 +376,7 @@ def milliseconds(value: int | None) -> str:
 
 
 def behind(status: dict | None, row: dict) -> str:
-    """Metadata changes that the node has not applied yet."""
+    """Returns the number of metadata changes that the node has not applied yet."""
     if status is None or row.get("applied") is None or status["raft"]["last_applied"] is None:
         return "–"
     return str(max(0, status["raft"]["last_applied"] - row["applied"]))
@@ -392,10 +392,10 @@ def main() -> int:
     root = Path(__file__).resolve().parent.parent
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--dir", type=Path, default=root / ".cluster")
-    parser.add_argument("--port-offset", type=int, help="added to every port; remembered, at first 0")
+    parser.add_argument("--port-offset", type=int, help="added to every port; stored for later commands (default 0)")
     parser.add_argument("--walrus", type=Path, default=root / "target/release/walrus", help="the server to run")
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("bootstrap").add_argument("--nodes", type=int, help="at first 3")
+    commands.add_parser("bootstrap").add_argument("--nodes", type=int, help="default: the current number, or 3")
     for name in ("status", "down"):
         commands.add_parser(name)
     for name in ("kill", "stop", "restart"):
@@ -424,7 +424,7 @@ def main() -> int:
         print(f"cluster: {problem}", file=sys.stderr)
         running = [str(node.number) for node in cluster.nodes() if node.pid() is not None]
         if arguments.command == "bootstrap" and running:
-            print(f"Still running: node {', '.join(running)}; `make cluster-down` ends them.", file=sys.stderr)
+            print(f"Still running: node {', '.join(running)}; `make cluster-down` stops them.", file=sys.stderr)
         return 1
     return 0
 

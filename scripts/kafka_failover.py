@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Kafka's own client (librdkafka) against three nodes that are killed under it.
+"""Runs librdkafka against a three-node cluster while nodes are killed.
 
-    kafka_failover.py producer [--kills 10]    a producer that numbers its batches writes on through 1,000 rollovers and
-                                               killed leaders: no error, nothing lost, nothing twice, everything in order
-    kafka_failover.py plain-producer           the same without numbers: only what was on its way at a kill may lie twice
-    kafka_failover.py group [--kills 20]       the coordinator of a group is killed right after each commit: no position
+    kafka_failover.py producer [--kills 10]    an idempotent producer writes through 1,000 rollovers and leader kills,
+                                               with no errors, losses, duplicates or reordering
+    kafka_failover.py plain-producer           the same without idempotence, so duplicates are allowed
+    kafka_failover.py group [--kills 20]       the group coordinator is killed after each commit: no committed offset
                                                goes back, and the members keep their partitions
 
-Needs the Python package confluent-kafka; `make test-kafka-clients` brings it. The nodes are those of cluster.py.
+Needs the Python package confluent-kafka, which `make test-kafka-clients` installs. cluster.py runs the nodes.
 """
 
 import argparse
@@ -25,15 +25,15 @@ import cluster
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 TOPIC, GROUP = "failover", "readers"
-PATIENCE_S = 60
+TIMEOUT_S = 60
 SEGMENT_RECORDS = 1000
 ROLLOVERS = 1000
-# The clients would say of each node that it is gone.
-CALM = 2
+# Log critical errors only. Otherwise the clients would report every killed node.
+LOG_LEVEL = 2
 
 
 def call(node: cluster.Node, request: str) -> str:
-    """One request in Walrus's own protocol."""
+    """Sends one request in the Walrus text protocol and returns the response."""
     with socket.create_connection((cluster.HOST, node.client_port), timeout=10) as stream:
         stream.sendall(len(request).to_bytes(4, "little") + request.encode())
         with stream.makefile("rb") as replies:
@@ -41,7 +41,7 @@ def call(node: cluster.Node, request: str) -> str:
 
 
 def state_of(nodes: list[cluster.Node], topic: str) -> dict:
-    """The topic's `STATE`, as a node that runs knows it."""
+    """Returns the topic's `STATE` from any running node."""
     while True:
         for node in nodes:
             try:
@@ -55,7 +55,7 @@ def rollovers_of(nodes: list[cluster.Node], topic: str) -> int:
 
 
 def coordinator_of(nodes: list[cluster.Node], group: str) -> int:
-    """Node number of the group's coordinator, by Kafka's FindCoordinator in its first version."""
+    """Returns the node number of the group's coordinator, using FindCoordinator v0."""
     name = group.encode()
     request = struct.pack(">hhihh", 10, 0, 1, -1, len(name)) + name
     while True:
@@ -77,43 +77,43 @@ def kill_and_restart(nodes: cluster.Cluster, number: int, down_s: float) -> None
     time.sleep(down_s)
     node = nodes.existing(number)
     nodes.start(node)
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while (status := node.status()) is None or status["not_ready"]:
         if time.monotonic() > deadline:
-            raise SystemExit(f"node {number} does not come back; its log:\n{node.log_tail()}")
+            raise SystemExit(f"node {number} did not become ready after its restart; its log:\n{node.log_tail()}")
         time.sleep(cluster.POLL_S)
 
 
 def read_back(address: str, last: int) -> list[tuple[int, int]]:
-    """Offsets and values of the first partition, up to an offset."""
-    consumer = Consumer({"bootstrap.servers": address, "group.id": "check", "enable.auto.commit": False, "log_level": CALM})
+    """Returns the offsets and values of the first partition, up to offset `last`."""
+    consumer = Consumer({"bootstrap.servers": address, "group.id": "check", "enable.auto.commit": False, "log_level": LOG_LEVEL})
     consumer.assign([TopicPartition(TOPIC, 0, 0)])
-    found, deadline = [], time.monotonic() + PATIENCE_S
+    found, deadline = [], time.monotonic() + TIMEOUT_S
     while (not found or found[-1][0] < last) and time.monotonic() < deadline:
         found += [(record.offset(), int(record.value())) for record in consumer.consume(10_000, 0.5) if not record.error()]
     consumer.close()
     return found
 
 
-def insist(ask):
-    """Asks until there is an answer."""
-    deadline = time.monotonic() + PATIENCE_S
+def retry(request):
+    """Calls `request` until it succeeds or TIMEOUT_S expires."""
+    deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:
-            return ask()
+            return request()
         except KafkaException:
             if time.monotonic() > deadline:
                 raise
             time.sleep(cluster.POLL_S)
 
 
-def producer(nodes: cluster.Cluster, address: str, kills: int, numbered: bool = True) -> list[str]:
+def producer(nodes: cluster.Cluster, address: str, kills: int, idempotent: bool = True) -> list[str]:
     call(nodes.node(1), f"REGISTER {TOPIC} partitions=1 rotate=balance segment_entries={SEGMENT_RECORDS}")
-    # Without numbers only one request may be on its way, or one that is sent again comes too late.
-    settings = {"enable.idempotence": True} if numbered else {"max.in.flight.requests.per.connection": 1}
-    sending, acked, failed = Producer({"bootstrap.servers": address, "log_level": CALM, **settings}), {}, []
+    # Without idempotence only one request may be in flight, or a retry would reorder records.
+    settings = {"enable.idempotence": True} if idempotent else {"max.in.flight.requests.per.connection": 1}
+    sending, acked, failed = Producer({"bootstrap.servers": address, "log_level": LOG_LEVEL, **settings}), {}, []
 
-    def told(number: int):
+    def on_delivery(number: int):
         return lambda error, record: failed.append(str(error)) if error else acked.update({number: record.offset()})
 
     def kill() -> None:
@@ -128,33 +128,33 @@ def producer(nodes: cluster.Cluster, address: str, kills: int, numbered: bool = 
     sent = 0
     while killing.is_alive():
         try:
-            sending.produce(TOPIC, str(sent), on_delivery=told(sent))
+            sending.produce(TOPIC, str(sent), on_delivery=on_delivery(sent))
             sent += 1
         except BufferError:
             sending.poll(0.05)
         if sent % 100 == 0:
             sending.poll(0.002)
-    sending.flush(PATIENCE_S)
+    sending.flush(TIMEOUT_S)
     found = read_back(address, max(acked.values()))
     values, by_offset = [value for _, value in found], dict(found)
     rollovers = rollovers_of(nodes.nodes(), TOPIC)
     print(f"{kills} leaders killed, {rollovers} rollovers, {sent} records sent, {len(acked)} acknowledged, {len(found)} read")
     checks = {
         f"errors: {failed[:3]}": failed,
-        "acknowledged records are missing, or lie elsewhere": any(by_offset.get(offset) != n for n, offset in acked.items()),
-        "records lie twice": numbered and len(set(values)) < len(values),
+        "acknowledged records are missing or at other offsets": any(by_offset.get(offset) != n for n, offset in acked.items()),
+        "records are duplicated": idempotent and len(set(values)) < len(values),
         "records are out of order": list(dict.fromkeys(values)) != sorted(set(values)),
     }
-    return [problem for problem, is_so in checks.items() if is_so]
+    return [problem for problem, found_problem in checks.items() if found_problem]
 
 
 def plain_producer(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
-    return producer(nodes, address, kills, numbered=False)
+    return producer(nodes, address, kills, idempotent=False)
 
 
 def group(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
     call(nodes.node(1), f"REGISTER {TOPIC} partitions=2")
-    settings = {"bootstrap.servers": address, "group.id": GROUP, "enable.auto.commit": False, "auto.offset.reset": "earliest", "log_level": CALM}
+    settings = {"bootstrap.servers": address, "group.id": GROUP, "enable.auto.commit": False, "auto.offset.reset": "earliest", "log_level": LOG_LEVEL}
     consumer, assigned = Consumer(settings), []
     consumer.subscribe([TOPIC], on_assign=lambda _, partitions: assigned.append(partitions))
     while not assigned:
@@ -162,12 +162,12 @@ def group(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
     went_back = []
     for committed in range(1, kills + 1):
         position = TopicPartition(TOPIC, 0, committed)
-        insist(lambda: consumer.commit(offsets=[position], asynchronous=False))
+        retry(lambda: consumer.commit(offsets=[position], asynchronous=False))
         coordinator = coordinator_of(nodes.nodes(), GROUP)
         killing = threading.Thread(target=kill_and_restart, args=(nodes, coordinator, 0.5))
         killing.start()
         try:
-            found = insist(lambda: consumer.committed([TopicPartition(TOPIC, 0)], PATIENCE_S))[0]
+            found = retry(lambda: consumer.committed([TopicPartition(TOPIC, 0)], TIMEOUT_S))[0]
             if found.offset != committed:
                 went_back.append((committed, found.offset))
             while killing.is_alive():
@@ -175,12 +175,12 @@ def group(nodes: cluster.Cluster, address: str, kills: int) -> list[str]:
         finally:
             killing.join()
     consumer.close()
-    print(f"{kills} coordinators killed; partitions were given out {len(assigned)} times")
-    checks = {f"positions went back: {went_back[:3]}": went_back, "partitions were given out anew": len(assigned) > 1}
-    return [problem for problem, is_so in checks.items() if is_so]
+    print(f"{kills} coordinators killed; partitions were assigned {len(assigned)} times")
+    checks = {f"offsets went back: {went_back[:3]}": went_back, "partitions were reassigned": len(assigned) > 1}
+    return [problem for problem, found_problem in checks.items() if found_problem]
 
 
-# Each with how many nodes it kills.
+# Each scenario with its default number of kills.
 SCENARIOS = {"producer": (producer, 10), "plain-producer": (plain_producer, 10), "group": (group, 20)}
 
 
@@ -189,7 +189,7 @@ def main() -> int:
     parser.add_argument("scenario", choices=SCENARIOS)
     parser.add_argument("--kills", type=int)
     parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"), help="the server to run")
-    parser.add_argument("--port-offset", type=int, default=400, help="added to every port, so that other clusters are left alone")
+    parser.add_argument("--port-offset", type=int, default=400, help="added to every port, to avoid other clusters")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         nodes = cluster.Cluster(Path(directory), options.port_offset, options.walrus)
@@ -200,7 +200,7 @@ def main() -> int:
             problems = scenario(nodes, address, options.kills or kills)
         finally:
             cluster.down(nodes)
-    print("\n".join(f"WRONG: {problem}" for problem in problems) or "all is well")
+    print("\n".join(f"FAILED: {problem}" for problem in problems) or "all checks passed")
     return 1 if problems else 0
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""The tests with which the makers of Kafka's clients test brokers, run against a Walrus node.
+"""Runs the integration test suites of Kafka client libraries against a Walrus node.
 
-    kafka_suites.py [librdkafka] [franz-go]    fails if a test does not pass that kafka_suites.toml lists as passing
+    kafka_suites.py [librdkafka] [franz-go]    fails if a test that kafka_suites.toml lists as passing fails
 
 The sources come from the registries of Rust and Go; they are built once, below --work. Needs a C++ compiler and Go.
 """
@@ -23,7 +23,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 HOST, PORT = "127.0.0.1", 19392
 FRANZ_GO = "github.com/twmb/franz-go/pkg/kgo"
-# Some tests write to the last of four partitions of a topic that they have not made.
+# Some tests write to the last of four partitions of an auto-created topic.
 # The suites are written for test brokers, which may allow shorter sessions than Kafka's default.
 BROKER_FLAGS = ["--kafka-partitions", "4", "--group-min-session-timeout-ms", "1", "--log", "warn"]
 START_S = 30
@@ -32,7 +32,7 @@ SUITE_S = 900
 
 @contextmanager
 def broker(walrus: Path):
-    """A fresh node; ended, and its data gone, when the block is left."""
+    """Runs a fresh node and yields its address. Stops it and deletes its data afterwards."""
     with tempfile.TemporaryDirectory() as data:
         command = [walrus, "--data-dir", data, "--client-port", str(PORT), "--raft-port", "0", *BROKER_FLAGS]
         process = subprocess.Popen(command)
@@ -52,7 +52,7 @@ def wait_until_open(process: subprocess.Popen) -> None:
             return
         except OSError:
             if process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit("the broker does not start") from None
+                raise SystemExit("the broker failed to start") from None
             time.sleep(0.1)
 
 
@@ -65,13 +65,13 @@ def run(*command: str | Path, where: Path, **more) -> subprocess.CompletedProces
 
 
 def build_librdkafka(work: Path) -> Path:
-    """The library that the drivers are linked with, and its tests. Returns the folder of the tests."""
+    """Builds the librdkafka version that the drivers use, with its tests. Returns the folder of the tests."""
     metadata = run("cargo", "metadata", "--format-version", "1", "--features", "walrus-drivers/kafka", where=HERE.parent)
     packages = json.loads(metadata.stdout[metadata.stdout.index('{"packages"'):])["packages"]
     source = next(Path(package["manifest_path"]).parent for package in packages if package["name"] == "rdkafka-sys")
     built = work / source.name
     if not (built / "tests/test-runner").exists():
-        print("building librdkafka and its tests: some five minutes", flush=True)
+        print("building librdkafka and its tests: about five minutes", flush=True)
         shutil.copytree(source / "librdkafka", built, dirs_exist_ok=True)
         run("./configure", "--disable-ssl", "--disable-gssapi", "--disable-curl", where=built)
         run("make", "-j", str(os.cpu_count()), "libs", where=built)
@@ -86,7 +86,7 @@ def librdkafka(work: Path, walrus: Path) -> set[str]:
     libraries = os.pathsep.join(str(tests.parent / name) for name in ("src", "src-cpp"))
     environment = {**os.environ, "LD_LIBRARY_PATH": libraries}
     with broker(walrus), open(work / "librdkafka.log", "w+", errors="replace") as log:
-        # Six at a time: they mostly wait. What failed leaves threads behind, so the end tells nothing.
+        # Run six at a time, since they mostly wait. Failed tests leak threads, so ignore the exit status.
         subprocess.run(["./test-runner", "-L", "-p6", "-Q", "-E"], cwd=tests, env=environment, stdout=log, stderr=log, timeout=SUITE_S)
         log.seek(0)
         return set(re.findall(r"= Test (\d{4}_\w+) PASSED =", log.read()))
@@ -133,7 +133,7 @@ def main() -> int:
         print(f"{name}: {len(passed & listed)} of {len(listed)} listed tests pass")
         for test in sorted(listed - passed):
             failed = True
-            print(f"  {test} does not pass any more: see {work / name}.log")
+            print(f"  {test} no longer passes: see {work / name}.log")
         if new := sorted(passed - listed):
             print(f"  more pass than kafka_suites.toml lists: {', '.join(new)}")
     return 1 if failed else 0

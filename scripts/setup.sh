@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Checks what the benchmark needs beside Rust, and installs what is missing where it may (as root,
-# with apt). Elsewhere it prints the one command to type. `SYSTEMS=walrus,kafka` needs less, and
-# `SYSTEMS=nats` also installs that system as its folder says.
+# Checks the benchmark's dependencies other than Rust. Installs missing ones if it runs as root with apt, and otherwise
+# prints the command to run. `SYSTEMS=walrus,kafka` needs fewer packages, and `SYSTEMS=nats` also runs that system's
+# install.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 systems=${SYSTEMS:-all}
 needs() { [[ $systems == all || ",$systems," == *",$1,"* ]]; }
-# Does a chosen system speak Kafka's protocol? Its client is compiled from C and C++.
+# Succeeds if a selected system speaks the Kafka protocol, whose client is compiled from C and C++.
 speaks_kafka() {
     local name
     needs walrus-kafka && return
@@ -28,13 +28,13 @@ apt_get() { # apt_get PACKAGE…
         apt-get update -qq
         DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >/dev/null
     else
-        echo "setup: something is missing. Type this, then run make again:" >&2
+        echo "setup: packages are missing. Run this, then run make again:" >&2
         echo "    sudo apt-get install -y $*" >&2
         return 1
     fi
 }
 
-conda_forge() { # conda_forge PROGRAM: from the package of that name, in VERSION, into TO
+conda_forge() { # conda_forge PROGRAM: installs VERSION of the package of that name into TO
     local conda
     if ! conda=$(command -v micromamba || command -v mamba || command -v conda); then
         echo "setup: $1 $VERSION comes from conda-forge, which needs micromamba (https://mamba.readthedocs.io)." >&2
@@ -47,7 +47,7 @@ conda_forge() { # conda_forge PROGRAM: from the package of that name, in VERSION
 export -f apt_get conda_forge
 
 packages=()
-can_wait=true # everything can be built; a system that cannot run is told by the harness
+can_wait=true # the build works without the missing packages; the harness reports systems that cannot run
 want() { # want COMMAND PACKAGE…
     local command=$1
     shift
@@ -59,7 +59,7 @@ want cc gcc libc6-dev
 want make make
 if needs kafka || needs kafka-java; then
     want g++ g++
-    # Newer releases have no 17 any more, and the default of older ones is too old for Kafka.
+    # Newer releases no longer have JDK 17, and the default JDK of older ones is too old for Kafka.
     jdk=default-jdk-headless
     grep -Eqs '^VERSION_CODENAME=(bullseye|focal|jammy)$' /etc/os-release && jdk=openjdk-17-jdk-headless
     want javac "$jdk"
@@ -86,12 +86,12 @@ if [ ${#packages[@]} -gt 0 ]; then
     if ! apt_get "${packages[@]}"; then
         [ -z "${without_maven:-}" ] || echo "$without_maven" >&2
         $can_wait || exit 1
-        echo "setup: going on without Kafka" >&2
+        echo "setup: continuing without Kafka" >&2
     fi
 fi
 
-# Runs a system's install.sh with VERSION, and TO, the directory in which the harness looks for its
-# programs (drivers/src/folder/launch.rs has the same path), unless they are there.
+# Runs a system's install.sh unless its program is already installed. Sets VERSION, and TO to the directory that the
+# harness searches (must match drivers/src/folder/launch.rs).
 install_system() { # install_system NAME
     local folder=drivers/systems/$1 program
     [ -f "$folder/install.sh" ] || return 0
@@ -104,9 +104,9 @@ install_system() { # install_system NAME
     export VERSION TO
     bash -e "$folder/install.sh"
 }
-# Those of the default run that have to be asked for are shown as missing.
+# With SYSTEMS=all, optional systems are not installed; the harness reports them as missing.
 if [ "$systems" != all ]; then
     for name in ${systems//,/ }; do
-        install_system "$name" || echo "setup: going on without $name, which could not be installed" >&2
+        install_system "$name" || echo "setup: failed to install $name; continuing without it" >&2
     done
 fi

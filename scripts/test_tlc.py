@@ -64,12 +64,12 @@ class ReadingTlcsOutput(unittest.TestCase):
         self.assertIn("acked: 0 → 1", step[3])
         self.assertNotIn("n1", step[3].split(";")[0])
 
-    def test_the_end_of_an_endless_run_is_told(self):
+    def test_an_infinite_counterexample_shows_how_it_ends(self):
         outcome = read(LASSO)
         self.assertEqual(outcome.broken, "Temporal properties")
         self.assertEqual(table.trace_rows(outcome.trace)[-1], ("", "", "nothing more ever happens", ""))
         back = read(LASSO.replace("State 3: Stuttering", "Back to state 1: <Step line 1>"))
-        self.assertEqual(table.trace_rows(back.trace)[-1][2], "back to step 1, and so on for ever")
+        self.assertEqual(table.trace_rows(back.trace)[-1][2], "back to step 1, and so on forever")
 
     def test_success_is_only_what_tlc_calls_success(self):
         self.assertTrue(read("Model checking completed. No error has been found.").ok)
@@ -131,18 +131,18 @@ def read_steps(lines, read):
 
 
 class StepsOfTheCode(unittest.TestCase):
-    def test_those_of_a_topic_name_its_first_leader_n1_and_the_run_that_leads_0(self):
+    def test_a_partition_trace_names_its_first_leader_n1_with_incarnation_0(self):
         [topic] = read_steps(TOPIC, topics.read_topics)
         self.assertEqual(topics.shortened(topic), [
             {"do": "create", "set": {"n1", "n2", "n3"}, "quorum": 2},
-            # It was named before it was known to have crashed; node 4 was never started.
+            # n1 was picked before its crash was known; node 4 was never started.
             {"do": "crash", "node": "n1"}, {"do": "start", "node": "n1"}, {"do": "crash", "node": "n4"},
             {"do": "begin", "seg": 1, "epoch": 2, "who": "n1", "run": 1},
             {"do": "sealed", "seg": 1, "epoch": 2, "at": 0, "loss": False, "next": 0, "who": "n2", "run": 0, "set": {"n1", "n2"}, "quorum": 2},
             {"do": "send", "seg": 2, "at": 1, "node": "n2"},
         ])
 
-    def test_those_of_a_segment_become_a_trace_with_small_numbers(self):
+    def test_a_segment_trace_uses_small_numbers(self):
         [trace] = read_steps(STEPS, steps.read_traces)
         self.assertEqual(trace.group, (3, 2, False))
         # Node 4 was never started; what a node does while it crashes does not count; the leader is 1, its epoch too.
@@ -169,7 +169,7 @@ class TheFilesInTla(unittest.TestCase):
             self.assertNotEqual(inputs.mutated(spec, mutant["find"], mutant["replace"], mutant["name"]), spec)
             self.assertIn(mutant["breaks"], config.properties(), mutant["name"])
 
-    def test_a_mutant_whose_place_is_gone_is_a_problem(self):
+    def test_a_mutant_must_match_exactly_once(self):
         for text in ("nothing here", "twice twice"):
             with self.assertRaises(Problem):
                 inputs.mutated(text, "twice", "once", "M.tla")
@@ -185,13 +185,13 @@ class TheFilesInTla(unittest.TestCase):
         self.assertEqual(re.sub(r"\s+", " ", text).strip(), "SPECIFICATION Spec CONSTANTS N = 1 INVARIANT B")
 
 
-class ResultsAreOfTheseTexts(unittest.TestCase):
-    """Who changes a specification has to run TLC again; and only what passed may be committed."""
+class ResultsAreCurrent(unittest.TestCase):
+    """A changed specification needs a new TLC run, and every recorded run must have passed."""
 
     def assert_good(self, section, head, marks, good):
         rows = results.rows_before(section, head)
         stale = [name for name, mark in marks.items() if name not in rows or rows[name][-1] != mark]
-        self.assertEqual(stale, [], f"tla/RESULTS.md lacks these, or has them of an older text; run scripts/tlc.py {section}")
+        self.assertEqual(stale, [], f"tla/RESULTS.md has no current result for these; run scripts/tlc.py {section}")
         self.assertEqual([name for name in marks if not good(rows[name])], [], "these failed")
 
     def test_configurations(self):

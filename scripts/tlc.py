@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Runs TLC, the model checker, over the specifications in tla/, and says in plain words what it found.
+"""Runs TLC, the model checker, over the specifications in tla/, and summarises the results.
 
     scripts/tlc.py run       every exhaustive and small configuration, then the reachability checks -> tla/RESULTS.md
     scripts/tlc.py small     the small configurations only (a minute; what CI runs)
     scripts/tlc.py deep      random walks through larger bounds, for a fixed time
-    scripts/tlc.py mutants   weakened copies of the specifications: TLC must find the harm that each one does
+    scripts/tlc.py mutants   specifications with an injected bug: TLC must find a violation in each
     scripts/tlc.py reach     only the reachability checks
-    scripts/tlc.py traces    is what the simulation has written down into --steps DIR a behaviour of the specifications?
+    scripts/tlc.py traces    checks the simulation's traces in --steps DIR against the specifications
 
-What the files look like:
+Input files:
 
     tla/NAME.tla             a specification
     tla/configs/NAME.cfg     a TLC configuration. Comments at its top say what it is for:
@@ -40,18 +40,18 @@ LIMIT_SECONDS = 180     # one mutant or reachability check, on two idle cores
 
 
 def report_failure(name, config, outcome):
-    """Says what went wrong, in words."""
+    """Prints the violated property with its counterexample, or TLC's error."""
     if outcome.broken:
-        broken, way = outcome.broken, "The shortest way there"
+        broken, way = outcome.broken, "Shortest counterexample"
         if broken == "Temporal properties":
-            broken, way = " or ".join(p for p, kind in config.properties().items() if kind == "PROPERTY"), "An endless run"
+            broken, way = " or ".join(p for p, kind in config.properties().items() if kind == "PROPERTY"), "Infinite counterexample"
         print(f"\n{name}: BROKEN: {broken}. {way} ({len(outcome.trace)} states):\n")
         print_trace(outcome.trace)
         print()
     elif outcome.timed_out:
-        print(f"\n{name}: not finished in time")
+        print(f"\n{name}: timed out")
     else:
-        print(f"\n{name}: TLC could not check it:\n{outcome.error}\n")
+        print(f"\n{name}: TLC failed:\n{outcome.error}\n")
 
 
 def check_config(config, options, **how):
@@ -67,7 +67,7 @@ def check_config(config, options, **how):
 
 
 def selected(things, options, name=lambda thing: thing.name):
-    """What --only asks for: `=NAME` is just that one, anything else all that have it in their names."""
+    """Applies --only: `=NAME` selects exactly that name, and anything else selects by substring."""
     def asked_for(part, whole):
         return part[1:] == whole if part.startswith("=") else part in whole
 
@@ -104,7 +104,7 @@ def command_deep(options):
     for config in chosen:
         passes, outcome = check_config(config, options, wall_limit=each, simulate=True)
         good &= passes
-        visited = f"{outcome.generated:,}" if outcome.generated else "not counted"     # TLC says it once a minute
+        visited = f"{outcome.generated:,}" if outcome.generated else "not counted"     # TLC reports it once a minute
         rows.append((config.name, visited, f"{outcome.wall_seconds:.0f}", "nothing found" if passes else "FAILS", inputs[config.name]))
         results.write_deep(rows, inputs)
     print()
@@ -115,7 +115,7 @@ def command_deep(options):
 def must_break(table, property_name, kind, config, options, change=None):
     """Runs TLC with one property only, which it must violate. Returns (violated, outcome).
 
-    One worker: only then is the run that it finds always the shortest.
+    Uses one worker, because only then is the counterexample always the shortest.
     """
     text = config.checking_only(property_name, kind)
     outcome = run_tlc(config, options, text=text, workers=1, short=True, cpu_limit=2 * (options.seconds or LIMIT_SECONDS), change=change)
@@ -173,19 +173,21 @@ def command_traces(options):
     cases = traces.read_cases(sorted(options.steps.glob("*.jsonl")))
     made = broken(cases, options.broken)
     traces.walk([*cases, *made], options)
-    refused = [case for case in cases if not case.accepted]
-    for case in refused[:10]:
+    rejected = [case for case in cases if not case.accepted]
+    for case in rejected[:10]:
         print(f"\nseed {case.name}: NOT a behaviour of {case.spec}.tla. Its last steps, and the one that is not possible:")
         for step in case.steps[max(0, case.reached - 12):case.reached + 1]:
             print("  ", " ".join(f"{key} {value}" for key, value in step.items()))
     unnoticed = [case for case in made if case.accepted]
     for case in unnoticed:
         print(f"seed {case.name}: {case.broken}, and {case.spec}.tla allows it")
-    return all([tell_traces(spec, cases, made) for spec in traces.CONFIGS]) and not refused and not unnoticed
+    return all([report_traces(spec, cases, made) for spec in traces.CONFIGS]) and not rejected and not unnoticed
 
 
-def tell_traces(spec, cases, made):
-    """Says how many traces the specification allows. False: there were none that could tell anything."""
+def report_traces(spec, cases, made):
+    """Prints how many traces the specification accepts. Returns False if they include no failover or no negative
+    case.
+    """
     cases, made = ([case for case in some if case.spec == spec] for some in (cases, made))
     failovers = sum(case.failover and case.accepted for case in cases)
     print(f"{traces.WHAT[spec]}: {sum(case.accepted for case in cases)} of {len(cases)} are behaviours of {spec}.tla, {failovers} of them with a failover")
@@ -202,16 +204,17 @@ COMMANDS = {"run": command_run, "small": command_small, "deep": command_deep, "m
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("command", choices=COMMANDS)
-    parser.add_argument("--only", action="append", metavar="PART", help="only what has this in its name, or =NAME for just one (RESULTS.md keeps the other rows)")
-    parser.add_argument("--workers", type=int, default=os.cpu_count() or 1, help="TLC's threads (default: one a core)")
+    parser.add_argument("--only", action="append", metavar="PART",
+                        help="run only names that contain PART, or exactly =NAME (RESULTS.md keeps the other rows)")
+    parser.add_argument("--workers", type=int, default=os.cpu_count() or 1, help="TLC's threads (default: one per core)")
     parser.add_argument("--heap", default="3g", help="Java's heap (default 3g)")
-    parser.add_argument("--minutes", type=float, default=10, help="deep: how long, all configurations together")
-    parser.add_argument("--seconds", type=float, help=f"the most that one run may take, in seconds of two idle cores (default: mutants, reach {LIMIT_SECONDS}; run none)")
-    parser.add_argument("--steps", type=pathlib.Path, default=pathlib.Path(), metavar="DIR", help="traces: where the simulation has written its steps")
-    parser.add_argument("--broken", type=int, default=20, help="traces: of so many an event is taken out, or comes too late (default 20)")
+    parser.add_argument("--minutes", type=float, default=10, help="deep: total time for all configurations")
+    parser.add_argument("--seconds", type=float, help=f"time limit per run, in seconds on two idle cores (default: mutants, reach {LIMIT_SECONDS}; run none)")
+    parser.add_argument("--steps", type=pathlib.Path, default=pathlib.Path(), metavar="DIR", help="traces: directory of the simulation's step logs")
+    parser.add_argument("--broken", type=int, default=20, help="traces: number of traces per kind of step to corrupt as negative cases (default 20)")
     parser.add_argument("--traces", action="store_true", help="mutants, reach: print each trace as a table")
-    parser.add_argument("--keep-output", metavar="FILE", help="write TLC's own output of the last run there")
-    parser.add_argument("--skip-if-missing", action="store_true", help="where there is no Java, or no TLC to be had, say so and do nothing")
+    parser.add_argument("--keep-output", metavar="FILE", help="write TLC's own output of the last run to FILE")
+    parser.add_argument("--skip-if-missing", action="store_true", help="succeed with a notice if Java or TLC is unavailable")
     options = parser.parse_args()
     try:
         options.jar = find_jar()

@@ -156,7 +156,9 @@ fn records_for_topics_that_are_just_created_stay_in_order() {
         });
         for topic in 0..2 {
             let records = read(session.consumer(topic, false).unwrap().as_mut(), RECORDS as usize);
-            assert!(records.iter().enumerate().all(|(sequence_number, bytes)| *bytes == record(sequence_number as u64)));
+            assert!(
+                records.iter().enumerate().all(|(sequence_number, bytes)| *bytes == record(sequence_number as u64))
+            );
         }
     }
     server.stop().unwrap();

@@ -13,7 +13,7 @@ x-node: &node
     context: ../..
     dockerfile: scripts/docker/Dockerfile
   restart: unless-stopped
-  # A stopping node hands its topics to the others first.
+  # A stopping node first hands its partitions to the others.
   stop_grace_period: 30s
 
 services:

@@ -1,9 +1,9 @@
-"""The parts of scripts/tlc.py: where TLC comes from, what it is given, what it said, and what is written down."""
+"""The parts of scripts/tlc.py: finding TLC, preparing its inputs, parsing its output, and recording results."""
 
 
 class Problem(Exception):
-    """Something that the user has to hear about; ends the program with status 1."""
+    """An error to show to the user. Ends the program with status 1."""
 
 
 class Missing(Problem):
-    """There is no Java, or no TLC, on this machine."""
+    """Java or TLC is not available on this machine."""

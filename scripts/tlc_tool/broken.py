@@ -1,13 +1,13 @@
-"""Traces that TLC must reject: a step is missing, or comes after one that needs it.
+"""Builds traces that TLC must reject, by removing a step or moving it after one that depends on it.
 
-Each function finds a step and a later one that needs it, as places in a case's steps, or nothing.
+Each finder returns the indices of a step and of a later step that depends on it, or None.
 """
 
 import dataclasses
 
 
 def store_and_ack(case):
-    """A store without which too few copies have a record that is acknowledged."""
+    """Finds the store that completes a write quorum, and the acknowledgement that needs it."""
     write_quorum, held = case.group[1], {}
     for place, step in enumerate(case.steps):
         if step["do"] == "append":
@@ -18,18 +18,18 @@ def store_and_ack(case):
 
 
 def fence_and_proposal(case):
-    """An answer without which too few are certain of the end."""
-    copies, write_quorum, _ = case.group
+    """Finds the fence that completes a recovery's quorum, and the proposal that needs it."""
+    replicas, write_quorum, _ = case.group
     for place, step in enumerate(case.steps):
         if step["do"] == "propose" and not step["loss"]:
             fences = [at for at, fence in enumerate(case.steps[:place]) if (fence["do"], fence.get("epoch")) == ("fence", step["epoch"])]
-            if len(fences) == copies - write_quorum + 1:
+            if len(fences) == replicas - write_quorum + 1:
                 return fences[-1], place
     return None
 
 
 def seal_and_end(case):
-    """The seal, and a node that cuts its copy there."""
+    """Finds the seal, and a node that truncates its replica to it."""
     places = {step["do"]: place for place, step in enumerate(case.steps)}
     return (places["sealed"], places["end"]) if {"sealed", "end"} <= places.keys() else None
 
@@ -42,7 +42,7 @@ def store_and_ack_in_topic(case):
         elif step["do"] == "store" and step["node"] in opened["set"]:
             stores.append((place, step))
         elif step["do"] == "found":
-            # What a node finds when it starts is there as if it had been stored just now.
+            # Records that a node finds at start-up count as stored.
             stores = [(at, store) for at, store in stores if store["node"] != step["node"]]
             stores.insert(0, (None, {"node": step["node"], "start": 0, "at": step["at"]}))
         elif step["do"] == "ack":
@@ -66,7 +66,7 @@ def fence_and_proposal_in_topic(case):
 
 
 def seal_and_next_segment(case):
-    """The seal, and the first record of the next segment."""
+    """Finds a seal, and the first record of the next segment."""
     for place, step in enumerate(case.steps):
         if step["do"] == "sealed":
             for later in range(place + 1, len(case.steps)):
@@ -82,7 +82,7 @@ NEEDED = {
 
 
 def broken(cases, count):
-    """For each specification and kind of step, up to `count` cases without one that is needed, and as many where it comes too late."""
+    """Returns, per specification and kind of step, up to `count` cases with the step removed and as many delayed."""
     made = []
     for spec, needed in NEEDED.items():
         for kind, find in needed.items():

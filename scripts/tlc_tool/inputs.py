@@ -1,4 +1,4 @@
-"""What TLC is given: configurations, reachability checks, mutants."""
+"""Loads TLC's inputs: configurations, reachability checks and mutants."""
 
 import dataclasses
 import hashlib
@@ -36,7 +36,7 @@ class Config:
         return found
 
     def checking_only(self, name, kind):
-        """The text of the same configuration, with `name` as its only property."""
+        """Returns this configuration's text with `name` as its only property."""
         kept, dropping = [], False
         for line in strip_comments(self.text).splitlines():
             words = line.split()
@@ -70,7 +70,7 @@ def load_configs():
 
 
 def load_tables(folder, keys):
-    """The TOML files of tla/<folder>, each with its name."""
+    """Returns the TOML files of tla/<folder>, each with its name."""
     tables = []
     for path in sorted((TLA / folder).glob("*.toml")):
         table = tomllib.loads(path.read_text())
@@ -97,24 +97,24 @@ def config_of(table, configs):
 
 
 def mutated(text, find, replace, name):
-    """The specification `text` with its one place `find` replaced."""
+    """Returns `text` with `find` replaced. `find` must occur exactly once."""
     if text.count(find) != 1:
         raise Problem(f"{name} has {text.count(find)} places that read {find!r}; a mutant needs exactly one")
     return text.replace(find, replace)
 
 
 def spec_text(name):
-    """A specification with those in tla/ that it extends."""
+    """Returns the text of a specification and of the modules in tla/ that it extends."""
     text = (TLA / f"{name}.tla").read_text()
     extended = re.search(r"^EXTENDS ([^\n\\]+)", text, re.M)
     names = extended[1].replace(",", " ").split() if extended else []
     return text + "".join(spec_text(other) for other in names if (TLA / f"{other}.tla").is_file())
 
 
-# A measurement depends on these; comments do not count.
+# Fingerprints of the inputs that a result depends on. Comments and whitespace are ignored.
 
 def fingerprint(config, *more):
-    """Six hex digits of the specification, the configuration, and `more`."""
+    """Returns a six-digit hash of the specification, the configuration, and `more`."""
     texts = [spec_text(config.spec), config.text]
     code = [" ".join(strip_comments(re.sub(r"\(\*.*?\*\)", "", text, flags=re.S)).split()) for text in texts]
     return hashlib.sha256("\0".join([*code, *more]).encode()).hexdigest()[:6]

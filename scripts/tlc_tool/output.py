@@ -1,4 +1,4 @@
-"""Reads what TLC printed: counts, complaints, and the trace of a violation as Python values."""
+"""Parses TLC's output: state counts, errors, and the counterexample as Python values."""
 
 import dataclasses
 import re
@@ -8,12 +8,12 @@ import re
 class Outcome:
     ok: bool = False                # finished without finding anything
     broken: str = ""                # the property that was violated
-    error: str = ""                 # any other complaint of TLC
+    error: str = ""                 # any other TLC error
     trace: list = dataclasses.field(default_factory=list)
     printed: list = dataclasses.field(default_factory=list)     # values that the specification has printed
     generated: int = 0              # states, with repetitions
     distinct: int = 0
-    depth: int = 0                  # steps of the longest of all shortest ways to a state
+    depth: int = 0                  # depth of the breadth-first search
     seconds: float = 0.0            # CPU time of all threads, divided by the workers: the duration on as many idle cores
     wall_seconds: float = 0.0
     timed_out: bool = False
@@ -24,7 +24,7 @@ def number(text):
 
 
 def short_progress(line):
-    """TLC's progress line, without its dates and rates."""
+    """Returns TLC's progress line without its dates and rates."""
     depth = re.match(r"Progress\((\d+)\)", line)
     numbers = re.findall(r"([\d,]+) (states generated|distinct states found|states left|states checked)", line)
     text = ", ".join(f"{count} {what}" for count, what in numbers)
@@ -58,12 +58,12 @@ def read_output(lines):
 
 
 def read_trace(lines):
-    """[(action name, {variable: value})]; at the end of an endless run, what it comes to, and None."""
+    """Returns [(action name, {variable: value})]. An infinite counterexample ends with (description, None)."""
     steps, i = [], 0
     while i < len(lines):
         line = lines[i]
         if back := re.match(r"(?:\d+: )?Back to state:? ?(\d+)?", line):
-            steps.append((f"back to step {back[1] or line.split(':')[0]}, and so on for ever", None))
+            steps.append((f"back to step {back[1] or line.split(':')[0]}, and so on forever", None))
         elif re.match(r"(State )?\d+: Stuttering", line):
             steps.append(("nothing more ever happens", None))
         elif head := re.match(r"(?:State )?\d+: <(.*?)>?\s*$", line):

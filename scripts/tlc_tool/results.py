@@ -1,4 +1,4 @@
-"""tla/RESULTS.md: what was measured, and of which text."""
+"""Reads and writes tla/RESULTS.md, which records each result with a fingerprint of its inputs."""
 
 import datetime
 import os
@@ -8,16 +8,16 @@ from .inputs import TLA
 from .output import number
 
 RESULTS = TLA / "RESULTS.md"
-HEAD = """# What TLC found
+HEAD = """# Model checking results
 
-Written by `scripts/tlc.py`; do not edit. `inputs` is a fingerprint of the specification and the configuration that were
-measured; a row whose inputs have changed since is dropped. `seconds` is the CPU time of all of TLC's threads, divided by the number of its
-workers (two for configurations, one for the others): about what the run takes on idle cores, whatever else the machine had to do.
+Written by `scripts/tlc.py`; do not edit. `inputs` is a fingerprint of the specification and configuration that were
+checked; a row whose inputs have changed is dropped. `seconds` is TLC's CPU time divided by its number of workers (two
+for configurations, otherwise one), which approximates the duration on idle cores regardless of other load.
 """
 
 RUN_HEAD = ("configuration", "kind", "states generated", "distinct", "depth", "seconds", "result", "inputs")
-REACH_HEAD = ("reached", "spec", "false property", "steps", "seconds", "what is really explored", "inputs")
-MUTANT_HEAD = ("mutant", "configuration", "broken", "steps", "seconds", "the shortest run to harm", "inputs")
+REACH_HEAD = ("reached", "spec", "false property", "steps", "seconds", "case reached", "inputs")
+MUTANT_HEAD = ("mutant", "configuration", "broken", "steps", "seconds", "shortest counterexample", "inputs")
 DEEP_HEAD = ("configuration", "states visited", "seconds", "result", "inputs")
 
 
@@ -40,7 +40,7 @@ def write_run(rows, configs, inputs):
 
 def write_reach(rows, inputs):
     table = merged("reach", REACH_HEAD, rows, inputs)
-    write_section("reach", f"## What is really explored (`make tlc`)\n\nEach of these properties is false on purpose; TLC has to "
+    write_section("reach", f"## Reachability checks (`make tlc`)\n\nEach of these properties is false on purpose; TLC has to "
                            f"find a run that violates it.\n\n{markdown(REACH_HEAD, table)}\n")
 
 
@@ -66,7 +66,7 @@ def section_pattern(name):
 
 
 def rows_before(name, head):
-    """{first cell: row} of the table that RESULTS.md has in this section, if it has the same columns."""
+    """Returns {first cell: row} for this section's table in RESULTS.md, or {} if its columns differ."""
     whole = RESULTS.read_text() if RESULTS.is_file() else ""
     section = section_pattern(name).search(whole)
     lines = [line for line in section[0].splitlines() if line.startswith("| ")] if section else []
@@ -77,8 +77,7 @@ def rows_before(name, head):
 
 
 def merged(name, head, rows, inputs):
-    """The rows measured now, and those measured earlier whose last cell still is what `inputs` ({first cell: fingerprint})
-    says: what was measured of other texts is dropped. In the order of `inputs`."""
+    """Merges new rows with earlier ones, in the order of `inputs` ({first cell: fingerprint}). Drops stale rows."""
     known = rows_before(name, head) | {row[0]: tuple(map(str, row)) for row in rows}
     return [known[key] for key, mark in inputs.items() if key in known and known[key][-1] == mark]
 

@@ -17,10 +17,11 @@ SIMULATED_DEPTH = 100       # steps of one random walk
 
 def run_tlc(config, options, text=None, workers=None, cpu_limit=None, wall_limit=None, simulate=False, short=False,
             change=None, show="", modules=None):
-    """Checks `text` (else the whole configuration) in a temporary copy of the specifications.
+    """Checks `text` (by default the whole configuration) in a temporary copy of the specifications.
 
-    `change` is (find, replace), a mutation of the specification. The limits are in seconds; a limit in CPU time does not
-    care how busy the machine is. `modules` are further ones, {name: text}. `show` is a name under which progress is printed. A `short` run is one of seconds.
+    `change` is a (find, replace) mutation of the specification. The limits are in seconds; the CPU limit is
+    unaffected by other load. `modules` adds modules as {name: text}. `show` is the label for progress lines.
+    `short` tunes the JVM for a run of a few seconds.
     """
     with tempfile.TemporaryDirectory(prefix="walrus-tlc-") as place:
         place = pathlib.Path(place)
@@ -47,15 +48,15 @@ def run_tlc(config, options, text=None, workers=None, cpu_limit=None, wall_limit
 
 
 def tlc_command(config, options, workers, simulate, short):
-    # For a run of seconds, the better of Java's compilers costs more than it saves.
+    # In a short run, Java's optimising compiler costs more than it saves.
     java = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"] if short else ["-XX:+UseParallelGC"]
-    # -deadlock: a state without a successor is no error (bounded runs end); what must go on is said by liveness
+    # -deadlock disables deadlock checking: bounded models end, and the liveness properties cover progress.
     command = ["java", *java, f"-Xmx{options.heap}", "-Xss64m", "-cp", str(options.jar), "tlc2.TLC",
                "-config", "check.cfg", "-metadir", "states", "-deadlock", "-workers", str(workers)]
     if simulate:
         command += ["-simulate", "-depth", str(SIMULATED_DEPTH)]
     elif config.checks_liveness():
-        command += ["-lncheck", "final"]        # look for endless runs once, at the end
+        command += ["-lncheck", "final"]        # check liveness once, at the end
     return command + [f"{config.spec}.tla"]
 
 
@@ -65,7 +66,7 @@ def children_cpu_seconds():
 
 
 def run_showing_progress(command, place, cpu_limit, wall_limit, show):
-    """All lines that TLC printed, and whether it was stopped at a limit."""
+    """Returns TLC's output lines, and whether a limit stopped it."""
     def limit_cpu():
         if cpu_limit:
             resource.setrlimit(resource.RLIMIT_CPU, (int(cpu_limit), int(cpu_limit) + 5))

@@ -1,33 +1,33 @@
-"""The steps that the simulation has written down, as traces of single segments for tla/TraceReplication.tla.
+"""Converts the simulation's step log into one trace per segment, for tla/TraceReplication.tla.
 
-One file holds the steps of all nodes with all segments, in the order in which they were taken (engine/crates/common/src/sim/steps.rs).
+A log has the steps of all nodes and segments in the order they happened (engine/crates/common/src/sim/steps.rs).
 """
 
 import dataclasses
 import json
 
 NODES = 4           # of the simulation
-LENGTHS = "at", "start", "next"     # what is a length, in a step of a trace
-LENGTHS_MAX = 8     # different lengths of a segment in a trace, beside those that must be told apart
+LENGTHS = "at", "start", "next"     # the fields of a step that hold a length
+LENGTHS_MAX = 8     # distinct lengths kept per segment, besides those that must stay distinct
 
 
 @dataclasses.dataclass
 class Trace:
-    """What happened to one segment. Nodes are numbered anew: 1 is the leader, then comes the rest of the set."""
+    """The steps of one segment. Nodes are renumbered: 1 is the leader, followed by the rest of the replica set."""
     name: str
     synced: bool
     write_quorum: int
-    copies: int
+    replicas: int
     first_epoch: int
     node_of: dict
     steps: list = dataclasses.field(default_factory=list)
-    over: bool = False          # what comes is outside of the specification
+    over: bool = False          # later steps are outside the specification
     sealed: bool = False
-    silent: set = dataclasses.field(default_factory=set)    # nodes of which nothing more counts, after the seal
+    ignored: set = dataclasses.field(default_factory=set)    # nodes whose steps are ignored after the seal
 
     @property
     def group(self):
-        return self.copies, self.write_quorum, self.synced
+        return self.replicas, self.write_quorum, self.synced
 
     def add(self, do, node=None, **more):
         step = {"do": do, **more}
@@ -41,7 +41,7 @@ class Trace:
 
 
 class Machines:
-    """What is known of the nodes when a segment is opened."""
+    """Tracks the state of every node, which a trace needs when its segment opens."""
 
     all = range(1, NODES + 1)
 
@@ -49,9 +49,9 @@ class Machines:
         self.down = set(self.all)
         self.disks = {}
         self.lost_power = set()
-        self.settled = set()    # (node, topic, segment): all on the device, and that is on record
+        self.clean = set()    # (node, topic, segment) of replicas with a clean marker
 
-    def note(self, event):
+    def record(self, event):
         node, step = event["node"], event["step"]
         if step == "start":
             self.down.discard(node)
@@ -62,29 +62,29 @@ class Machines:
             if event["loss"] == "power":
                 self.lost_power.add(node)
             if event["loss"] == "disk":
-                self.settled = {copy for copy in self.settled if copy[0] != node}
+                self.clean = {replica for replica in self.clean if replica[0] != node}
                 self.lost_power.discard(node)
                 self.disks.pop(node, None)
 
 
 def read_traces(path):
-    """The traces of all segments with several copies in a file."""
+    """Returns the traces of all replicated segments in a file."""
     machines, traces = Machines(), {}
     for line in path.read_text().splitlines():
         event = json.loads(line)
         if event["step"] == "open":
             trace = opened(event, machines, f"{path.stem}: topic {event['topic']}, segment {event['segment']}")
-            if trace.copies > 1:
+            if trace.replicas > 1:
                 traces[event["topic"], event["segment"]] = trace
         elif event["step"] in ("start", "crash", "registered"):
             for segment, trace in traces.items():
-                add_fate(trace, event, machines, (event["node"], *segment) in machines.settled)
-            machines.note(event)
+                add_node_event(trace, event, machines, (event["node"], *segment) in machines.clean)
+            machines.record(event)
         elif event["step"] == "run" or event["node"] in machines.down:
-            pass    # what a process does while it is being ended, nobody sees
+            pass    # steps of a process that is being killed have no visible effect
         elif event["step"] == "noted":
-            copy = event["node"], event["topic"], event["segment"]
-            (machines.settled.add if event["settled"] else machines.settled.discard)(copy)
+            replica = event["node"], event["topic"], event["segment"]
+            (machines.clean.add if event["settled"] else machines.clean.discard)(replica)
         elif (trace := traces.get((event["topic"], event["segment"]))) and not trace.over:
             add_step(trace, event)
     return list(traces.values())
@@ -96,7 +96,7 @@ def opened(event, machines, name):
     order = [event["node"], *sorted(others, key=lambda node: node not in disks)]
     trace = Trace(name, event["synced"], event["write_quorum"], len(disks), event["epoch"],
                   {node: number for number, node in enumerate(order, 1)})
-    # In the specification all is well at first; so what was wrong before goes wrong now.
+    # The specification starts with healthy nodes, so replay earlier faults now.
     for node in order:
         if node in disks and disks[node] != machines.disks.get(node):
             trace.add("disk", node)
@@ -109,14 +109,14 @@ def opened(event, machines, name):
     return trace
 
 
-def add_fate(trace, event, machines, settled):
+def add_node_event(trace, event, machines, clean):
     node, step = event["node"], event["step"]
-    # Where everything is on the device, and on record as such, a power cut takes no more than a crash of the process.
-    loss = "process" if event.get("loss") == "power" and settled else event.get("loss")
+    # For a replica with a clean marker, a power failure is equivalent to a process crash.
+    loss = "process" if event.get("loss") == "power" and clean else event.get("loss")
     if trace.over or step == "registered":
         return
     if trace.sealed:
-        trace.silent.add(node)
+        trace.ignored.add(node)
     elif step == "start":
         trace.add("start", node)
     elif loss != "process" or node not in machines.down:
@@ -126,10 +126,10 @@ def add_fate(trace, event, machines, settled):
 def add_step(trace, event):
     step, node = event["step"], event["node"]
     epoch = event.get("epoch", 0) - trace.first_epoch + 1
-    if trace.sealed and (node in trace.silent or step not in ("send", "store", "ack", "end")):
-        # Recoverers and repairs go on for a while, which the specification leaves out.
+    if trace.sealed and (node in trace.ignored or step not in ("send", "store", "ack", "end")):
+        # The specification omits recoveries and repairs after the seal.
         if step in ("fence", "copied"):
-            trace.silent.add(node)
+            trace.ignored.add(node)
     elif step == "failed" or (step == "fence" and event["length"] is None and not is_wiped(trace, node)):
         trace.over = True       # a disk that fails
     elif step in ("send", "store"):
@@ -150,26 +150,29 @@ def add_step(trace, event):
         holders = {trace.node_of[holder] for holder in event["holders"]}
         proposal = {"do": "propose", "epoch": epoch, "at": event["count"], "loss": event["possible_loss"], "holders": holders,
                     "node": trace.node_of[node]}
-        if proposal not in trace.steps:     # the same may be proposed again and again
+        if proposal not in trace.steps:     # a proposal may be repeated
             trace.steps.append(proposal)
     elif step == "sealed":
         trace.add("sealed", epoch=epoch, at=event["count"], loss=event["possible_loss"])
         trace.sealed = True
-        trace.silent = silent_after_seal(trace)
+        trace.ignored = ignored_after_seal(trace)
     elif step == "end":
         trace.add("end", node, at=event["count"])
-        trace.silent.add(node)
+        trace.ignored.add(node)
     elif step == "found":
-        trace.add("found", node, at=event["length"], epoch=max(1, epoch, promised_for_nothing(trace, node)))
+        trace.add("found", node, at=event["length"], epoch=max(1, epoch, epoch_of_unknown_answer(trace, node)))
     elif step == "whole":
         trace.add("whole", event["copy"])
     elif step == "cleared":
         trace.add("cleared", node)
 
 
-def promised_for_nothing(trace, node):
-    """The newest epoch at which this node's disk has said that it is another one. The specification has it promise that epoch
-    along with it. The code doesn't: whoever says nothing of what it once had isn't counted on either."""
+def epoch_of_unknown_answer(trace, node):
+    """Returns the newest epoch at which this node answered "Unknown".
+
+    The specification raises the fence epoch with that answer. The code does not, because it never counts the
+    answer.
+    """
     fences = (step for step in trace.steps if step["do"] == "fence" and step["node"] == trace.node_of[node])
     return max((step["epoch"] for step in fences if step["kind"] == "Unknown"), default=0)
 
@@ -178,8 +181,8 @@ def is_wiped(trace, node):
     return any(step["do"] == "disk" and step["node"] == trace.node_of[node] for step in trace.steps)
 
 
-def silent_after_seal(trace):
-    """Nodes that were down or without their disk at the seal: what they do next is a matter of repair."""
+def ignored_after_seal(trace):
+    """Returns the nodes that were down or wiped at the seal. Their later steps belong to repair."""
     down, wiped = set(), set()
     for step in trace.steps:
         if step["do"] in ("process", "power", "disk"):
@@ -192,7 +195,7 @@ def silent_after_seal(trace):
 
 
 def mark_copied(trace, number, epoch, start):
-    """What this node has stored just now came from a recovery, not from the leader."""
+    """Relabels this node's latest appends as write-backs of a recovery."""
     for step in reversed(trace.steps):
         if (step["do"], step.get("node")) != ("append", number) or step["start"] < start:
             break
@@ -200,8 +203,11 @@ def mark_copied(trace, number, epoch, start):
 
 
 def small_numbers(steps, most):
-    """For each length of a segment in its steps a small number. All records between two lengths count as one, which is
-    there when the last one is. Up to `most` lengths are told apart beside those where it matters."""
+    """Maps a segment's lengths to small numbers.
+
+    The records between two kept lengths count as one, which exists once the last of them does. Keeps every length
+    that the protocol depends on, and up to `most` others.
+    """
     lengths = {step["at"] for step in steps if step["do"] in ("close", "fence", "propose", "sealed", "found")}
     lengths |= {step["next"] for step in steps if "next" in step}
     others = sorted({step["at"] for step in steps if "at" in step} - lengths)
@@ -211,7 +217,7 @@ def small_numbers(steps, most):
 
 
 def shortened(trace):
-    """The steps with small lengths, each adding one record at most.
+    """Returns the steps with small lengths, each adding at most one record.
 
     All records between two lengths count as one, which is stored, sent or acknowledged when its last one is. So the
     shorter trace is possible if the longer one is.

@@ -5,36 +5,36 @@ import re
 from .output import is_record
 
 
-def say(value):
-    """A value, short enough for a table."""
+def format_value(value):
+    """Formats a value compactly for a table."""
     if isinstance(value, dict):
-        return "{" + " ".join(f"{say(key)}:{say(item)}" for key, item in value.items()) + "}"
+        return "{" + " ".join(f"{format_value(key)}:{format_value(item)}" for key, item in value.items()) + "}"
     if is_record(value):
-        return "{" + " ".join(f"{say(key)}:{say(item)}" for _, key, item in value) + "}"
+        return "{" + " ".join(f"{format_value(key)}:{format_value(item)}" for _, key, item in value) + "}"
     if isinstance(value, tuple):
-        return "<" + " ".join(say(item) for item in value) + ">"
+        return "<" + " ".join(format_value(item) for item in value) + ">"
     if isinstance(value, frozenset):
-        return "{" + ", ".join(sorted(say(item) for item in value)) + "}"
+        return "{" + ", ".join(sorted(format_value(item) for item in value)) + "}"
     return str(value)
 
 
 def differences(name, old, new):
-    """[(keys on the way to the change, text)] of what changed from `old` to `new` in the variable or part `name`."""
+    """Returns [(path of keys, description)] for each change from `old` to `new` in the variable `name`."""
     if old == new:
         return []
     if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
         found, owner = [], [d["by"]["node"] for d in (old, new) if isinstance(d.get("by"), dict) and "node" in d["by"]]
         for key in old:
-            found += [([key, *owner, *keys], text) for keys, text in differences(f"{name}[{say(key)}]", old[key], new[key])]
+            found += [([key, *owner, *keys], text) for keys, text in differences(f"{name}[{format_value(key)}]", old[key], new[key])]
         return found
     if isinstance(old, tuple) and isinstance(new, tuple) and len(old) == len(new):
         return [change for at, pair in enumerate(zip(old, new), 1) for change in differences(f"{name}[{at}]", *pair)]
     if isinstance(old, frozenset) and isinstance(new, frozenset):
-        parts = [f"+{say(item)}" for item in sorted(new - old, key=str)] + [f"-{say(item)}" for item in sorted(old - new, key=str)]
+        parts = [f"+{format_value(item)}" for item in sorted(new - old, key=str)] + [f"-{format_value(item)}" for item in sorted(old - new, key=str)]
         return [([], f"{name} {' '.join(parts)}")]
     if isinstance(old, tuple) and isinstance(new, tuple) and len(new) > len(old) and new[:len(old)] == old:
-        return [([], f"{name} +{' +'.join(say(item) for item in new[len(old):])}")]
-    return [([], f"{name}: {say(old)} → {say(new)}")]
+        return [([], f"{name} +{' +'.join(format_value(item) for item in new[len(old):])}")]
+    return [([], f"{name}: {format_value(old)} → {format_value(new)}")]
 
 
 def words_of(action):

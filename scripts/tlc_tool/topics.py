@@ -1,6 +1,7 @@
-"""The steps that the simulation has written down, as traces of whole topics for tla/TraceSegmentChain.tla.
+"""Converts the simulation's step log into one trace per partition, for tla/TraceSegmentChain.tla.
 
-As in steps.py, only that a trace here has all segments of a topic, and less of what happens to each copy.
+Unlike in steps.py, a trace covers all segments, with less detail per replica. The log calls a partition a
+"topic".
 """
 
 import collections
@@ -9,17 +10,17 @@ import json
 
 from .steps import LENGTHS, Machines, small_numbers
 
-LENGTHS_MAX = 3     # different lengths of a segment in a trace, beside those that must be told apart
+LENGTHS_MAX = 3     # distinct lengths kept per segment, besides those that must stay distinct
 
 
-class Runs:
-    """The runs of each node's process, numbered from 1."""
+class Incarnations:
+    """Numbers the incarnations of each node from 1."""
 
     def __init__(self):
         self.started = collections.Counter()
-        self.number = {}        # run id: its number
+        self.number = {}        # incarnation id: its number
 
-    def note(self, event):
+    def record(self, event):
         if event["step"] == "start":
             self.started[event["node"]] += 1
         elif event["step"] == "run":
@@ -28,16 +29,16 @@ class Runs:
 
 @dataclasses.dataclass
 class Topic:
-    """What happened to one topic. Nodes are named anew: n1 is the first leader."""
+    """The steps of one partition. Nodes are renamed so that n1 is the first leader."""
     name: str
     synced: bool
     node_of: dict
-    first_run: dict             # of each node: the number of the run that is 0 in the trace
+    first_run: dict             # per node, the number of the incarnation that is 0 in the trace
     steps: list = dataclasses.field(default_factory=list)
     newest: int = 1
     base: int = 0               # offset of the newest segment's first record
-    sealed: dict = None         # a seal whose next segment is not told yet
-    over: bool = False          # what comes is outside of the specification
+    sealed: dict = None         # a seal whose next segment has not been logged yet
+    over: bool = False          # later steps are outside the specification
 
     def add(self, do, node=None, **more):
         step = {"do": do, **more}
@@ -48,8 +49,8 @@ class Topic:
     def run(self, event, runs, node):
         return {"who": self.node_of[node], "run": runs.number[event["run"]] - self.first_run[node]}
 
-    def copies(self, event):
-        """Who is to hold a segment that is opened, and how many must before a record is acknowledged."""
+    def replicas(self, event):
+        """Returns the replica set and write quorum of a segment that is opened."""
         return {"set": {self.node_of[replica["node_id"]] for replica in event["replicas"]}, "quorum": event["write_quorum"]}
 
     def has_failover(self):
@@ -58,25 +59,25 @@ class Topic:
 
 
 def read_topics(path):
-    """The traces of all topics with several copies in a file."""
-    machines, runs, topics = Machines(), Runs(), {}
+    """Returns the traces of all replicated partitions in a file."""
+    machines, runs, topics = Machines(), Incarnations(), {}
     for line in path.read_text().splitlines():
         event = json.loads(line)
         step, node = event["step"], event["node"]
         if step in ("start", "crash", "registered", "run"):
-            runs.note(event)
+            runs.record(event)
             for topic_id, topic in topics.items():
-                add_fate(topic, event, machines, (node, topic_id, topic.newest) in machines.settled)
+                add_node_event(topic, event, machines, (node, topic_id, topic.newest) in machines.clean)
             if step != "run":
-                machines.note(event)
+                machines.record(event)
         elif step == "open" and event["segment"] == 1:
             if len(event["replicas"]) > 1:
                 topics[event["topic"]] = created(event, machines, runs, f"{path.stem}: topic {event['topic']}")
         elif node in machines.down and step != "open":
-            pass    # what a process does while it is being ended, nobody sees
+            pass    # steps of a process that is being killed have no visible effect
         elif step == "noted":
-            copy = node, event["topic"], event["segment"]
-            (machines.settled.add if event["settled"] else machines.settled.discard)(copy)
+            replica = node, event["topic"], event["segment"]
+            (machines.clean.add if event["settled"] else machines.clean.discard)(replica)
         elif (topic := topics.get(event["topic"])) and not topic.over:
             add_step(topic, event, runs)
     return list(topics.values())
@@ -87,8 +88,8 @@ def created(event, machines, runs, name):
     order = [leader, *(node for node in machines.all if node != leader)]
     first_run = {node: runs.started[node] for node in order} | {leader: runs.number[event["run"]]}
     topic = Topic(name, event["synced"], {node: f"n{number}" for number, node in enumerate(order, 1)}, first_run)
-    topic.add("create", **topic.copies(event))
-    # In the specification all nodes are up at first, the leader in the run that leads; so what came after that comes now.
+    topic.add("create", **topic.replicas(event))
+    # The specification starts with all nodes up and the leader in the leading incarnation, so replay later crashes.
     for _ in range(first_run[leader], runs.started[leader]):
         topic.add("crash", leader)
         topic.add("start", leader)
@@ -98,8 +99,8 @@ def created(event, machines, runs, name):
     return topic
 
 
-def add_fate(topic, event, machines, settled):
-    """`settled`: all of the newest segment's copy is on the device, and that is on record."""
+def add_node_event(topic, event, machines, clean):
+    """Adds a crash or a start. `clean` means that the replica of the newest segment has a clean marker."""
     node, step = event["node"], event["step"]
     if topic.over or step not in ("start", "crash"):
         return
@@ -108,7 +109,7 @@ def add_fate(topic, event, machines, settled):
         return
     if node not in machines.down:
         topic.add("crash", node)
-    if event["loss"] == "disk" or (event["loss"] == "power" and not topic.synced and not settled):
+    if event["loss"] == "disk" or (event["loss"] == "power" and not topic.synced and not clean):
         topic.add("lose", node)
 
 
@@ -118,7 +119,7 @@ def add_step(topic, event, runs):
         topic.over = True
     elif step == "open":
         topic.newest = seg
-        topic.steps.append({**topic.sealed, "next": event["base"] - topic.base, **topic.run(event, runs, node), **topic.copies(event)})
+        topic.steps.append({**topic.sealed, "next": event["base"] - topic.base, **topic.run(event, runs, node), **topic.replicas(event)})
         topic.base = event["base"]
     elif step == "sealed":
         topic.sealed = {"do": "sealed", "seg": seg, "epoch": event["epoch"], "at": event["count"], "loss": event["possible_loss"]}
@@ -139,12 +140,12 @@ def add_step(topic, event, runs):
     elif step == "propose":
         proposal = {"do": "propose", "seg": seg, "epoch": event["epoch"], "at": event["count"], "loss": event["possible_loss"],
                     "node": topic.node_of[node]}
-        if proposal not in topic.steps:     # the same may be proposed again and again
+        if proposal not in topic.steps:     # a proposal may be repeated
             topic.steps.append(proposal)
 
 
 def shortened(topic):
-    """The steps with small lengths; one that sends or acknowledges adds one record at most."""
+    """Returns the steps with small lengths. A send or an acknowledgement adds at most one record."""
     short = {seg: small_numbers([step for step in topic.steps if step.get("seg") == seg], LENGTHS_MAX)
              for seg in range(1, topic.newest + 1)}
     steps, done = [], collections.Counter()

@@ -1,4 +1,4 @@
-"""Has TLC decide whether what the code has done is a behaviour of the specifications."""
+"""Uses TLC to check that traces of the code are behaviours of the specifications."""
 
 import dataclasses
 
@@ -12,7 +12,7 @@ CONFIGS = {
     "Replication": """\
 CONSTANTS
     Node = {nodes}
-    ReplicaSet = {copies}
+    ReplicaSet = {replicas}
     Leader = 1
     W = {write_quorum}
     Synced = {synced}
@@ -42,20 +42,20 @@ WHAT = {"Replication": "segments", "SegmentChain": "topics"}
 WALK = """\
 INIT TraceInit
 NEXT TraceNext
-INVARIANT Told
+INVARIANT PrintProgress
 """
 
 
 @dataclasses.dataclass
 class Case:
-    """A sequence of steps for TLC to go through."""
+    """A sequence of steps for TLC to replay."""
     spec: str               # the specification that must allow it
     name: str
     steps: list
     failover: bool = False
-    group: tuple = (0, 0, False)    # of one segment: copies, write quorum, synced
-    broken: str = ""        # what was done to it, so that it must be rejected
-    reached: int = 0        # steps that were possible, one after the other
+    group: tuple = (0, 0, False)    # of one segment: replicas, write quorum, synced
+    broken: str = ""        # how it was corrupted, if TLC must reject it
+    reached: int = 0        # number of leading steps that TLC could replay
 
     @property
     def accepted(self):
@@ -63,7 +63,7 @@ class Case:
 
 
 def read_cases(paths):
-    """Each segment, and each topic."""
+    """Returns one case per segment and one per partition."""
     segments = [Case("Replication", trace.name, steps.shortened(trace), trace.has_failover(), trace.group)
                 for path in paths for trace in steps.read_traces(path)]
     return segments + [Case("SegmentChain", topic.name, topics.shortened(topic), topic.has_failover())
@@ -71,17 +71,17 @@ def read_cases(paths):
 
 
 def walk(cases, options):
-    """Fills in how far each case is possible."""
+    """Replays the cases and sets `reached` in each."""
     for kind in sorted({(case.spec, case.group) for case in cases}):
         some = [case for case in cases if (case.spec, case.group) == kind]
-        spec, (copies, write_quorum, synced) = kind
-        text = CONFIGS[spec].format(nodes=members(steps.NODES), copies=members(copies), write_quorum=write_quorum,
+        spec, (replicas, write_quorum, synced) = kind
+        text = CONFIGS[spec].format(nodes=members(steps.NODES), replicas=members(replicas), write_quorum=write_quorum,
                                     synced=str(synced).upper(), plenty=PLENTY) + WALK
         traces = ",\n  ".join(steps.tla_trace(case.steps) for case in some)
         modules = {"Traces": f"---- MODULE Traces ----\nTraces == <<\n  {traces}>>\n====\n"}
         outcome = run_tlc(Config("traces", f"Trace{spec}", "small", "", text), options, workers=1, short=True, modules=modules)
         if not outcome.ok:
-            raise Problem(f"TLC could not check the traces:\n{outcome.error or outcome.broken}")
+            raise Problem(f"TLC failed to check the traces:\n{outcome.error or outcome.broken}")
         for number, left in outcome.printed:
             case = some[number - 1]
             case.reached = max(case.reached, len(case.steps) - left)

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::launch::{Placeholders, launch, program};
-use super::{Folder, table, invalid};
+use super::{Folder, invalid, table};
 use crate::server_process::ServerProcess;
 use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 

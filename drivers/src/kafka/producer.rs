@@ -203,7 +203,10 @@ impl<'a> KafkaProducer<'a> {
         let handle =
             unsafe { sys::rd_kafka_topic_new(self.instance.client.native_ptr(), name.as_ptr(), ptr::null_mut()) };
         if handle.is_null() {
-            return Err(DriverError::System(format!("failed to create a librdkafka handle for topic {}", self.names[topic])));
+            return Err(DriverError::System(format!(
+                "failed to create a librdkafka handle for topic {}",
+                self.names[topic]
+            )));
         }
         self.handles[topic] = handle;
         Ok(())

@@ -177,7 +177,8 @@ impl Producer for NatsProducer {
             let (event, bytes) = event?;
             if let Event::Message { subject, headers, payload } = event {
                 let sequence_number = topic_of(subject).and_then(|topic| self.in_flight.get_mut(topic)?.pop_front());
-                let sequence_number = sequence_number.ok_or_else(|| DriverError::System("received a response with no request in flight".into()))?;
+                let sequence_number = sequence_number
+                    .ok_or_else(|| DriverError::System("received a response with no request in flight".into()))?;
                 // A response has headers only if the stream does not exist.
                 push_ack(acks, sequence_number, headers.is_empty() && !payload.starts_with(b"{\"error\""));
             }

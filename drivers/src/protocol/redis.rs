@@ -56,7 +56,11 @@ impl Session for RedisSession {
             ["XADD", topic, "*", FIELD].iter().for_each(|word| put_bulk(&mut head, word.as_bytes()));
             head
         });
-        Ok(Box::new(RedisProducer { socket: Socket::connect(&self.endpoint)?, heads: heads.collect(), next_sequence: 0 }))
+        Ok(Box::new(RedisProducer {
+            socket: Socket::connect(&self.endpoint)?,
+            heads: heads.collect(),
+            next_sequence: 0,
+        }))
     }
 
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {

@@ -55,7 +55,9 @@ impl Socket {
                     let ready = wait_for(&self.stream, libc::POLLIN | libc::POLLOUT, RESPONSE_TIMEOUT);
                     match ready.map_err(|source| failed("waiting for the server", source))? {
                         0 => {
-                            return Err(DriverError::System(format!("the server accepted no data for {RESPONSE_TIMEOUT:?}")));
+                            return Err(DriverError::System(format!(
+                                "the server accepted no data for {RESPONSE_TIMEOUT:?}"
+                            )));
                         }
                         ready if ready & libc::POLLIN != 0 => self.read()?,
                         _ => {}

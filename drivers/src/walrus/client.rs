@@ -8,7 +8,7 @@ use walrus_common::types;
 use walrus_common::types::AckPolicy;
 
 use super::CLIENT_SETTINGS;
-use super::producer::{RequestStyle, PipelineProducer};
+use super::producer::{PipelineProducer, RequestStyle};
 use super::routed::{Route, RoutedProducer};
 use crate::settings::Settings;
 use crate::{Consumer, DriverError, Durability, Producer, Session, Setup};

@@ -82,7 +82,13 @@ impl<'s> PipelineProducer<'s> {
         })
     }
 
-    fn collect(&mut self, topic: usize, sequence_number: u64, record: &[u8], batch_bytes: usize) -> Result<(), ClientError> {
+    fn collect(
+        &mut self,
+        topic: usize,
+        sequence_number: u64,
+        record: &[u8],
+        batch_bytes: usize,
+    ) -> Result<(), ClientError> {
         let batch = &mut self.batches[topic];
         if batch.records.is_empty() {
             self.waiting.push(topic);
@@ -150,7 +156,9 @@ impl Producer for PipelineProducer<'_> {
                 return self.pipeline.flush().map_err(failed);
             }
             RequestStyle::Put => self.pipeline.push_put(&self.topics[topic], record).map_err(failed)?,
-            RequestStyle::Append { batch_bytes, .. } => self.collect(topic, sequence_number, record, batch_bytes).map_err(failed)?,
+            RequestStyle::Append { batch_bytes, .. } => {
+                self.collect(topic, sequence_number, record, batch_bytes).map_err(failed)?
+            }
         }
         // Fewer bytes than before: a full write went out, and this record starts the next one.
         if self.collecting_since.is_none() || self.pipeline.unsent_bytes() < unsent_bytes {

@@ -135,7 +135,11 @@ impl<'s> RoutedProducer<'s> {
     fn disconnect(&mut self, node: usize, acks: &mut Vec<Ack>) {
         let connection = &mut self.connections[node];
         connection.pipeline = None;
-        acks.extend(connection.in_flight.drain(..).map(|(first_sequence, count)| Ack { first_sequence, count, ok: false }));
+        acks.extend(connection.in_flight.drain(..).map(|(first_sequence, count)| Ack {
+            first_sequence,
+            count,
+            ok: false,
+        }));
         self.target.iter_mut().filter(|target| **target == Some(node)).for_each(|target| *target = None);
         self.next = (node + 1) % self.nodes.len();
     }
@@ -151,14 +155,16 @@ impl<'s> RoutedProducer<'s> {
 
     /// Collects responses. Waits for up to `wait` if one connection is busy, or briefly on each if several are.
     fn receive(&mut self, wait: Duration, acks: &mut Vec<Ack>) {
-        let busy: Vec<usize> = (0..self.connections.len()).filter(|node| !self.connections[*node].in_flight.is_empty()).collect();
+        let busy: Vec<usize> =
+            (0..self.connections.len()).filter(|node| !self.connections[*node].in_flight.is_empty()).collect();
         let wait = if busy.len() > 1 { wait.min(SHORT_WAIT) } else { wait };
         for node in busy {
             match self.connections[node].receive(wait, acks) {
                 Ok(false) => {}
                 // A rejection may mean that the leader has changed.
                 Ok(true) => {
-                    let here = self.needs_reroute.iter_mut().zip(&self.target).filter(|(_, target)| **target == Some(node));
+                    let here =
+                        self.needs_reroute.iter_mut().zip(&self.target).filter(|(_, target)| **target == Some(node));
                     here.for_each(|(needs_reroute, _)| *needs_reroute = true);
                 }
                 Err(_) => self.disconnect(node, acks),

@@ -48,7 +48,10 @@ pub fn produce(producer: &mut dyn Producer, id: u32, setup: &Setup) {
         for Ack { first_sequence, count, ok } in acks.drain(..) {
             assert!(ok, "records from {first_sequence} were rejected");
             for sequence_number in first_sequence..first_sequence + count {
-                assert!(!std::mem::replace(&mut acked[sequence_number as usize], true), "{sequence_number} acked twice");
+                assert!(
+                    !std::mem::replace(&mut acked[sequence_number as usize], true),
+                    "{sequence_number} acked twice"
+                );
                 left -= 1;
             }
         }
