@@ -103,8 +103,9 @@ Answers ==
         /\ UNCHANGED <<sent, log, committed, leader, knows, table, upto, changes, removed, maySkip>>
 
 \* The segment is sealed at or past the committed length, and node n leads the next one. The old leader keeps its table
-\* only if nothing was truncated; otherwise the table would lack earlier batches that are now the last ones. Removal
-\* only matters to a node that reads the log, so it is modelled as a part of this step.
+\* only if nothing was truncated. The table holds just the last InFlight batches, so after a truncation it would lack
+\* the older batches that now end the log. This step may also remove a prefix of the log (retention). That needs no
+\* action of its own, because it affects only a leader that rebuilds its table from the log.
 KeepsTable(end) == end = Len(log)
 Changes(n) ==
     /\ changes < MaxChanges

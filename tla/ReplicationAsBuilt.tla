@@ -32,8 +32,8 @@ SubstituteReportsLength(e, n) ==
     /\ replies' = replies \cup {[epoch |-> e, node |-> n, kind |-> "Stored", len |-> Len(log[n])]}
     /\ UNCHANGED <<metadata, log, fsynced, suspect, wiped, rebooted, process, sent, acks, clients, faults>>
 
-\* An empty segment is sealed as soon as it is known to be empty. Replication.tla waits for W answers, which in a set of
-\* two means both.
+\* The recoverer proposes the seal as soon as the replies show that the segment is empty. Replication.tla also requires
+\* replies from W replicas, so with two replicas it would wait for both.
 RecovererClosesEmpty(e) ==
     /\ ~Sealed
     /\ \A p \in props : p.epoch # e

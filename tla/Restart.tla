@@ -72,8 +72,9 @@ CatchesUp ==
     /\ completeAt' = storeJson.crashes
     /\ UNCHANGED <<acked, fsynced, boot, running, storeJson>>
 
-\* The process shuts down in order, perhaps immediately because of a bad setting. The clean marker covers the whole
-\* directory, including what earlier incarnations left in the page cache.
+\* The process exits gracefully, possibly right after starting (for example, because of an invalid setting). It sets the
+\* clean marker in store.json only if the whole directory is fsynced, including data that earlier incarnations left in
+\* the page cache.
 MayMarkClean == fsynced = written
 Ends ==
     /\ running

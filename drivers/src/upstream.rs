@@ -217,9 +217,9 @@ enum ReadMethod {
     Single,
 }
 
-/// Largest record size that is read in batches. `batch_read_for_topic` returns at most 2,000 records, and skips those
-/// that its byte budget cuts off a topic's last full block. So the budget must fit 2,000 records. For larger records
-/// that takes too much memory, and `read_next` is used.
+/// Largest record size that is read in batches. `batch_read_for_topic` returns at most 2,000 records. If its byte
+/// budget runs out within a topic's last full block, it skips the rest of that block, so the budget must be large
+/// enough for 2,000 records. Above this size such a budget takes too much memory, and `read_next` is used instead.
 const BATCHES_RECORD_BYTES_MAX: usize = 32 << 10;
 /// The crate's header in front of each record.
 const HEADER_BYTES: usize = 64;

@@ -146,8 +146,9 @@ impl Server for Broker {
         self.nodes.iter().filter_map(|node| Some(node.child.as_ref()?.pid())).collect()
     }
 
-    /// If the leader is also the active controller, whose failover is slower, kills the next broker instead. Leaders
-    /// are spread evenly, so that broker leads other topics.
+    /// Kills the broker that leads `topic`, unless it is also the active controller, whose failover is slower. In that
+    /// case kills the next broker instead. Leaders are spread evenly, so this still forces a failover, but of other
+    /// topics.
     fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
         let leader = self.leader_of(topic)?;
         let leader = if self.controller() == Some(leader) { leader % self.nodes.len() + 1 } else { leader };

@@ -144,8 +144,11 @@ impl Broker {
     }
 }
 
-/// Wraps locally read records. A client's connection reserves memory for them afterwards, because a fetch can be
-/// repeated. Another node must reserve it first, so it gets `TooLarge` if its limit is too low.
+/// Builds the response for records that were read locally.
+///
+/// A forwarding node reserves `reply_bytes_max` before it sends the request, so it gets `TooLarge` if the records
+/// exceed that. A directly connected client always gets the records: its connection reserves memory after the read, and
+/// can repeat the fetch if necessary.
 fn fetched(read: Read, context: RequestContext) -> BrokerResponse {
     let bytes = read.bytes();
     if context.origin == Origin::Node && bytes > context.reply_bytes_max {

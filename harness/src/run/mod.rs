@@ -112,8 +112,9 @@ pub fn run(env: &Env, servers: &mut WarmServers, task: &Task) -> Result<Outcome,
             Err(RunError::Interrupted) => return Err(RunError::Interrupted),
             Err(error) if outcome.summary.error.is_empty() => {
                 outcome.summary.error = error.to_string();
-                // The system failed to serve its records after SIGKILL. A crashed worker is no evidence against the
-                // system.
+                // Flag the row as `disproved` only if the system under test itself failed after SIGKILL, before its
+                // records were verified. Other errors, such as a crashed harness worker, say nothing about its
+                // durability.
                 let is_its_own = matches!(error, RunError::System(_));
                 if is_its_own && outcome.summary.has_flag("killed") && !outcome.summary.verified {
                     outcome.summary.add_flag("disproved");

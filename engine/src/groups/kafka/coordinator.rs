@@ -278,8 +278,9 @@ impl Coordinator {
 
     /// Appends and applies the events that `step` returns, and waits until they are committed.
     ///
-    /// A blocked append runs `step` again, but only until the write timeout. After that the client retries, and the
-    /// original request could be stored after the retry.
+    /// If the append is blocked, waits and calls `step` again. Gives up with `NotCoordinator` after the request
+    /// timeout: by then the client may have resent the request, and the original must not be stored after the resent
+    /// one.
     pub(super) async fn change<R>(
         self: &Arc<Self>,
         step: impl Fn(&mut State, Instant) -> Result<(Vec<Event>, R), GroupError>,

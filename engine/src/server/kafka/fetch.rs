@@ -319,8 +319,10 @@ async fn is_led_here(broker: &Broker, partition: &Partition, leader_wait: Leader
     timeout_at(leader_wait.deadline, route).await.is_ok_and(|route| route == Route::Here)
 }
 
-/// Waits until a partition may have new records, the deadline passes or the broker stops. If the last attempt
-/// `has_records` but too few, waits a little longer, because every attempt reads those records again.
+/// Waits until a partition may have new records, the deadline passes or the broker stops.
+///
+/// `has_records` means that the previous read found records, but fewer than `min_bytes`. Each attempt reads those
+/// again, so in that case this waits an extra `RETRY_INTERVAL` to limit the number of attempts.
 async fn wait_for_data(broker: &Broker, next: Vec<(Arc<Partition>, Offset)>, has_records: bool, deadline: Instant) {
     let mut more: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> = Vec::with_capacity(next.len());
     for (partition, offset) in next {

@@ -180,8 +180,9 @@ impl Identity {
         lock(&self.record).crashes
     }
 
-    /// Marks the directory as in use, with the current boot id and a new journal id. The same atomic write counts a
-    /// power failure and records a journal that `is_torn`, so a crash during startup cannot hide either.
+    /// Marks the directory as in use, with the current boot id and a new journal id. The same atomic write increments
+    /// the crash count if the machine crashed, and records whether the journal is torn (`is_torn`). Neither fact can
+    /// therefore be lost if the node crashes again during startup.
     pub(crate) fn begin_incarnation(&self, is_torn: bool) -> Result<(), StoreError> {
         let failed = |error| StoreError::io(format!("writing {}", self.path.display()), error);
         let journal_id = random_hex(8).map_err(failed)?;

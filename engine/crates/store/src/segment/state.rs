@@ -145,8 +145,9 @@ impl State {
         self.durable_position.max(DATA_START) + self.pending_bytes
     }
 
-    /// Pads the last batch to the next alignment boundary if `bytes` more would cross it. If the pool has no memory for
-    /// the padding, it has none for the append either, so no chance to align is missed.
+    /// Pads the last pending batch to the next alignment boundary if appending `bytes` would cross that boundary and
+    /// the gap is at most `FILLER_BYTES_MAX`. Skips the padding if the pool is out of memory; the append then fails
+    /// too, and its retry pads the batch.
     fn pad_before(&mut self, bytes: usize, pool: &Pool) {
         let unit = if pool.has_many_batches() { SMALL_ALIGNMENT_BYTES } else { ALIGNMENT_BYTES };
         let gap = self.file_end().next_multiple_of(unit) - self.file_end();

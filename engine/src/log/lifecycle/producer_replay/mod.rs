@@ -212,8 +212,10 @@ fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> 
     }
 }
 
-/// Returns the offset from which batches can still be retried. It is in the first segment sealed within the retry
-/// window. The last sealed segment always qualifies, because clock skew between nodes can exceed the window.
+/// Returns the offset at which to start replaying the log in order to see every batch that a producer may still retry.
+/// The offset is in the oldest segment that was sealed within the retry window. The window is measured back from when
+/// the last segment opened, if that is earlier than now, so that clock skew between nodes cannot exclude the last
+/// sealed segment.
 async fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
     let (number, base_offset) = log.metadata.view(|state| {
         let (_, info) = state.partition_by_id(partition.id)?;
