@@ -50,7 +50,7 @@ use self::replica::fences::Fences;
 pub use self::replica::raw_batches::{BatchError, EncodedBatches};
 pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
-use self::segment::state::State;
+use self::segment::state::{FooterState, State};
 use self::write::background_fsync::Background;
 pub use self::write::batch::Batch;
 use self::write::buffer_pool::Pool;
@@ -325,8 +325,7 @@ impl Store {
             &self.running.shared,
             spec,
             count,
-            // This handle never writes a footer.
-            State { sealed_count: Some(count), finishing: true, unfinished: true, ..State::default() },
+            State { sealed_count: Some(count), footer: FooterState::Skipped, ..State::default() },
             None,
         );
         segment.close();

@@ -28,7 +28,7 @@ use crate::format::{
     FormatError, MARK_POSITION,
 };
 use crate::segment::index::SparseIndex;
-use crate::segment::state::State;
+use crate::segment::state::{FooterState, State};
 use crate::segment::{Inner, Segment};
 use crate::write::background_fsync;
 use crate::write::background_fsync::with_sticky_failure;
@@ -168,8 +168,7 @@ fn open_finished(
         loaded: true,
         closed: true,
         sealed_count: Some(footer.count),
-        finishing: true,
-        finished: true,
+        footer: FooterState::Written,
         ..State::default()
     };
     let segment = Segment::new(shared, spec, footer.count, state, observer);

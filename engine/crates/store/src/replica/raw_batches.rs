@@ -16,7 +16,7 @@ use walrus_common::types::Durability;
 
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
-use crate::segment::state::State;
+use crate::segment::state::{FooterState, State};
 use crate::write::background_fsync::with_sticky_failure;
 use crate::write::batch::Batch;
 use crate::write::group_commit;
@@ -134,7 +134,7 @@ impl Segment {
         let Some(count) = self.sealed_count() else { return Ok(false) };
         let is_intact = {
             let state = lock(&inner.state);
-            !state.fsync_failed && (state.finished || !inner.shared.is_suspect(inner.spec.uid))
+            !state.fsync_failed && (state.footer == FooterState::Written || !inner.shared.is_suspect(inner.spec.uid))
         };
         Ok(is_intact && self.local_end() >= count && recovery::is_complete(inner, count)?)
     }
@@ -142,8 +142,7 @@ impl Segment {
     /// Returns true while the final fsync and footer are in progress. Until they succeed, a replica that looks complete
     /// may not be.
     pub fn is_being_finished(&self) -> bool {
-        let state = lock(&self.inner().state);
-        state.finishing && !state.finished && !state.unfinished
+        lock(&self.inner().state).footer == FooterState::Requested
     }
 
     /// Returns the index ranges that were found corrupt when the file was opened. The first call blocks on I/O.
@@ -173,7 +172,8 @@ impl Segment {
         state.corrupt_ranges = state.corrupt_ranges.iter().flat_map(|damaged| without(damaged, &range)).collect();
         // Corruption past the sealed count does not matter, because it is truncated.
         let count = state.sealed_count.unwrap_or(u64::MAX);
-        let lacks_only_its_footer = state.unfinished && state.corrupt_ranges.iter().all(|range| range.start >= count);
+        let lacks_only_its_footer =
+            state.footer == FooterState::Failed && state.corrupt_ranges.iter().all(|range| range.start >= count);
         drop(state);
         if lacks_only_its_footer {
             inner.finish_if_complete();

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use walrus_common::platform::lock::lock;
 
 use super::Inner;
+use super::state::FooterState;
 use crate::Shared;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START, Footer};
 use crate::write::background_fsync::{each, flush, with_sticky_failure};
@@ -17,7 +18,7 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
         let count = lock(&segment.state).sealed_count.unwrap_or(0);
         // An empty segment is removed from its partition, and its file is deleted.
         if count == 0 {
-            return segment.not_finished(false);
+            return segment.end_footer(FooterState::Skipped);
         }
         match write(segment, count) {
             Ok(()) => lock(&ended).push(segment.spec.uid),
@@ -28,7 +29,7 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
                     // Failing the handle makes its owner reopen the replica.
                     segment.fail(&error, "fsync");
                 }
-                segment.not_finished(true);
+                segment.end_footer(FooterState::Failed);
             }
         }
     });
@@ -69,7 +70,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     let mut state = lock(&segment.state);
     state.durable_position = data_end;
     state.index.cut(data_end);
-    state.finished = true;
+    state.footer = FooterState::Written;
     drop(state);
     segment.waiters.wake_all();
     Ok(())

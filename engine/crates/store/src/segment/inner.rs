@@ -14,7 +14,7 @@ use walrus_common::types::Durability;
 
 use super::Segment;
 use crate::disk::stall_detector::IoGuard;
-use crate::segment::state::{Incoming, State};
+use crate::segment::state::{FooterState, Incoming, State};
 use crate::waiters::Waiters;
 use crate::write::background_fsync::Task;
 use crate::write::batch::Batch;
@@ -151,9 +151,9 @@ impl Inner {
     /// Requests the footer if the segment is sealed, this replica is complete, and no request is outstanding.
     pub(crate) fn finish_if_complete(self: &Arc<Self>) {
         let mut state = lock(&self.state);
-        if state.sealed_count.is_some_and(|count| self.local_end() >= count) && !state.finishing {
-            state.finishing = true;
-            state.unfinished = false;
+        let is_complete = state.sealed_count.is_some_and(|count| self.local_end() >= count);
+        if is_complete && matches!(state.footer, FooterState::NotRequested | FooterState::Failed) {
+            state.footer = FooterState::Requested;
             drop(state);
             self.shared.background.send(Task::Seal(Arc::clone(self)));
         }
@@ -175,12 +175,9 @@ impl Inner {
         more
     }
 
-    /// Records that no footer was written and wakes the waiters. `try_again` permits another attempt.
-    pub(crate) fn not_finished(&self, try_again: bool) {
-        let mut state = lock(&self.state);
-        state.finishing = !try_again;
-        state.unfinished = true;
-        drop(state);
+    /// Records why no footer was written and wakes the waiters.
+    pub(crate) fn end_footer(&self, outcome: FooterState) {
+        lock(&self.state).footer = outcome;
         self.waiters.wake_all();
     }
 

@@ -29,7 +29,7 @@ use walrus_common::sim::steps::Step;
 use walrus_common::types::{Durability, Offset};
 
 pub(crate) use self::inner::Inner;
-use self::state::{Incoming, State};
+use self::state::{FooterState, Incoming, State};
 use crate::waiters::{Waiters, block_on};
 use crate::write::{group_commit, preallocate, zero_copy};
 use crate::{Appended, Observer, ReadBatch, SegmentSpec, Shared, SplitPolicy, StoreError};
@@ -325,9 +325,10 @@ impl Segment {
         self.inner.finish_if_complete();
         self.inner
             .waiters
-            .until(|| {
-                let state = lock(&self.inner.state);
-                (state.finished || state.unfinished).then_some(state.finished)
+            .until(|| match lock(&self.inner.state).footer {
+                FooterState::NotRequested | FooterState::Requested => None,
+                FooterState::Written => Some(true),
+                FooterState::Failed | FooterState::Skipped => Some(false),
             })
             .await
     }

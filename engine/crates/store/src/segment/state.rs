@@ -31,21 +31,13 @@
 //! - `journaled` is set only on a synced segment that has been written to, and excludes `clean`.
 //! - `registered` is independent of the other flags and is never reset.
 //!
-//! ## Footer: `finishing`, `finished`, `unfinished`
+//! ## Footer
 //!
-//! | `finishing` | `finished` | `unfinished` | Meaning |
-//! |---|---|---|---|
-//! | no | no | no | Not sealed, or sealed but still missing records. |
-//! | yes | no | no | The background thread has been asked to write the footer. |
-//! | yes | yes | no | The footer is durable. This state is final. |
-//! | no | no | yes | Writing the footer failed and may be retried. |
-//! | yes | no | yes | This handle never writes a footer: the segment is empty, or it came from `Store::sealed`. |
-//!
-//! No other combination is legal, and every row but the first implies `sealed_count.is_some()`.
+//! Every [`FooterState`] but `NotRequested` implies `sealed_count.is_some()`.
 //!
 //! ## Index: `loaded`
 //!
-//! `!loaded` occurs only in a handle from `Store::sealed` before its first read, and so implies the last footer row.
+//! `!loaded` occurs only in a handle from `Store::sealed` before its first read, and so implies a `Skipped` footer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -67,6 +59,29 @@ use crate::{SegmentSpec, StoreError};
 const ALIGNMENT_BYTES: u64 = 256 * 1024;
 /// The alignment used while so many partitions share the pool that few batches grow large.
 const SMALL_ALIGNMENT_BYTES: u64 = 32 * 1024;
+
+/// The progress of writing a sealed segment's index and footer.
+///
+/// ```text
+/// NotRequested ─▶ Requested ─▶ Written or Skipped
+///                   ▲   │
+///                   │   ▼
+///                   Failed
+/// ```
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum FooterState {
+    /// The segment is not sealed, or this replica still lacks records.
+    #[default]
+    NotRequested,
+    /// The background thread has been asked to write the footer.
+    Requested,
+    /// The index and footer are written and fsynced.
+    Written,
+    /// The last attempt failed and may be retried.
+    Failed,
+    /// This handle never writes a footer: the segment is empty, or the handle came from `Store::sealed`.
+    Skipped,
+}
 
 /// The mutable state of a segment. Its lock is held for memory copies and bookkeeping, never for I/O. The module
 /// documentation lists the legal combinations of the flags.
@@ -110,12 +125,7 @@ pub(crate) struct State {
     pub(crate) clean: bool,
     /// Appends from an older epoch are rejected.
     pub(crate) fence_epoch: u64,
-    /// Writing the index and footer has been requested, is done, or must not be attempted.
-    pub(crate) finishing: bool,
-    /// The index and footer are written and fsynced.
-    pub(crate) finished: bool,
-    /// Writing the index and footer failed or is not needed.
-    pub(crate) unfinished: bool,
+    pub(crate) footer: FooterState,
     /// The replica has a durable fence entry.
     pub(crate) registered: bool,
     /// Waits for the commit of a record below this index fail with [`StoreError::Undecided`].
