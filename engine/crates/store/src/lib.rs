@@ -8,7 +8,7 @@
 //!                                                  background: writeback, fsync, footer
 //! ```
 //!
-//! Invariants, which the `tests` module checks on every backend:
+//! Invariants, which the `tests` module checks on every backend. Run-time assertions refer to them by number.
 //! 1. The local end passes a record only after it is in the kernel (page-cache durability) or fsynced (synced
 //!    durability). A record in process memory never counts as stored.
 //! 2. Record indices have no gaps and follow the order of the appends. The local end only increases.

@@ -192,6 +192,7 @@ impl ReplicaSession<'_> {
         self.register_replicas(at.uid).await?;
         loop {
             let Some(following) = self.following.get_mut(&at.uid) else { return Ok(()) };
+            assert!(following.registration == Registration::Done, "invariant 3: replica {} is unregistered", at.uid);
             let segment = &following.replica.segment;
             match segment.append_batches(at.epoch, batches) {
                 Ok(()) => {

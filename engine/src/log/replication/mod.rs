@@ -9,6 +9,12 @@
 //!                high watermark ──▶ producer acknowledgements, consumers
 //! ```
 //! A follower that falls behind is served from the segment file by `catch_up`.
+//!
+//! Invariants, to which run-time assertions refer by number:
+//! 1. The leader submits batches without gaps, and each one before its own replica stores it.
+//! 2. The high watermark covers only records that the leader has submitted.
+//! 3. A follower registers its replica before it accepts a batch.
+//! 4. A queue's byte count equals the size of its batches, so an empty queue accepts the next batch.
 
 mod catch_up;
 pub mod follower;

@@ -95,6 +95,7 @@ impl Waiting {
         let item = self.items.pop_front()?;
         self.bytes -= item.bytes();
         if self.items.is_empty() {
+            assert_eq!(self.bytes, 0, "invariant 4: an empty queue holds no bytes");
             self.due = None;
         }
         Some(item)

@@ -339,13 +339,19 @@ fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Res
     let is_corrupt = header_corrupt || shared.fences.get(uid).is_some_and(|entry| entry.suspect);
     let marked_end = if is_corrupt && !is_torn { window.length } else { mark.position };
     let mut scan = Scan { end: DATA_START, header_corrupt, ..Scan::default() };
+    let mut verified = 0;
     while scan.count < limit {
         if let Some(batch) = window.batch(scan.end, uid)?.filter(|batch| batch.base_index == scan.count) {
             scan.take(&batch);
+            verified += u64::from(batch.count);
         } else if scan.end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {
             break;
         }
     }
+    let corrupt: u64 = scan.corrupt_ranges.iter().map(|range| range.end - range.start).sum();
+    assert_eq!(verified + corrupt, scan.count, "invariant 5: each record of segment {uid} is verified or reported");
+    let keeps_fsynced_data = scan.count >= limit || scan.end >= mark.position.min(window.length);
+    assert!(keeps_fsynced_data, "invariant 5: the scan of segment {uid} stopped below the flushed mark");
     scan.torn_bytes = window.nonzero_after(scan.end)?;
     Ok(scan)
 }

@@ -185,6 +185,7 @@ impl Inner {
     /// must enqueue the segment again.
     pub(crate) fn advance(self: &Arc<Self>, batch_bytes: u64, base_index: u64, end_index: u64) -> bool {
         let mut state = lock(&self.state);
+        assert!(state.in_flight, "invariant 1: segment {} completed a write that was not in flight", self.spec.uid);
         state.in_flight = false;
         if state.failure.is_some() {
             // An fsync failed during the write. Discard the batch, because the segment may already be sealed at the old
@@ -193,6 +194,11 @@ impl Inner {
             self.waiters.wake_all();
             return false;
         }
+        let uid = self.spec.uid;
+        let first_unwritten = state.pending.front().map_or(state.next_index, |batch| batch.base_index);
+        assert_eq!(end_index, first_unwritten, "invariant 1: segment {uid} must advance to its first unwritten record");
+        assert_eq!(base_index, self.local_end(), "invariant 2: a batch of segment {uid} must start at the local end");
+        debug_assert!(!state.clean, "segment {uid} was written while it had a clean marker");
         let position = state.durable_position;
         state.index.record(base_index, position);
         state.durable_position = position + batch_bytes;

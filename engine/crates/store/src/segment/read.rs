@@ -87,6 +87,7 @@ pub(crate) fn read(
             break;
         }
     }
+    assert!(cut.next_index() <= segment.local_end(), "invariant 3: read past the end of segment {}", segment.spec.uid);
     Ok(compact(cut.out, length))
 }
 

@@ -238,6 +238,7 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
             return clean_marker::wake(segment);
         }
         let batch = state.pending.pop_front()?;
+        assert!(state.failure.is_none(), "invariant 4: failed segment {} has a pending batch", segment.spec.uid);
         state.in_flight = true;
         (batch, state.durable_position.max(DATA_START), state.reserved_end)
     };

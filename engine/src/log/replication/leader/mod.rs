@@ -377,6 +377,12 @@ impl LedSegment {
             if progress.held {
                 return;
             }
+            // In a closed segment, `submitted` decreases if a failed write is replaced by a shorter batch.
+            debug_assert!(
+                tail <= progress.submitted || !segment.is_open(),
+                "invariant 2: a quorum of segment {} acknowledged unsubmitted records",
+                self.at.uid
+            );
             segment.commit(tail);
             #[cfg(feature = "sim")]
             segment.trace_step(Step::Ack { to: tail });
@@ -393,6 +399,8 @@ impl LedSegment {
 impl Observer for LedSegment {
     fn submitted(&self, segment: &Segment, batch: &Arc<Batch>) {
         let mut progress = lock(&self.progress);
+        // The batch starts earlier if it comes from another replica and replaces a failed write.
+        assert!(batch.base_index <= progress.submitted, "invariant 1: gap in the batches of segment {}", self.at.uid);
         progress.submitted = batch.end_index();
         #[cfg(feature = "sim")]
         segment.trace_step(Step::Send { from: batch.base_index, to: batch.end_index() });
@@ -418,6 +426,7 @@ impl Observer for LedSegment {
         // Read the local end before the fence epoch. `Reports::progressed` explains why.
         let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
         let mut progress = lock(&self.progress);
+        assert!(stored <= progress.submitted, "invariant 1: segment {} stored an unsubmitted batch", self.at.uid);
         if fence_epoch <= self.at.epoch {
             // Another thread may already have reported a later end.
             progress.stored_here = progress.stored_here.max(stored);
