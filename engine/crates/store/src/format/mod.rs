@@ -182,9 +182,6 @@ pub enum FormatError {
     Version(u32),
     #[error("checksum mismatch")]
     Checksum,
-    /// The structure belongs to another segment or is out of sequence.
-    #[error("wrong segment or position")]
-    Foreign,
     /// The data ends before its declared length.
     #[error("truncated data")]
     Short,
