@@ -2,8 +2,13 @@
 
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::AsRawFd;
 use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+/// The longest timeout that `poll` accepts on every system, about 25 days. Longer ones never expire.
+const TIMEOUT_MAX: Duration = Duration::from_millis(i32::MAX as u64);
 
 /// The readiness to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,33 +25,14 @@ pub(crate) enum Interest {
 /// so callers must be prepared to wait again.
 pub(crate) fn wait_until_ready(stream: &TcpStream, interest: Interest, timeout: Duration) -> io::Result<bool> {
     let events = match interest {
-        Interest::Read => libc::POLLIN,
-        Interest::Write => libc::POLLOUT,
-        Interest::Either => libc::POLLIN | libc::POLLOUT,
+        Interest::Read => PollFlags::IN,
+        Interest::Write => PollFlags::OUT,
+        Interest::Either => PollFlags::IN | PollFlags::OUT,
     };
-    let mut descriptor = libc::pollfd { fd: stream.as_raw_fd(), events, revents: 0 };
-    match poll(&mut descriptor, timeout) {
-        ready if ready >= 0 => Ok(ready > 0),
-        _ => match io::Error::last_os_error() {
-            error if error.kind() == io::ErrorKind::Interrupted => Ok(true),
-            error => Err(error),
-        },
+    let timeout = Timespec::try_from(timeout).ok().filter(|_| timeout <= TIMEOUT_MAX);
+    match poll(&mut [PollFd::new(stream, events)], timeout.as_ref()) {
+        Ok(ready) => Ok(ready > 0),
+        Err(Errno::INTR) => Ok(true),
+        Err(error) => Err(error.into()),
     }
-}
-
-#[cfg(target_os = "linux")]
-fn poll(descriptor: &mut libc::pollfd, timeout: Duration) -> libc::c_int {
-    let timeout = libc::timespec {
-        tv_sec: libc::time_t::try_from(timeout.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: libc::c_long::from(timeout.subsec_nanos().cast_signed()),
-    };
-    // SAFETY: one valid `pollfd` that outlives the call, a valid timespec, and no signal mask.
-    unsafe { libc::ppoll(descriptor, 1, &raw const timeout, std::ptr::null()) }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn poll(descriptor: &mut libc::pollfd, timeout: Duration) -> libc::c_int {
-    let timeout_ms = timeout.as_nanos().div_ceil(1_000_000).min(i32::MAX as u128) as libc::c_int;
-    // SAFETY: one valid `pollfd` that outlives the call.
-    unsafe { libc::poll(descriptor, 1, timeout_ms) }
 }

@@ -351,9 +351,11 @@ impl Session {
 /// Returns true if the reader of stdout has closed the pipe. Polling detects this on an idle topic, where no write
 /// would fail.
 fn is_stdout_closed() -> bool {
-    let mut stdout = libc::pollfd { fd: libc::STDOUT_FILENO, events: 0, revents: 0 };
-    // SAFETY: one valid `pollfd`, which outlives the call.
-    unsafe { libc::poll(&raw mut stdout, 1, 0) > 0 && stdout.revents & (libc::POLLERR | libc::POLLHUP) != 0 }
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let stdout = io::stdout();
+    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 fn parse_offset(text: &str) -> Option<SeekTo> {

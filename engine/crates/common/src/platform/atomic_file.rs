@@ -86,12 +86,11 @@ fn open(spare: &Path) -> io::Result<File> {
 fn extend(file: &File, length: u64, bytes: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     {
-        use std::os::fd::AsRawFd;
-        // SAFETY: a plain system call on an open descriptor.
-        let done = unsafe { libc::fallocate(file.as_raw_fd(), 0, length as libc::off_t, bytes as libc::off_t) };
-        let error = io::Error::last_os_error();
-        if done == 0 || !matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) {
-            return if done == 0 { Ok(()) } else { Err(error) };
+        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::io::Errno;
+        match fallocate(file, FallocateFlags::empty(), length, bytes) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+            result => return Ok(result?),
         }
     }
     let zeros = vec![0; bytes.min(1 << 20) as usize];
@@ -105,15 +104,8 @@ fn extend(file: &File, length: u64, bytes: u64) -> io::Result<()> {
 fn exchange(spare: &Path, path: &Path) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     if path.try_exists()? {
-        use std::ffi::CString;
-        use std::os::unix::ffi::OsStrExt;
-        let [from, to] = [spare, path].map(|path| CString::new(path.as_os_str().as_bytes()));
-        let (from, to) = (from?, to?);
-        // SAFETY: both strings are NUL-terminated and outlive the call.
-        let done = unsafe {
-            libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), libc::RENAME_EXCHANGE)
-        };
-        if done == 0 {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        if renameat_with(CWD, spare, CWD, path, RenameFlags::EXCHANGE).is_ok() {
             return Ok(());
         }
     }

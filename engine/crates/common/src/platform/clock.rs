@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 /// A reading of one machine's monotonic clock, in nanoseconds from an arbitrary origin. Instants from different
 /// machines cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -40,16 +42,13 @@ impl BootClock {
 
 /// On systems without `CLOCK_BOOTTIME`, `CLOCK_MONOTONIC` is relied on to include time spent in suspend.
 #[cfg(target_os = "linux")]
-const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
-const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+const CLOCK: ClockId = ClockId::Monotonic;
 
 impl Clock for BootClock {
     fn now(&self) -> Instant {
-        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: `time` is a valid place for the result, and nothing else is touched. The call
-        // cannot fail for a clock that exists on every supported system.
-        unsafe { libc::clock_gettime(CLOCK, &raw mut time) };
+        let time = clock_gettime(CLOCK);
         Instant(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
     }
 }

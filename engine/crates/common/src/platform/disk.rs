@@ -113,8 +113,10 @@ pub fn times_slept() -> i64 {
 mod sys {
     use std::fs::File;
     use std::io::{self, IoSlice};
-    use std::os::fd::AsRawFd;
     use std::path::Path;
+
+    use rustix::buffer::spare_capacity;
+    use rustix::io::Errno;
 
     /// Returns the kernel's boot id. If there is none, returns a random id, so that every restart counts as a reboot
     /// and errs on the side of reporting a possible loss.
@@ -132,7 +134,7 @@ mod sys {
         use std::fs;
         use std::os::unix::fs::MetadataExt;
         let device = fs::metadata(dir).ok()?.dev();
-        let link = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
+        let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
         let device = fs::read_link(link).ok()?;
         let mut kinds = fs::read_dir("/sys/fs").ok()?.flatten();
         kinds.find_map(|kind| fs::metadata(kind.path().join(device.file_name()?)).ok()).map(|mount| mount.ino())
@@ -147,24 +149,15 @@ mod sys {
     pub(super) fn read_new(file: &File, position: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes: Vec<u8> = Vec::with_capacity(length);
         while bytes.len() < length {
-            let wanted = length - bytes.len();
-            let at = (position + bytes.len() as u64) as libc::off_t;
-            let start = bytes.spare_capacity_mut().as_mut_ptr();
-            // SAFETY: the kernel writes at most `wanted` bytes from `start` on, all of which
-            // is reserved capacity of `bytes`.
-            let done = unsafe { libc::pread(file.as_raw_fd(), start.cast(), wanted, at) };
-            match usize::try_from(done) {
+            let at = position + bytes.len() as u64;
+            match rustix::io::pread(file, spare_capacity(&mut bytes), at) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                // SAFETY: `done` bytes more were just filled by the kernel.
-                Ok(done) => unsafe { bytes.set_len(bytes.len() + done) },
-                Err(_) => {
-                    let error = io::Error::last_os_error();
-                    if error.kind() != io::ErrorKind::Interrupted {
-                        return Err(error);
-                    }
-                }
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
             }
         }
+        // The capacity may exceed `length`.
+        bytes.truncate(length);
         Ok(bytes)
     }
 
@@ -175,13 +168,9 @@ mod sys {
         pieces: &[IoSlice<'_>],
         synced: bool,
     ) -> io::Result<usize> {
-        let flags = if synced { libc::RWF_DSYNC } else { 0 };
-        let count = pieces.len().min(super::PIECES_MAX) as libc::c_int;
-        // SAFETY: `IoSlice` is ABI-compatible with `iovec`; the slices outlive the call, which
-        // reads `count` of them.
-        let done =
-            unsafe { libc::pwritev2(file.as_raw_fd(), pieces.as_ptr().cast(), count, position as libc::off_t, flags) };
-        usize::try_from(done).map_err(|_| io::Error::last_os_error())
+        use rustix::io::{ReadWriteFlags, pwritev2};
+        let flags = if synced { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
+        Ok(pwritev2(file, &pieces[..pieces.len().min(super::PIECES_MAX)], position, flags)?)
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -191,10 +180,7 @@ mod sys {
         pieces: &[IoSlice<'_>],
         synced: bool,
     ) -> io::Result<usize> {
-        let count = pieces.len().min(super::PIECES_MAX) as libc::c_int;
-        // SAFETY: as above.
-        let done = unsafe { libc::pwritev(file.as_raw_fd(), pieces.as_ptr().cast(), count, position as libc::off_t) };
-        let done = usize::try_from(done).map_err(|_| io::Error::last_os_error())?;
+        let done = rustix::io::pwritev(file, &pieces[..pieces.len().min(super::PIECES_MAX)], position)?;
         if synced {
             file.sync_data()?;
         }
@@ -203,11 +189,9 @@ mod sys {
 
     #[cfg(target_os = "linux")]
     pub(super) fn read_ahead(file: &File, position: u64, length: u64) {
-        // SAFETY: a plain system call on an open descriptor. It is only a hint, so errors are ignored.
-        unsafe {
-            let (position, length) = (position as libc::off_t, length as libc::off_t);
-            libc::posix_fadvise(file.as_raw_fd(), position, length, libc::POSIX_FADV_WILLNEED);
-        }
+        use rustix::fs::{Advice, fadvise};
+        // It is only a hint, so errors are ignored.
+        let _ = fadvise(file, position, std::num::NonZeroU64::new(length), Advice::WillNeed);
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -230,29 +214,22 @@ mod sys {
     /// Returns the bytes available to this process on the file's file system, or `None` if unknown.
     #[cfg(target_os = "linux")]
     fn free_bytes(file: &File) -> Option<u64> {
-        // SAFETY: an all-zero `statvfs` is a valid value of that plain C struct.
-        let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
-        // SAFETY: fills in `stats`, which lives through the call.
-        let done = unsafe { libc::fstatvfs(file.as_raw_fd(), &raw mut stats) };
-        (done == 0 && stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
+        let stats = rustix::fs::fstatvfs(file).ok()?;
+        (stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     #[cfg(target_os = "linux")]
     pub(super) fn reserve(file: &File, position: u64, length: u64) -> io::Result<()> {
+        use rustix::fs::{FallocateFlags, fallocate};
         // Check first, because a failing `fallocate` on ext4 takes all remaining space and keeps it.
         if free_bytes(file).is_some_and(|free_bytes| free_bytes < length) {
-            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+            return Err(Errno::NOSPC.into());
         }
-        // SAFETY: a plain system call on an open descriptor.
-        let done = unsafe {
-            libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, position as libc::off_t, length as libc::off_t)
-        };
-        if done == 0 {
-            return Ok(());
+        match fallocate(file, FallocateFlags::KEEP_SIZE, position, length) {
+            // Without `fallocate`, as on old tmpfs, a full disk is detected by the write instead.
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+            Err(error) => Err(error.into()),
         }
-        let error = io::Error::last_os_error();
-        // Without `fallocate`, as on old tmpfs, a full disk is detected by the write instead.
-        if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) { Ok(()) } else { Err(error) }
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -262,6 +239,7 @@ mod sys {
 
     #[cfg(target_os = "linux")]
     pub(super) fn start_writeback(file: &File, position: u64, length: u64) {
+        use std::os::fd::AsRawFd;
         // Errors are ignored here, because the next fsync reports them.
         // SAFETY: a plain system call on an open descriptor.
         unsafe {

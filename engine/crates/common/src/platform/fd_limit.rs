@@ -5,33 +5,24 @@
 //! ```
 //! Clients get a fixed share, so that too many connections cannot prevent the node from opening a file.
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 /// Maximum number of descriptors for segment files.
 const FILES_MAX: u64 = 4096;
 /// Descriptors reserved for listeners, the journal, metadata, peers, the admin port and briefly opened files.
 const NODE: u64 = 256;
-/// The limit that is assumed if the system does not report one.
-const UNKNOWN: u64 = 256;
 
 /// Raises the soft limit to the hard limit. Shells and systemd keep it low for programs that use `select`, which Walrus
 /// does not.
 pub fn raise_limit() {
-    if let Some(limit) = limits().filter(|limit| limit.rlim_cur < limit.rlim_max) {
-        let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-        // SAFETY: the call only reads `raised`. On failure the old limit stays in effect.
-        unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) };
-    }
+    let limit = getrlimit(Resource::Nofile);
+    // On failure the old limit stays in effect.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
 /// Returns the maximum number of descriptors that the process may have open.
 pub fn limit() -> u64 {
-    limits().map_or(UNKNOWN, |limit| limit.rlim_cur)
-}
-
-fn limits() -> Option<libc::rlimit> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: fills in `limit`.
-    let done = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    (done == 0).then_some(limit)
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Returns how many of `limit` descriptors may be used for segment files.

@@ -71,7 +71,7 @@ pub fn unpace_loopback(socket: &impl AsFd, address: IpAddr) {
 mod real {
     use std::io;
     use std::net::SocketAddr;
-    use std::os::fd::{AsFd, AsRawFd};
+    use std::os::fd::AsFd;
     use std::time::Duration;
 
     use bytes::BufMut;
@@ -165,16 +165,14 @@ mod real {
     /// Returns true if the kernel holds at least `bytes` unread bytes. If not, lets the socket's receive buffer grow to
     /// hold them, within the system's limit (on Linux half of the maximum in `net.ipv4.tcp_rmem`).
     pub fn has_received(stream: &TcpStream, bytes: usize) -> bool {
-        let mut queued: libc::c_int = 0;
-        // SAFETY: the descriptor is open, and `FIONREAD` writes one `c_int`.
-        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::FIONREAD, &raw mut queued) };
-        if result == 0 && queued as usize >= bytes {
+        if rustix::io::ioctl_fionread(stream).is_ok_and(|queued| queued >= bytes as u64) {
             return true;
         }
         // Linux grows the buffer to fit a low-water mark, and keeps that size. Unlike `SO_RCVBUF`, this leaves
         // autotuning on. The factor covers the kernel's bookkeeping.
         #[cfg(target_os = "linux")]
         for mark in [libc::c_int::try_from(2 * bytes).unwrap_or(libc::c_int::MAX), 1] {
+            use std::os::fd::AsRawFd;
             let (value, length) = ((&raw const mark).cast(), size_of_val(&mark) as libc::socklen_t);
             // SAFETY: the descriptor is open, and `value` points to `length` bytes.
             unsafe { libc::setsockopt(stream.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, length) };

@@ -249,16 +249,7 @@ fn parse_name(name: &str) -> Option<SegmentUid> {
 
 /// Returns the bytes available to this process on the file system of `dir`, or 0 if unknown.
 pub fn free_bytes(dir: &Path) -> u64 {
-    use std::os::unix::ffi::OsStrExt;
-    let Ok(path) = std::ffi::CString::new(dir.as_os_str().as_bytes()) else { return 0 };
-    let mut stats = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: `path` is a valid C string, and `stats` is large enough for the result.
-    if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
-        return 0;
-    }
-    // SAFETY: the call succeeded, so `stats` is initialized.
-    let stats = unsafe { stats.assume_init() };
-    stats.f_bavail * stats.f_frsize
+    rustix::fs::statvfs(dir).map_or(0, |stats| stats.f_bavail * stats.f_frsize)
 }
 
 #[cfg(test)]
