@@ -88,6 +88,11 @@ impl BrokerError {
         )
     }
 
+    /// Returns the error for an idempotent batch that is already stored.
+    pub fn duplicate_batch() -> Self {
+        BrokerError::new(ErrorKind::DuplicateSequence, "the batch is already stored")
+    }
+
     /// Returns the error for a request that needs the partition's leader while there is none.
     pub fn no_leader() -> Self {
         BrokerError::new(ErrorKind::NotReady, "the partition has no leader; the request had no effect, try again")

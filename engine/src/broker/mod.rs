@@ -48,8 +48,6 @@ use crate::metrics::Counters;
 
 /// Delay before a retry when there is no metadata change to wait for.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
-pub const WRITE_BUFFER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The state that a node's connections share.
 pub struct Broker {

@@ -18,9 +18,9 @@ use walrus_store::SplitPolicy;
 
 use super::forward::ForwardError;
 use super::forward::messages::{Remainder, WriteOutcome, put_group};
-use super::{Broker, RETRY_INTERVAL, WRITE_BUFFER_TIMEOUT, forward, topics};
+use super::{Broker, RETRY_INTERVAL, forward, topics};
 use crate::error::BrokerError;
-use crate::log::append::{Accepted, Blocked, try_append};
+use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::{Partition, Route};
 
 /// Routes the writes of one socket read, grouped by partition.
@@ -211,20 +211,18 @@ impl PartitionWrite<'_> {
                 continue;
             };
             self.tried = Some(partition.route_and_last());
-            match try_append(&broker.log, &partition, self.rest, self.take) {
+            match broker.log.append(&partition, Payload::Records(self.rest, self.take)) {
                 Ok(accepted) => {
                     self.rest = &self.rest[accepted.count as usize..];
                     self.parts.push(Part::Here(partition, accepted));
                 }
-                Err(Blocked::Pool) => {
-                    // Retry after the timeout too, because another node may be the leader by now.
-                    let _ = tokio::time::timeout(WRITE_BUFFER_TIMEOUT, broker.log.store.pool_available()).await;
-                }
+                Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
                 Err(Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers) => {
                     return Step::Wait;
                 }
                 Err(Blocked::Elsewhere(node_id)) => return Step::Send(node_id),
                 Err(Blocked::Deleted) => self.partition = Err(partition.name.to_string()),
+                Err(Blocked::Duplicate(_)) => self.reject(BrokerError::duplicate_batch()),
                 Err(Blocked::Rejected(rejection)) => self.reject(rejection),
             }
         }

@@ -3,19 +3,40 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::records::Records;
-use walrus_common::records::kafka::RecordBatch;
+use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
 use walrus_common::types::Offset;
 use walrus_metadata::state::SegmentAt;
-use walrus_store::{Appended, Segment, SplitPolicy, StoreError};
+use walrus_store::{Segment, SplitPolicy, StoreError};
 
 use super::Log;
 use super::lifecycle::rollover;
 use super::partition::producer_state::BatchStatus;
 use super::partition::{AppendState, Partition};
 use crate::error::{BrokerError, ErrorKind};
+
+/// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
+const WRITE_BUFFER_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The records of one append.
+#[derive(Clone, Copy)]
+pub enum Payload<'a> {
+    /// Separate records.
+    Records(&'a [&'a [u8]], SplitPolicy),
+    /// Separate records from another node, which are accepted only if `at` is still the open segment and epoch.
+    Forwarded { at: SegmentAt, records: &'a [&'a [u8]], take: SplitPolicy },
+    /// An encoded record list. All records are appended or none.
+    List(Records<'a>),
+    /// A Kafka record batch. All records are appended or none. A duplicate of an idempotent batch gets the offsets of
+    /// the original.
+    ///
+    /// `is_behind` means that an earlier batch of this producer was rejected and will be retried, so this batch must
+    /// not be mistaken for the producer's first.
+    Batch { batch: RecordBatch<'a>, is_behind: bool },
+}
 
 /// Records that have been assigned offsets. They may be acknowledged once they are committed.
 pub struct Accepted {
@@ -77,7 +98,7 @@ impl Accepted {
 /// The reason why no record was appended.
 #[derive(Debug)]
 pub enum Blocked {
-    /// The write buffers are full: wait for [`walrus_store::Store::pool_available`], then try again.
+    /// The write buffers are full: call [`Log::wait_for_write_buffer`], then try again.
     Pool,
     /// The next segment is being opened: wait for [`Partition::wait_writable`], then try again.
     RollingOver,
@@ -91,52 +112,43 @@ pub enum Blocked {
     OtherSegment,
     /// The partition was deleted. A new one with the same name may exist.
     Deleted,
+    /// The Kafka record batch duplicates one in a sealed segment, which starts at this offset.
+    Duplicate(Offset),
     /// The append was rejected.
     Rejected(BrokerError),
 }
 
-/// Appends records to a partition, and starts a rollover if they fill the segment.
-pub fn try_append(
-    log: &Arc<Log>,
-    partition: &Arc<Partition>,
-    records: &[&[u8]],
-    take: SplitPolicy,
-) -> Result<Accepted, Blocked> {
-    let (segment, base_offset) = open_segment(partition)?;
-    append_to(log, partition, segment, base_offset, |segment| segment.try_append(records, take))
+impl Log {
+    /// Appends records to a partition, and starts a rollover if they fill the segment.
+    pub fn append(self: &Arc<Self>, partition: &Arc<Partition>, payload: Payload<'_>) -> Result<Accepted, Blocked> {
+        if let Payload::Batch { batch, is_behind } = payload
+            && let Some(stamp) = batch.stamp
+        {
+            return append_idempotent(self, partition, batch, stamp, is_behind);
+        }
+        let (segment, base_offset) = open_segment(partition)?;
+        let spec = segment.spec();
+        if matches!(payload, Payload::Forwarded { at, .. } if at != SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
+            return Err(Blocked::OtherSegment);
+        }
+        append_to(self, partition, segment, base_offset, payload)
+    }
+
+    /// Waits until a write buffer is free or a short timeout expires. Retry the append in either case, because another
+    /// node may be the leader by now.
+    pub async fn wait_for_write_buffer(&self) {
+        let _ = tokio::time::timeout(WRITE_BUFFER_TIMEOUT, self.store.pool_available()).await;
+    }
 }
 
-/// Like [`try_append`], for an encoded record list. Appends all records or none.
-pub fn try_append_list(log: &Arc<Log>, partition: &Arc<Partition>, list: Records<'_>) -> Result<Accepted, Blocked> {
-    let (segment, base_offset) = open_segment(partition)?;
-    // The wire format of a list equals the format of the records in a stored batch.
-    append_to(log, partition, segment, base_offset, |segment| segment.try_append_list(list.as_bytes(), list.len()))
-}
-
-/// The result of appending a Kafka record batch.
-pub enum AppendResult {
-    /// The batch has offsets. A duplicate gets the offsets of the original.
-    Accepted(Accepted),
-    /// The batch duplicates one in a sealed segment, which starts at this offset.
-    Stored(Offset),
-}
-
-/// Like [`try_append`], for a Kafka record batch. Appends all records or none, and deduplicates idempotent batches.
-///
-/// `is_behind` means that an earlier batch of this producer was rejected and will be retried, so this batch must not be
-/// mistaken for the producer's first.
-pub fn try_append_batch(
+/// Appends a batch of an idempotent producer, unless it is a duplicate or out of sequence.
+fn append_idempotent(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
     batch: RecordBatch<'_>,
+    stamp: ProducerSequence,
     is_behind: bool,
-) -> Result<AppendResult, Blocked> {
-    let Some(stamp) = batch.stamp else {
-        let (segment, base_offset) = open_segment(partition)?;
-        let appended =
-            append_to(log, partition, segment, base_offset, |segment| segment.try_append_batch(batch, base_offset));
-        return appended.map(AppendResult::Accepted);
-    };
+) -> Result<Accepted, Blocked> {
     // Hold the lock until the batch is recorded: a retry may arrive on another connection.
     let mut producers = partition.producers();
     let (segment, base_offset) = open_segment(partition)?;
@@ -161,43 +173,26 @@ pub fn try_append_batch(
         Err(rejection) => return Err(Blocked::Rejected(rejection)),
     };
     match status {
-        BatchStatus::Duplicate(offset) if offset < base_offset => Ok(AppendResult::Stored(offset)),
+        BatchStatus::Duplicate(offset) if offset < base_offset => Err(Blocked::Duplicate(offset)),
         BatchStatus::Duplicate(offset) => {
             let (first_index, count) = (offset - base_offset, batch.count());
-            Ok(AppendResult::Accepted(Accepted { segment, base_offset, first_index, count }))
+            Ok(Accepted { segment, base_offset, first_index, count })
         }
         // The batch is committed if everything before the later batch is.
         BatchStatus::DuplicateBefore(offset) if offset <= base_offset + segment.committed() => {
-            Err(Blocked::Rejected(BrokerError::new(ErrorKind::DuplicateSequence, "the batch is already stored")))
+            Err(Blocked::Rejected(BrokerError::duplicate_batch()))
         }
         BatchStatus::DuplicateBefore(_) => {
             Err(Blocked::Rejected(BrokerError::new(ErrorKind::Timeout, "the batch is not committed yet")))
         }
         BatchStatus::New => {
-            let append = |segment: &Segment| segment.try_append_batch(batch, base_offset);
-            let accepted = append_to(log, partition, segment, base_offset, append)?;
+            let accepted = append_to(log, partition, segment, base_offset, Payload::Batch { batch, is_behind })?;
             let is_added = producers.record(stamp, accepted.first_offset(), accepted.count, Instant::now());
             drop(producers);
             log.producer_budget.charge(usize::from(is_added), &log.partitions);
-            Ok(AppendResult::Accepted(accepted))
+            Ok(accepted)
         }
     }
-}
-
-/// Like [`try_append`], but only if `at` is still the open segment and epoch.
-pub fn try_append_in(
-    log: &Arc<Log>,
-    partition: &Arc<Partition>,
-    at: SegmentAt,
-    records: &[&[u8]],
-    take: SplitPolicy,
-) -> Result<Accepted, Blocked> {
-    let (segment, base_offset) = open_segment(partition)?;
-    let spec = segment.spec();
-    if (SegmentAt { uid: spec.uid, epoch: spec.epoch }) != at {
-        return Err(Blocked::OtherSegment);
-    }
-    append_to(log, partition, segment, base_offset, |segment| segment.try_append(records, take))
 }
 
 /// Returns the segment that accepts appends on this node, and its base offset.
@@ -218,12 +213,18 @@ fn append_to(
     partition: &Arc<Partition>,
     segment: Segment,
     base_offset: Offset,
-    append: impl FnOnce(&Segment) -> Result<Appended, StoreError>,
+    payload: Payload<'_>,
 ) -> Result<Accepted, Blocked> {
     if !log.lease.is_valid() {
         return Err(Blocked::NoLease);
     }
-    match append(&segment) {
+    let appended = match payload {
+        Payload::Records(records, take) | Payload::Forwarded { records, take, .. } => segment.try_append(records, take),
+        // The wire format of a list equals the format of the records in a stored batch.
+        Payload::List(list) => segment.try_append_list(list.as_bytes(), list.len()),
+        Payload::Batch { batch, .. } => segment.try_append_batch(batch, base_offset),
+    };
+    match appended {
         Ok(appended) => {
             if appended.full {
                 rollover::start(log, partition, &segment, None);

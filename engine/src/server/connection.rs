@@ -19,7 +19,7 @@ use walrus_common::platform::net::{TcpStream, reset_on_close};
 use super::input::{Filled, Input};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
-use crate::broker::{Broker, RETRY_INTERVAL, WRITE_BUFFER_TIMEOUT};
+use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 use crate::log::append::Blocked;
@@ -371,10 +371,8 @@ impl<O: PendingResponses> Channel<O> {
                 Ok(Err(BrokerError::isolated()))
             }
             Blocked::Pool => {
-                let store = self.broker.log.store.clone();
-                let space = async move { tokio::time::timeout(WRITE_BUFFER_TIMEOUT, store.pool_available()).await };
-                // Retry after the timeout too, because another node may be the leader by now.
-                let _ = self.send_while(Box::pin(space)).await?;
+                let log = Arc::clone(&self.broker.log);
+                self.send_while(Box::pin(async move { log.wait_for_write_buffer().await })).await?;
                 Ok(Ok(()))
             }
             Blocked::RollingOver | Blocked::OtherSegment => {
@@ -404,6 +402,7 @@ impl<O: PendingResponses> Channel<O> {
             // The caller forwards the append, so there is nothing to wait for.
             Blocked::Elsewhere(_) => Ok(Ok(())),
             Blocked::Deleted => Ok(Err(BrokerError::unknown_topic(&partition.name))),
+            Blocked::Duplicate(_) => Ok(Err(BrokerError::duplicate_batch())),
             Blocked::Rejected(rejection) => Ok(Err(rejection)),
         }
     }

@@ -24,7 +24,7 @@ use super::records::Event;
 use super::state::State;
 use super::{GroupError, PARTITIONS, SEGMENT_BYTES};
 use crate::log::Log;
-use crate::log::append::{Accepted, Blocked, try_append};
+use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::reader::Limits;
 use crate::log::partition::{Chain, Partition, Route};
 use crate::log::read::{offset_after_corruption, read_anywhere};
@@ -309,7 +309,7 @@ impl Coordinator {
         // Serializing strings, numbers and bytes cannot fail.
         let encoded: Vec<Vec<u8>> = events.iter().map(|event| serde_json::to_vec(event).unwrap_or_default()).collect();
         let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
-        let accepted = try_append(&self.log, &self.partition, &records, SplitPolicy::AllOrNone)?;
+        let accepted = self.log.append(&self.partition, Payload::Records(&records, SplitPolicy::AllOrNone))?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
         if first != state.end || accepted.segment.spec().uid.number != state.segment {
             // Another writer or a rollover got in between, so the log must be replayed.
@@ -328,7 +328,9 @@ impl Coordinator {
                 tokio::time::sleep(RETRY_DELAY).await;
                 self.wait_writable().await?;
             }
-            Blocked::Elsewhere(_) | Blocked::Deleted | Blocked::Rejected(_) => return Err(GroupError::NotCoordinator),
+            Blocked::Elsewhere(_) | Blocked::Deleted | Blocked::Duplicate(_) | Blocked::Rejected(_) => {
+                return Err(GroupError::NotCoordinator);
+            }
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::broker::RETRY_INTERVAL;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
 use crate::log::Log;
-use crate::log::append::{Accepted, AppendResult, Blocked, try_append_batch};
+use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
 use crate::server::connection::{Close, PendingResponses};
 
@@ -194,8 +194,8 @@ impl Connection {
                     Err(rejection) => return Ok(self.reject(name, index, &rejection)),
                 },
             };
-            match try_append_batch(&log, &partition, batch, is_behind) {
-                Ok(AppendResult::Accepted(accepted)) => {
+            match log.append(&partition, Payload::Batch { batch, is_behind }) {
+                Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
                     let base_offset = accepted.first_offset().0 as i64;
                     return Ok(PartitionAppend {
@@ -205,7 +205,7 @@ impl Connection {
                         base_offset,
                     });
                 }
-                Ok(AppendResult::Stored(offset)) => {
+                Err(Blocked::Duplicate(offset)) => {
                     return Ok(PartitionAppend {
                         index,
                         accepted: None,

@@ -19,7 +19,7 @@ use crate::broker::forward::messages::{
 };
 use crate::broker::{Broker, Origin, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::append::{Accepted, Blocked, try_append_in};
+use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
 
 /// How long this node waits to apply the metadata up to the sender's index.
@@ -123,11 +123,10 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
             break;
         };
         let taken = {
+            let payload = Payload::Forwarded { at: group.at, records: left, take: group.take };
             // While the guard is held, no write of a newer generation from this sender can be appended.
             let current = sender.enter(generation);
-            current
-                .ok_or(Blocked::OtherSegment)
-                .and_then(|_current| try_append_in(&broker.log, &partition, group.at, left, group.take))
+            current.ok_or(Blocked::OtherSegment).and_then(|_current| broker.log.append(&partition, payload))
         };
         match taken {
             Ok(accepted) => {

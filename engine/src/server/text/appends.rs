@@ -10,7 +10,7 @@ use super::connection::Connection;
 use super::pending_acks::Batch;
 use crate::broker::route_appends::AppendRouter;
 use crate::broker::topics::find_or_create;
-use crate::log::append::{Blocked, try_append, try_append_list};
+use crate::log::append::{Blocked, Payload};
 use crate::log::partition::Partition;
 use crate::server::connection::Close;
 
@@ -60,7 +60,7 @@ impl Connection {
                     continue;
                 }
             };
-            match try_append(&self.channel.broker.log, &partition, rest, SplitPolicy::UpToLimit) {
+            match self.channel.broker.log.append(&partition, Payload::Records(rest, SplitPolicy::UpToLimit)) {
                 Ok(accepted) => {
                     rest = &rest[accepted.count as usize..];
                     batch.accepted(&partition, accepted);
@@ -112,7 +112,7 @@ impl Connection {
                     }
                 }
             };
-            match try_append_list(&self.channel.broker.log, &partition, records) {
+            match self.channel.broker.log.append(&partition, Payload::List(records)) {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
                     self.channel.pending_responses.push_append(&partition, accepted);

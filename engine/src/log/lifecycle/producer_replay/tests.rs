@@ -8,7 +8,7 @@ use tempfile::tempdir;
 
 use super::*;
 use crate::broker::topics;
-use crate::log::append::try_append_batch;
+use crate::log::append::Payload;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 #[path = "../../../../tests/kafka/frames.rs"]
@@ -126,7 +126,7 @@ fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
     let is_taken = |number, is_behind| {
         let bytes = frames::idempotent_batch(&["x"], (7, 0, number));
         let batch = kafka::RecordBatch::parse(&bytes).expect("a valid batch");
-        try_append_batch(node.log(), &partition, batch, is_behind).is_ok()
+        node.log().append(&partition, Payload::Batch { batch, is_behind }).is_ok()
     };
     assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
 }
