@@ -14,6 +14,7 @@ const LAYERS: &[&str] = &[
     "broker",
     "metrics",
     "groups",
+    "log/state_log",
     "log/append",
     "log/lifecycle",
     "log/read",

@@ -18,6 +18,7 @@ pub mod partition;
 pub mod read;
 pub mod replication;
 pub mod rpc;
+pub mod state_log;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;

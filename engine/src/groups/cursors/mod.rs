@@ -73,7 +73,7 @@ fn owns(groups: &Groups, partition: &Partition, cursors: &Arc<Cursors>) -> bool 
     partition.chain().cursors_here && Arc::ptr_eq(&partition.cursors(), cursors) && groups.log.lease.is_valid()
 }
 
-/// Returns how long a request waits for a commit before it fails with `NotReady`. This is the write timeout, because
+/// Returns how long a request waits for a commit before it fails with `NotReady`. This is the request timeout, because
 /// both depend on the Raft leader, but at least two commit intervals.
 fn commit_wait(groups: &Groups) -> Duration {
     Duration::from_millis(groups.log.config.request_timeout_ms).max(2 * COMMIT_INTERVAL)

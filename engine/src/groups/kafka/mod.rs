@@ -4,7 +4,7 @@
 //! request ──▶ coordinator (leader of the group's internal partition) ──▶ rebalance: the membership protocol
 //!                 │ each durable change is an event in that partition's log
 //!                 ▼
-//!              log::append ──▶ committed ──▶ response          the next leader replays the log
+//!              log::state_log ──▶ committed ──▶ response       the next leader replays the log
 //! ```
 //! A rebalance in progress exists only in memory; after a leader change, the members join again. `tla/Coordinator.tla`
 //! specifies the durable state.
@@ -32,6 +32,7 @@ pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
 pub use self::records::Committed;
 use crate::log::Log;
 use crate::log::partition::{Partition, Route};
+use crate::log::state_log::NotLeader;
 use crate::memory::MemoryBudget;
 
 /// The internal topic that stores group state. Some clients rely on this name.
@@ -89,6 +90,12 @@ pub enum GroupError {
     TooManyOffsets,
     /// The session timeout is outside the configured bounds.
     InvalidSessionTimeout,
+}
+
+impl From<NotLeader> for GroupError {
+    fn from(_: NotLeader) -> Self {
+        GroupError::NotCoordinator
+    }
 }
 
 /// A group's committed offsets, for lag reports.

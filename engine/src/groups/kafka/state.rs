@@ -8,13 +8,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use walrus_common::types::Offset;
 
 use super::rebalance::Group;
 use super::records::{Committed, Event};
 use super::{GroupError, Positions};
-use crate::log::append::Accepted;
-use crate::log::partition::producer_state::Opened;
+use crate::log::state_log::StateMachine;
 use crate::memory::MemoryBudget;
 
 /// Memory charged for a group, not counting its name, members and committed offsets.
@@ -22,14 +20,10 @@ const GROUP_BYTES: usize = 1536;
 /// Memory charged for a committed offset, not counting its metadata.
 const OFFSET_BYTES: usize = 128;
 
-/// The groups as of offset `end`.
+/// The groups of one internal partition.
 pub(super) struct State {
-    /// Number of the open segment for which this state is valid.
-    pub(super) segment: u64,
-    /// The offset after the last applied event.
-    pub(super) end: Offset,
-    /// The latest append. Once it is committed, so is the whole state.
-    pub(super) last: Option<Arc<Accepted>>,
+    /// The memory budget shared by the members of all groups on this node.
+    members: Arc<MemoryBudget>,
     pub(super) groups: HashMap<String, Group>,
     /// Memory charged for the groups and their committed offsets.
     pub(super) bytes: usize,
@@ -42,8 +36,8 @@ fn offset_bytes(committed: &Committed) -> usize {
 
 impl State {
     /// Creates a state without groups.
-    pub(super) fn new(segment: u64, end: Offset, bytes_max: usize) -> Self {
-        State { segment, end, last: None, groups: HashMap::new(), bytes: 0, bytes_max }
+    pub(super) fn new(members: Arc<MemoryBudget>, bytes_max: usize) -> Self {
+        State { members, groups: HashMap::new(), bytes: 0, bytes_max }
     }
 
     /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
@@ -85,53 +79,6 @@ impl State {
         group.stable_assignment().map(|assignment| Event::Assigned { group: name.to_owned(), assignment })
     }
 
-    /// Returns the events that recreate a group.
-    pub(super) fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
-        let Some(group) = self.groups.get(name) else { return Vec::new() };
-        let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.clone())).collect();
-        let committed = Event::Committed { group: name.to_owned(), offsets };
-        [committed].into_iter().chain(self.membership_event(name, now)).collect()
-    }
-
-    /// Returns true if the state is valid for the open segment `open`. It carries over to the next segment only if that
-    /// starts exactly where the state ends.
-    pub(super) fn follow(&mut self, open: Opened) -> bool {
-        let follows = open.number == self.segment + 1 && open.base_offset == self.end && !open.after_loss;
-        if follows {
-            self.segment = open.number;
-        }
-        self.segment == open.number
-    }
-
-    /// Invalidates the state, so that the log is replayed before the next request.
-    pub(super) fn invalidate(&mut self) {
-        // No segment can match these values: numbers start at 1, and no log reaches this offset.
-        (self.segment, self.end) = (0, Offset(u64::MAX));
-    }
-
-    pub(super) fn apply(&mut self, event: Event, members: &Arc<MemoryBudget>, now: Instant) {
-        match event {
-            Event::Committed { group, offsets } => {
-                let known = &mut self.group_or_new(group).offsets;
-                let (mut added, mut removed) = (0, 0);
-                for (id, committed) in offsets {
-                    added += offset_bytes(&committed);
-                    let before = if committed.is_none() { known.remove(&id) } else { known.insert(id, committed) };
-                    removed += before.as_ref().map_or(0, offset_bytes);
-                }
-                known.shrink_to(2 * known.len());
-                self.bytes = self.bytes + added - removed;
-            }
-            Event::Assigned { group, assignment } => self.group_or_new(group).assign(assignment, members, now),
-            Event::Deleted { group } => {
-                if let Some(removed) = self.groups.remove(&group) {
-                    self.bytes -= GROUP_BYTES + group.len() + removed.offsets.values().map(offset_bytes).sum::<usize>();
-                }
-                debug_assert!(!self.groups.is_empty() || self.bytes == 0, "{} bytes belong to no group", self.bytes);
-            }
-        }
-    }
-
     pub(super) fn positions(&mut self, only: Option<&str>, now: Instant) -> Vec<Positions> {
         let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
         let positions = asked.map(|(name, group)| {
@@ -147,5 +94,47 @@ impl State {
         let group = self.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
         group.tick(now);
         Ok(group)
+    }
+}
+
+impl StateMachine for State {
+    type Event = Event;
+    type Error = GroupError;
+
+    fn apply(&mut self, event: Event, now: Instant) {
+        match event {
+            Event::Committed { group, offsets } => {
+                let known = &mut self.group_or_new(group).offsets;
+                let (mut added, mut removed) = (0, 0);
+                for (id, committed) in offsets {
+                    added += offset_bytes(&committed);
+                    let before = if committed.is_none() { known.remove(&id) } else { known.insert(id, committed) };
+                    removed += before.as_ref().map_or(0, offset_bytes);
+                }
+                known.shrink_to(2 * known.len());
+                self.bytes = self.bytes + added - removed;
+            }
+            Event::Assigned { group, assignment } => {
+                let members = Arc::clone(&self.members);
+                self.group_or_new(group).assign(assignment, &members, now);
+            }
+            Event::Deleted { group } => {
+                if let Some(removed) = self.groups.remove(&group) {
+                    self.bytes -= GROUP_BYTES + group.len() + removed.offsets.values().map(offset_bytes).sum::<usize>();
+                }
+                debug_assert!(!self.groups.is_empty() || self.bytes == 0, "{} bytes belong to no group", self.bytes);
+            }
+        }
+    }
+
+    fn keys(&self) -> Vec<String> {
+        self.groups.keys().cloned().collect()
+    }
+
+    fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
+        let Some(group) = self.groups.get(name) else { return Vec::new() };
+        let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.clone())).collect();
+        let committed = Event::Committed { group: name.to_owned(), offsets };
+        [committed].into_iter().chain(self.membership_event(name, now)).collect()
     }
 }

@@ -1,0 +1,341 @@
+//! A state machine that is stored as events in an internal partition. The partition's leader holds the state in memory,
+//! and the next leader rebuilds it by replaying the log.
+//!
+//! *Invariant:* the durable part of the state equals a replay of the partition's log. A change appends an event and
+//! applies it in one step. A response that depends on that state is sent only after the events are committed, and only
+//! if this node is still the leader.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
+use tokio::time::Instant;
+use walrus_common::platform::lock::lock;
+use walrus_common::records::{RecordFormat, Records};
+use walrus_common::types::Offset;
+use walrus_metadata::state::Command;
+use walrus_store::SplitPolicy;
+
+use super::Log;
+use super::append::{Accepted, Blocked, Payload};
+use super::partition::producer_state::Opened;
+use super::partition::reader::Limits;
+use super::partition::{Chain, Partition, Route};
+use super::read::{offset_after_corruption, read_anywhere};
+
+/// Number of bytes per read when the log is replayed.
+const READ_BYTES: usize = 1 << 20;
+/// Delay before a blocked append is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The state that a [`StateLog`] stores: a set of entries, each identified by a key.
+pub trait StateMachine: Send + 'static {
+    /// A durable change, stored as JSON. Compaction repeats events, so each must carry a value rather than a delta.
+    type Event: Serialize + DeserializeOwned + Send;
+    /// The error of an operation on the state.
+    type Error: From<NotLeader> + Send;
+
+    /// Applies an event that was appended or replayed.
+    fn apply(&mut self, event: Self::Event, now: Instant);
+    /// Returns the keys of all entries.
+    fn keys(&self) -> Vec<String>;
+    /// Returns the events that recreate an entry, or none if it no longer exists.
+    fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
+}
+
+/// This node does not lead the partition, or cannot use it now. A change may or may not have been stored.
+#[derive(Debug, Clone, Copy)]
+pub struct NotLeader;
+
+/// The latest append at the time a state was read. Once it is committed, so is that state.
+pub struct LastAppend(Option<Arc<Accepted>>);
+
+/// The state as of offset `end`.
+struct Replayed<S> {
+    state: S,
+    /// Number of the open segment for which the state is valid.
+    segment: u64,
+    /// The offset after the last applied event.
+    end: Offset,
+    last: Option<Arc<Accepted>>,
+}
+
+impl<S> Replayed<S> {
+    /// Returns true if the state is valid for the open segment `open`. It carries over to the next segment only if that
+    /// starts exactly where the state ends.
+    fn follow(&mut self, open: Opened) -> bool {
+        let follows = open.number == self.segment + 1 && open.base_offset == self.end && !open.after_loss;
+        if follows {
+            self.segment = open.number;
+        }
+        self.segment == open.number
+    }
+
+    /// Invalidates the state, so that the log is replayed before the next request.
+    fn invalidate(&mut self) {
+        // No segment can match these values: numbers start at 1, and no log reaches this offset.
+        (self.segment, self.end) = (0, Offset(u64::MAX));
+    }
+}
+
+/// Replays, appends to and compacts the log of one internal partition.
+pub struct StateLog<S> {
+    log: Arc<Log>,
+    partition: Arc<Partition>,
+    /// A replay that reads more bytes than this starts a compaction.
+    compact_after_bytes: u64,
+    /// Creates the state of an empty log.
+    empty: Box<dyn Fn() -> S + Send + Sync>,
+    /// `None` until the log has been replayed.
+    replayed: Mutex<Option<Replayed<S>>>,
+    /// Held while the log is replayed.
+    reading: AsyncMutex<()>,
+    /// Held while the log is compacted.
+    compacting: AsyncMutex<()>,
+    /// Notified after each [`StateLog::change`] is applied. The owner may also notify it of changes in memory.
+    pub changed: Notify,
+}
+
+impl<S: StateMachine> StateLog<S> {
+    /// Creates the handle without reading the log. The first operation replays it into the state that `empty` returns.
+    pub fn new(
+        log: Arc<Log>,
+        partition: Arc<Partition>,
+        compact_after_bytes: u64,
+        empty: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
+        StateLog {
+            log,
+            partition,
+            compact_after_bytes,
+            empty: Box::new(empty),
+            replayed: Mutex::default(),
+            reading: AsyncMutex::default(),
+            compacting: AsyncMutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Runs `step` on the state in memory, if there is one, without replaying the log. The state may be stale.
+    pub fn peek<R>(&self, step: impl FnOnce(&mut S) -> R) -> Option<R> {
+        lock(&self.replayed).as_mut().map(|replayed| step(&mut replayed.state))
+    }
+
+    /// Runs `step` on the state, after replaying the log if the state is missing or outdated. The state may include
+    /// uncommitted events. Drops the state if another node has taken over.
+    pub async fn with<R>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut S, Instant) -> Result<R, S::Error>,
+    ) -> Result<R, S::Error> {
+        self.with_replayed(|replayed, now| step(&mut replayed.state, now)).await
+    }
+
+    /// Like [`StateLog::with`], for a result that must be passed to [`StateLog::confirm`] before it is used.
+    pub async fn read<R>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut S, Instant) -> Result<R, S::Error>,
+    ) -> Result<(R, LastAppend), S::Error> {
+        self.with_replayed(|replayed, now| Ok((step(&mut replayed.state, now)?, LastAppend(replayed.last.clone()))))
+            .await
+    }
+
+    /// Waits until the state that was read is committed, then checks that this node is still the leader.
+    pub async fn confirm(&self, last: LastAppend) -> Result<(), NotLeader> {
+        self.wait_committed(last).await?;
+        self.still_leads()
+    }
+
+    /// Appends and applies the events that `step` returns, and waits until they are committed.
+    ///
+    /// A blocked append runs `step` again, but only until the request timeout. After that the client retries, and the
+    /// original request could be stored after the retry.
+    pub async fn change<R>(
+        self: &Arc<Self>,
+        step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
+    ) -> Result<R, S::Error> {
+        let deadline = Instant::now() + Duration::from_millis(self.log.config.request_timeout_ms);
+        let (result, last) = loop {
+            let appended = self.with_replayed(|replayed, now| {
+                let (events, result) = step(&mut replayed.state, now)?;
+                Ok(self.append(replayed, events, now).map(|()| (result, LastAppend(replayed.last.clone()))))
+            });
+            match appended.await? {
+                Ok(done) => break done,
+                Err(_) if Instant::now() >= deadline => return Err(NotLeader.into()),
+                Err(blocked) => self.unblock(&blocked).await?,
+            }
+        };
+        self.changed.notify_waiters();
+        self.wait_committed(last).await?;
+        Ok(result)
+    }
+
+    /// Fails unless this node leads the partition and holds a valid lease.
+    pub fn still_leads(&self) -> Result<(), NotLeader> {
+        if self.log.knows_tail(&self.partition) { Ok(()) } else { Err(NotLeader) }
+    }
+
+    /// Waits until another node leads the partition or it is deleted.
+    pub async fn moved(&self) {
+        self.partition.wait_for(|chain| has_moved(chain).then_some(())).await;
+    }
+
+    async fn with_replayed<R>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut Replayed<S>, Instant) -> Result<R, S::Error>,
+    ) -> Result<R, S::Error> {
+        loop {
+            if has_moved(&self.partition.chain()) {
+                *lock(&self.replayed) = None;
+                return Err(NotLeader.into());
+            }
+            let open = self.partition.chain().opened();
+            if let Some(replayed) = lock(&self.replayed).as_mut() {
+                let before = replayed.segment;
+                if replayed.follow(open) {
+                    if replayed.segment != before {
+                        self.start_compaction(open.base_offset);
+                    }
+                    // Only the current leader may return another error, because clients treat some as fatal.
+                    return step(replayed, Instant::now())
+                        .map_err(|error| self.still_leads().err().map_or(error, S::Error::from));
+                }
+            }
+            self.replay().await?;
+        }
+    }
+
+    fn append(&self, replayed: &mut Replayed<S>, events: Vec<S::Event>, now: Instant) -> Result<(), Blocked> {
+        if events.is_empty() {
+            return Ok(());
+        }
+        // Serializing strings, numbers and bytes cannot fail.
+        let encoded: Vec<Vec<u8>> = events.iter().map(|event| serde_json::to_vec(event).unwrap_or_default()).collect();
+        let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
+        let accepted = self.log.append(&self.partition, Payload::Records(&records, SplitPolicy::AllOrNone))?;
+        let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
+        if first != replayed.end || accepted.segment.spec().uid.number != replayed.segment {
+            // Another writer or a rollover got in between, so the log must be replayed.
+            replayed.invalidate();
+            return Err(Blocked::OtherSegment);
+        }
+        (replayed.end, replayed.last) = (end, Some(Arc::new(accepted)));
+        events.into_iter().for_each(|event| replayed.state.apply(event, now));
+        Ok(())
+    }
+
+    async fn unblock(&self, blocked: &Blocked) -> Result<(), NotLeader> {
+        match blocked {
+            Blocked::Pool => self.log.store.pool_available().await,
+            Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers => {
+                tokio::time::sleep(RETRY_DELAY).await;
+                self.wait_writable().await?;
+            }
+            Blocked::Elsewhere(_) | Blocked::Deleted | Blocked::Duplicate(_) | Blocked::Rejected(_) => {
+                return Err(NotLeader);
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_writable(&self) -> Result<(), NotLeader> {
+        let limit = Duration::from_millis(self.log.config.request_timeout_ms);
+        tokio::time::timeout(limit, self.partition.wait_writable()).await.map_err(|_| NotLeader)
+    }
+
+    /// Waits until the append `last`, and therefore every earlier one, is committed.
+    async fn wait_committed(&self, last: LastAppend) -> Result<(), NotLeader> {
+        let Some(last) = last.0 else { return Ok(()) };
+        if last.outcome(&self.log, &self.partition).await.rejection.is_some() {
+            // The append may or may not be in the log.
+            *lock(&self.replayed) = None;
+            return Err(NotLeader);
+        }
+        Ok(())
+    }
+
+    /// Rebuilds the state by replaying the whole log.
+    async fn replay(self: &Arc<Self>) -> Result<(), NotLeader> {
+        let _reading = self.reading.lock().await;
+        self.wait_writable().await?;
+        let (open, segment) = {
+            let chain = self.partition.chain();
+            (chain.opened(), chain.last().segment.clone().filter(|_| chain.route() == Route::Here))
+        };
+        let segment = segment.ok_or(NotLeader)?;
+        if lock(&self.replayed).as_mut().is_some_and(|replayed| replayed.follow(open)) {
+            return Ok(());
+        }
+        let appended = segment.next_index();
+        segment.wait_committed(appended).await.map_err(|_| NotLeader)?;
+        let end = open.base_offset + appended;
+        let mut state = (self.empty)();
+        let (mut offset, now, mut bytes) = (self.partition.bounds().0, Instant::now(), 0);
+        let partition = &self.partition.name;
+        while offset < end {
+            let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, RecordFormat::Plain);
+            let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+            let read = match read_anywhere(&self.log, &self.partition, limits).await {
+                Ok(read) => read,
+                Err(error) => {
+                    let behind = offset_after_corruption(&self.log, &self.partition, &error, offset).await;
+                    let behind = behind.ok_or(NotLeader)?;
+                    let (from, to) = (offset.0, behind.0);
+                    tracing::error!(%partition, from, to, "skipped corrupt events; their changes may be lost");
+                    offset = behind;
+                    continue;
+                }
+            };
+            if read.count == 0 {
+                break;
+            }
+            bytes += read.bytes() as u64;
+            for record in read.chunks.iter().filter_map(|chunk| Records::parse(chunk).ok()).flatten() {
+                match serde_json::from_slice(record) {
+                    Ok(event) => state.apply(event, now),
+                    Err(error) => tracing::warn!(%partition, %error, "failed to decode an event"),
+                }
+            }
+            offset = read.next_offset;
+        }
+        *lock(&self.replayed) = Some(Replayed { state, segment: open.number, end, last: None });
+        // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up.
+        if bytes > self.compact_after_bytes {
+            self.start_compaction(open.base_offset);
+        }
+        Ok(())
+    }
+
+    fn start_compaction(self: &Arc<Self>, upto: Offset) {
+        let compacting: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).compact(upto));
+        tokio::spawn(compacting);
+    }
+
+    /// Compacts the log: appends each entry's current state, interleaved with new events, and then trims the log before
+    /// `upto`.
+    async fn compact(self: Arc<Self>, upto: Offset) {
+        // A large state fills a segment by itself, and that rollover must not start another compaction.
+        let Ok(_compacting) = self.compacting.try_lock() else { return };
+        let written = async {
+            let keys = self.with(|state, _| Ok(state.keys())).await?;
+            for key in &keys {
+                self.change(|state, now| Ok((state.events_of(key, now), ()))).await?;
+            }
+            Ok::<(), S::Error>(())
+        };
+        // After a failure, the next rollover tries again.
+        if written.await.is_ok() {
+            let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
+            if let Err(error) = self.log.metadata.propose(trim).await {
+                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a compaction");
+            }
+        }
+    }
+}
+
+fn has_moved(chain: &Chain) -> bool {
+    matches!(chain.route(), Route::Node(_) | Route::Deleted)
+}
