@@ -153,7 +153,7 @@ impl Admin {
                 let mut metrics = status::spawn_metrics(&self.broker).await;
                 metrics["walrus"]["silent_nodes"] = self.broker.unreachable.check(&self.broker.log).await.len().into();
                 status::add_replica_metrics(&self.broker, &mut metrics["walrus"]).await;
-                reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", prometheus::render(&metrics).into())
+                reply(StatusCode::OK, prometheus::CONTENT_TYPE, prometheus::render(&metrics).into())
             }
             "/healthz" => text(StatusCode::OK, "ok\n"),
             "/readyz" => match status::readiness_problem(&self.broker).await {
