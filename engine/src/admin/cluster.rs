@@ -14,7 +14,9 @@ use walrus_client::{Client, ClientConfig};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::split_partition;
 use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
+use walrus_metadata::{RaftMetrics, node_of};
 
+use crate::broker::status::{GroupLag, NodeStatus};
 use crate::broker::{Broker, status};
 use crate::groups::kafka;
 use crate::log::in_sync::ReplicaStates;
@@ -29,9 +31,6 @@ const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of rows in the partition table and in the group table.
 const ROWS_MAX: usize = 200;
 
-/// Extracts the node id from a Raft id. The upper bits hold the generation, which changes when a node loses its disk.
-const NODE_ID_MASK: u64 = 0xffff;
-
 /// Builds and caches `/status.json`.
 pub(super) struct ClusterView {
     broker: Arc<Broker>,
@@ -43,69 +42,70 @@ impl ClusterView {
         ClusterView { broker, last: Mutex::new(None) }
     }
 
-    /// Returns a snapshot that is no older than [`MAX_AGE`].
-    pub(super) async fn json(&self) -> Bytes {
+    /// Returns a snapshot that is no older than [`MAX_AGE`], or `None` if this node's metrics are unavailable.
+    pub(super) async fn json(&self) -> Option<Bytes> {
         // The lock is held while the nodes are queried, so that concurrent requests share one snapshot.
         let mut last = self.last.lock().await;
         if let Some((made, json)) = &*last
             && made.elapsed() < MAX_AGE
         {
-            return json.clone();
+            return Some(json.clone());
         }
-        let json = Bytes::from(self.snapshot().await.to_string());
+        let json = Bytes::from(self.snapshot().await?.to_string());
         *last = Some((Instant::now(), json.clone()));
-        json
+        Some(json)
     }
 
-    async fn snapshot(&self) -> Value {
+    async fn snapshot(&self) -> Option<Value> {
         let me = self.broker.log.config.node_id;
-        let own = status::spawn_metrics(&self.broker).await;
+        let own = status::spawn_node(&self.broker).await?;
         let known = self.broker.log.metadata.view(|state| state.nodes.clone());
         let mut requests = JoinSet::new();
         for (&node_id, info) in known.iter().filter(|(node_id, _)| **node_id != me) {
             let addr = info.client_address.clone();
             // If several nodes advertise the same address, the wrong one may respond.
-            let is_expected_node =
-                move |response: &Value| response["id"].as_u64().is_some_and(|id| id & NODE_ID_MASK == node_id);
-            requests.spawn_blocking(move || (node_id, fetch_metrics(&addr).filter(is_expected_node)));
+            let is_expected_node = move |response: &NodeStatus| node_of(response.raft.id) == node_id;
+            requests.spawn_blocking(move || fetch_metrics(&addr).filter(is_expected_node));
         }
         let states = self.broker.replica_states().await;
-        let mut responses = vec![(me, Some(own.clone()))];
+        let mut responses = Vec::new();
         let deadline = tokio::time::Instant::now() + ALL_NODES_TIMEOUT;
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, requests.join_next()).await {
             // If a task panicked, its node is shown as unreachable.
-            responses.extend(response.ok());
+            responses.extend(response.ok().flatten());
         }
-        let response_of =
-            |node_id: u64| responses.iter().find(|(id, _)| *id == node_id).and_then(|(_, response)| response.as_ref());
+        let all = || std::iter::once(&own).chain(&responses);
+        let response_of = |node_id: u64| all().find(|response| node_of(response.raft.id) == node_id);
         let not_ready = status::not_ready(&self.broker);
         self.broker.log.metadata.view(|state| {
-            let nodes: Vec<Value> =
-                known.iter().map(|(&id, info)| node_row(state, &states, &own, id, info, response_of(id))).collect();
+            let nodes: Vec<Value> = known
+                .iter()
+                .map(|(&id, info)| node_row(state, &states, &own.raft, id, info, response_of(id)))
+                .collect();
             // Hide the internal topic that stores committed offsets.
             let shown = || state.partitions.iter().filter(|(name, _)| split_partition(name).0 != kafka::TOPIC);
             let topics: Vec<Value> =
                 shown().take(ROWS_MAX).map(|(name, info)| self.partition_row(state, &states, name, info)).collect();
-            json!({
+            Some(json!({
                 "node_id": me,
                 "at_ms": now_ms(),
                 "version": env!("CARGO_PKG_VERSION"),
                 "not_ready": not_ready,
                 "raft": {
-                    "leader": own["current_leader"].as_u64().map(|id| id & NODE_ID_MASK),
-                    "term": own["current_term"],
-                    "last_applied": own["last_applied"]["index"],
+                    "leader": own.raft.current_leader.map(node_of),
+                    "term": own.raft.current_term,
+                    "last_applied": own.raft.last_applied.map(|id| id.index),
                 },
                 "nodes": nodes,
                 "topics": topics,
-                "consumers": consumer_groups(&responses),
+                "consumers": consumer_groups(all()),
                 "topics_total": shown().filter(|(name, _)| !name.contains('/')).count(),
                 "partitions_total": shown().count(),
-                "segments_total": own["walrus"]["segments"],
-                "under_replicated": own["walrus"]["under_replicated"],
+                "segments_total": own.broker.segments,
+                "under_replicated": own.broker.under_replicated_segments,
                 "under_replicated_partitions": status::under_replicated_partitions(state, &states),
-                "possible_losses": own["walrus"]["possible_losses"],
-            })
+                "possible_losses": own.broker.data_loss_events,
+            }))
         })
     }
 
@@ -144,12 +144,10 @@ impl ClusterView {
 }
 
 /// Merges the Kafka consumer groups that each node reports as their coordinator.
-fn consumer_groups(responses: &[(u64, Option<Value>)]) -> Vec<Value> {
-    let of_node = |response: &Value| response["walrus"]["consumers"].as_array().cloned().unwrap_or_default();
-    let mut all: Vec<Value> =
-        responses.iter().filter_map(|(_, response)| response.as_ref()).flat_map(of_node).collect();
+fn consumer_groups<'a>(responses: impl Iterator<Item = &'a NodeStatus>) -> Vec<&'a GroupLag> {
+    let mut all: Vec<&GroupLag> = responses.flat_map(|response| &response.broker.consumers).collect();
     // Keep the groups with the largest lag.
-    all.sort_by_key(|row| std::cmp::Reverse(row["lag"].as_u64()));
+    all.sort_by_key(|row| std::cmp::Reverse(row.lag));
     all.truncate(ROWS_MAX);
     all
 }
@@ -158,10 +156,10 @@ fn consumer_groups(responses: &[(u64, Option<Value>)]) -> Vec<Value> {
 fn node_row(
     state: &State,
     states: &ReplicaStates,
-    own: &Value,
+    own: &RaftMetrics,
     id: u64,
     info: &NodeInfo,
-    response: Option<&Value>,
+    response: Option<&NodeStatus>,
 ) -> Value {
     let leads = state.partitions.values().filter(|partition| partition.last().leader == id).count();
     let stores = |replicas: &[walrus_metadata::state::Replica]| replicas.iter().any(|replica| replica.node_id == id);
@@ -170,60 +168,58 @@ fn node_row(
         .values()
         .map(|partition| partition.segments.iter().filter(|segment| stores(&segment.replicas)).count())
         .sum();
-    let of = |key: &str| response.map_or(Value::Null, |response| response["walrus"][key].clone());
-    let applied = |metrics: &Value| metrics["last_applied"]["index"].as_u64();
+    let (raft, broker) = response.map(|response| (&response.raft, &response.broker)).unzip();
     json!({
         "node_id": id,
         "client_address": info.client_address,
         "peer_address": info.peer_address,
         "reachable": response.is_some(),
-        "ready": of("ready"),
+        "ready": broker.map(|broker| broker.ready),
         "lagging_partitions": states.lagging_partitions(state, id).len(),
         "raft_role": role(own, id),
-        "raft_state": response.map_or(Value::Null, |response| response["state"].clone()),
-        "applied": response.and_then(applied),
-        "lease_left_ms": of("lease_left_ms"),
+        "raft_state": raft.map(|raft| raft.state),
+        "applied": raft.and_then(|raft| raft.last_applied).map(|id| id.index),
+        "lease_left_ms": broker.and_then(|broker| broker.lease_remaining_ms),
         "leads": leads,
         "segments": segments,
-        "connections": of("connections"),
-        "records_in": of("records_in"),
-        "bytes_in": of("bytes_in"),
-        "bytes_out": of("bytes_out"),
-        "free_bytes": of("free_bytes"),
-        "uptime_ms": of("uptime_ms"),
-        "version": of("version"),
+        "connections": broker.map(|broker| broker.connections),
+        "records_in": broker.map(|broker| broker.records_in),
+        "bytes_in": broker.map(|broker| broker.bytes_in),
+        "bytes_out": broker.map(|broker| broker.bytes_out),
+        "free_bytes": broker.map(|broker| broker.free_bytes),
+        "uptime_ms": broker.map(|broker| broker.uptime_ms),
+        "version": broker.map(|broker| &broker.version),
     })
 }
 
 /// Returns `voter` or `learner`, or `None` if the node is not in the Raft membership.
-fn role(own: &Value, id: u64) -> Option<&'static str> {
-    let membership = &own["membership_config"]["membership"];
-    let is_node = |raft_id: u64| raft_id & NODE_ID_MASK == id;
-    let votes = |config: &Value| config.as_array().is_some_and(|ids| ids.iter().filter_map(Value::as_u64).any(is_node));
-    if membership["configs"].as_array().is_some_and(|configs| configs.iter().any(votes)) {
+fn role(own: &RaftMetrics, id: u64) -> Option<&'static str> {
+    if own.membership_config.voter_ids().any(|raft_id| node_of(raft_id) == id) {
         return Some("voter");
     }
-    let known = membership["nodes"].as_object()?;
-    known.keys().filter_map(|key| key.parse().ok()).any(is_node).then_some("learner")
+    own.membership_config.nodes().any(|(raft_id, _)| node_of(*raft_id) == id).then_some("learner")
 }
 
 /// Sends `METRICS` to another node. Blocks for at most twice [`NODE_TIMEOUT`].
-fn fetch_metrics(addr: &str) -> Option<Value> {
+fn fetch_metrics(addr: &str) -> Option<NodeStatus> {
     let config =
         ClientConfig { connect_timeout: NODE_TIMEOUT, request_timeout: NODE_TIMEOUT, ..ClientConfig::new(addr) };
     let mut client = Client::with_config(config).ok()?;
-    serde_json::from_str(client.metrics().ok()?).ok()
+    NodeStatus::from_json(client.metrics().ok()?).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::status::BrokerMetrics;
 
     #[test]
     fn the_role_lookup_ignores_the_generation_in_a_raft_id() {
-        let own = json!({ "membership_config": { "membership": {
-            "configs": [[1, 65536 + 2]], "nodes": { "1": {}, "65538": {}, "3": {} },
-        }}});
+        let node = json!({ "addr": "" });
+        let mut response = json!(NodeStatus { raft: RaftMetrics::new_initial(1), broker: BrokerMetrics::default() });
+        response["membership_config"]["membership"] =
+            json!({ "configs": [[1, 65536 + 2]], "nodes": { "1": node, "65538": node, "3": node } });
+        let own = NodeStatus::from_json(&response.to_string()).expect("a valid response").raft;
         assert_eq!(role(&own, 1), Some("voter"));
         assert_eq!(role(&own, 2), Some("voter"));
         assert_eq!(role(&own, 3), Some("learner"));

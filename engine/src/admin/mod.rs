@@ -148,12 +148,15 @@ impl Admin {
         }
         match request.uri().path() {
             "/" => page(),
-            "/status.json" => reply(StatusCode::OK, "application/json", self.cluster.json().await),
+            "/status.json" => self
+                .cluster
+                .json()
+                .await
+                .map_or_else(no_metrics, |json| reply(StatusCode::OK, "application/json", json)),
             "/metrics" => {
-                let mut metrics = status::spawn_metrics(&self.broker).await;
-                metrics["walrus"]["silent_nodes"] = self.broker.unreachable.check(&self.broker.log).await.len().into();
-                status::add_replica_metrics(&self.broker, &mut metrics["walrus"]).await;
-                reply(StatusCode::OK, prometheus::CONTENT_TYPE, prometheus::render(&metrics).into())
+                let Some(node) = status::spawn_node(&self.broker).await else { return no_metrics() };
+                let replication = status::replication_metrics(&self.broker).await;
+                reply(StatusCode::OK, prometheus::CONTENT_TYPE, prometheus::render(&node, &replication).into())
             }
             "/healthz" => text(StatusCode::OK, "ok\n"),
             "/readyz" => match status::readiness_problem(&self.broker).await {
@@ -163,6 +166,10 @@ impl Admin {
             _ => text(StatusCode::NOT_FOUND, "not found; try /, /status.json, /metrics, /healthz or /readyz\n"),
         }
     }
+}
+
+fn no_metrics() -> Reply {
+    text(StatusCode::INTERNAL_SERVER_ERROR, "failed to collect the node's metrics\n")
 }
 
 fn page() -> Reply {

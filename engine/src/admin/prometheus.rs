@@ -1,4 +1,4 @@
-//! Renders the values of the `METRICS` response in the Prometheus text format.
+//! Renders a node's metrics in the Prometheus text format.
 
 use std::sync::atomic::AtomicU64;
 
@@ -9,7 +9,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
-use serde_json::Value;
+
+use crate::broker::status::{GroupLag, NodeStatus, ReplicationMetrics};
 
 /// Renamed metrics, as (current name, old name). The old names are still exported, so that dashboards keep working.
 const DEPRECATED_NAMES: &[(&str, &str)] = &[
@@ -31,10 +32,8 @@ const DEPRECATED_NAMES: &[(&str, &str)] = &[
 struct Scrape(Registry);
 
 impl Scrape {
-    fn counter(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
-        if let Some(value) = value.into() {
-            self.add(name, help, || ConstCounter::new(value));
-        }
+    fn counter(&mut self, name: &str, help: &str, value: u64) {
+        self.add(name, help, || ConstCounter::new(value));
     }
 
     fn gauge(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
@@ -58,86 +57,63 @@ impl Scrape {
     }
 }
 
-/// Renders the body of `/metrics` from a `METRICS` response.
-pub(super) fn render(metrics: &Value) -> String {
+/// Renders the body of `/metrics`.
+pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &ReplicationMetrics) -> String {
     let mut out = Scrape::default();
-    let at =
-        |pointer: &str| metrics.pointer(pointer).and_then(|value| value.as_u64().or(value.as_bool().map(u64::from)));
-    out.seconds("walrus_uptime_seconds", "Time since the node started", at("/walrus/uptime_ms"));
-    out.gauge("walrus_ready", "1 if the node is ready to serve requests", at("/walrus/ready"));
-    out.counter("walrus_records_in_total", "Records accepted as partition leader", at("/walrus/records_in"));
-    out.counter("walrus_bytes_in_total", "Bytes read from clients", at("/walrus/bytes_in"));
-    out.counter("walrus_bytes_out_total", "Bytes written to clients", at("/walrus/bytes_out"));
-    out.gauge("walrus_connections", "Open client connections", at("/walrus/connections"));
-    out.gauge("walrus_connections_max", "Maximum number of client connections", at("/walrus/connections_max"));
-    out.counter(
-        "walrus_connections_refused_total",
-        "Connections rejected at the limit",
-        at("/walrus/connections_refused"),
-    );
-    out.counter(
-        "walrus_connection_timeouts_total",
-        "Client connections that timed out",
-        at("/walrus/deadlines_missed"),
-    );
+    out.seconds("walrus_uptime_seconds", "Time since the node started", broker.uptime_ms);
+    out.gauge("walrus_ready", "1 if the node is ready to serve requests", u64::from(broker.ready));
+    out.counter("walrus_records_in_total", "Records accepted as partition leader", broker.records_in);
+    out.counter("walrus_bytes_in_total", "Bytes read from clients", broker.bytes_in);
+    out.counter("walrus_bytes_out_total", "Bytes written to clients", broker.bytes_out);
+    out.gauge("walrus_connections", "Open client connections", broker.connections);
+    out.gauge("walrus_connections_max", "Maximum number of client connections", broker.connections_max);
+    out.counter("walrus_connections_refused_total", "Connections rejected at the limit", broker.connections_refused);
+    out.counter("walrus_connection_timeouts_total", "Client connections that timed out", broker.connection_timeouts);
+    out.gauge("walrus_connection_buffer_bytes", "Memory for requests and replies", broker.connection_buffer_bytes);
+    out.gauge("walrus_read_ahead_bytes", "Memory for records that cursors have read ahead", broker.read_ahead_bytes);
+    out.gauge("walrus_producer_state_bytes", "Memory for idempotent producer state", broker.producer_state_bytes);
+    out.counter("walrus_producers_evicted_total", "Recently active producers evicted", broker.producers_evicted);
+    out.gauge("walrus_group_state_bytes", "Memory for Kafka groups and committed offsets", broker.group_state_bytes);
+    out.gauge("walrus_group_member_bytes", "Memory for members of Kafka groups", broker.group_member_bytes);
+    out.gauge("walrus_disk_free_bytes", "Free space on the data directory's device", broker.free_bytes);
     out.gauge(
-        "walrus_connection_buffer_bytes",
-        "Memory for requests and replies",
-        at("/walrus/connection_buffer_bytes"),
+        "walrus_disk_write_blocked",
+        "1 if this node's disk rejects writes",
+        u64::from(broker.disk_write_blocked),
     );
-    out.gauge(
-        "walrus_read_ahead_bytes",
-        "Memory for records that cursors have read ahead",
-        at("/walrus/read_ahead_bytes"),
-    );
-    out.gauge(
-        "walrus_producer_state_bytes",
-        "Memory for idempotent producer state",
-        at("/walrus/producer_state_bytes"),
-    );
-    out.counter("walrus_producers_evicted_total", "Recently active producers evicted", at("/walrus/producers_evicted"));
-    out.gauge(
-        "walrus_group_state_bytes",
-        "Memory for Kafka groups and committed offsets",
-        at("/walrus/group_state_bytes"),
-    );
-    out.gauge("walrus_group_member_bytes", "Memory for members of Kafka groups", at("/walrus/group_member_bytes"));
-    out.gauge("walrus_disk_free_bytes", "Free space on the data directory's device", at("/walrus/free_bytes"));
-    out.gauge("walrus_disk_write_blocked", "1 if this node's disk rejects writes", at("/walrus/disk_refuses"));
-    out.gauge("walrus_topics", "Topics in the cluster", at("/walrus/topics"));
-    out.gauge("walrus_partitions", "Partitions in the cluster", at("/walrus/partitions"));
-    out.gauge("walrus_segments", "Segments in the cluster", at("/walrus/segments"));
-    out.gauge("walrus_leader_partitions", "Partitions that this node leads", at("/walrus/topics_led"));
-    out.gauge("walrus_under_replicated_segments", "Segments with too few replicas", at("/walrus/under_replicated"));
+    out.gauge("walrus_topics", "Topics in the cluster", broker.topics);
+    out.gauge("walrus_partitions", "Partitions in the cluster", broker.partitions);
+    out.gauge("walrus_segments", "Segments in the cluster", broker.segments);
+    out.gauge("walrus_leader_partitions", "Partitions that this node leads", broker.leader_partitions);
+    out.gauge("walrus_under_replicated_segments", "Segments with too few replicas", broker.under_replicated_segments);
     out.gauge(
         "walrus_under_replicated_partitions",
         "Partitions with fewer in-sync replicas than they should have",
-        at("/walrus/under_replicated_partitions"),
+        replication.under_replicated_partitions,
     );
     out.gauge(
         "walrus_lagging_partitions",
         "Partitions in which this node lacks records",
-        at("/walrus/lagging_partitions"),
+        replication.lagging_partitions,
     );
-    out.gauge("walrus_unreachable_nodes", "Cluster members that this node cannot reach", at("/walrus/silent_nodes"));
+    out.gauge("walrus_unreachable_nodes", "Cluster members that this node cannot reach", replication.unreachable_nodes);
     out.gauge(
         "walrus_unreadable_replicas",
         "Replicas of open segments that this node cannot read",
-        at("/walrus/unreadable_copies"),
+        broker.unreadable_replicas,
     );
     out.gauge(
         "walrus_data_loss_events",
         "Events in which acknowledged records were or may have been lost",
-        at("/walrus/possible_losses"),
+        broker.data_loss_events,
     );
-    out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", at("/walrus/lease_left_ms"));
-    out.gauge("walrus_raft_term", "Raft term", at("/current_term"));
-    out.gauge("walrus_raft_last_log_index", "Last index of the Raft log", at("/last_log_index"));
-    out.gauge("walrus_raft_last_applied_index", "Last applied Raft log index", at("/last_applied/index"));
-    out.gauge("walrus_raft_is_leader", "1 on the Raft leader", u64::from(metrics["current_leader"] == metrics["id"]));
-    lags(&mut out, &metrics["walrus"]["consumers"]);
-    let label = |key: &'static str| (key, metrics["walrus"][key].as_str().unwrap_or("unknown").to_owned());
-    let build = Info::new([label("version"), label("backend")]);
+    out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", broker.lease_remaining_ms);
+    out.gauge("walrus_raft_term", "Raft term", raft.current_term);
+    out.gauge("walrus_raft_last_log_index", "Last index of the Raft log", raft.last_log_index);
+    out.gauge("walrus_raft_last_applied_index", "Last applied Raft log index", raft.last_applied.map(|id| id.index));
+    out.gauge("walrus_raft_is_leader", "1 on the Raft leader", u64::from(raft.current_leader == Some(raft.id)));
+    lags(&mut out, &broker.consumers);
+    let build = Info::new([("version", broker.version.clone()), ("backend", broker.backend.clone())]);
     // The encoder appends `_info`.
     out.0.register("walrus_build", "Always 1; the labels give the version and the I/O backend", build);
     process(&mut out);
@@ -148,13 +124,13 @@ pub(super) fn render(metrics: &Value) -> String {
 }
 
 /// Adds the lag and size of the Kafka consumer groups that this node coordinates.
-fn lags(out: &mut Scrape, consumers: &Value) {
+fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
     type ByGroupAndTopic = Family<[(&'static str, String); 2], Gauge<u64, AtomicU64>>;
     let (lag, members) = (ByGroupAndTopic::default(), ByGroupAndTopic::default());
-    for row in consumers.as_array().into_iter().flatten() {
-        let labels = ["group", "topic"].map(|key| (key, row[key].as_str().unwrap_or_default().to_owned()));
-        lag.get_or_create(&labels).set(row["lag"].as_u64().unwrap_or_default());
-        members.get_or_create(&labels).set(row["members"].as_u64().unwrap_or_default());
+    for row in consumers {
+        let labels = [("group", row.group.clone()), ("topic", row.topic.clone())];
+        lag.get_or_create(&labels).set(row.lag);
+        members.get_or_create(&labels).set(row.members);
     }
     out.0.register("walrus_group_lag", "Records that a group has not read yet", lag);
     out.0.register("walrus_group_members", "Members of a group", members);
@@ -187,20 +163,30 @@ fn cpu_seconds() -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use walrus_metadata::RaftMetrics;
 
     use super::*;
+    use crate::broker::status::BrokerMetrics;
+
+    /// Renders the metrics of a Raft leader, given the `walrus` object of its `METRICS` response.
+    fn rendered(broker: serde_json::Value) -> String {
+        let broker: BrokerMetrics = serde_json::from_value(broker).expect("valid metrics");
+        let applied = json!({ "leader_id": { "term": 3, "node_id": 1 }, "index": 17 });
+        let last_applied = serde_json::from_value(applied).expect("a log id");
+        let raft = RaftMetrics { current_leader: Some(1), last_applied, ..RaftMetrics::new_initial(1) };
+        render(&NodeStatus { raft, broker }, &ReplicationMetrics { unreachable_nodes: 1, ..Default::default() })
+    }
 
     #[test]
     fn values_have_help_type_and_base_units() {
-        let text = render(&json!({
-            "id": 1, "current_leader": 1, "current_term": 3, "last_applied": { "index": 17 },
-            "walrus": { "records_in": 5, "ready": true, "lease_left_ms": 750, "version": "0.1.0" },
+        let text = rendered(json!({
+            "records_in": 5, "ready": true, "lease_left_ms": 750, "version": "0.1.0", "backend": "threads",
         }));
         assert!(text.contains("# TYPE walrus_records_in_total counter\nwalrus_records_in_total 5\n"), "{text}");
         assert!(text.contains("walrus_ready 1\n") && text.contains("walrus_lease_remaining_seconds 0.75\n"), "{text}");
         assert!(text.contains("walrus_raft_last_applied_index 17\n") && text.contains("walrus_raft_is_leader 1\n"));
-        assert!(text.contains("walrus_build_info{version=\"0.1.0\",backend=\"unknown\"} 1\n"), "{text}");
-        assert!(!text.contains("walrus_connections "), "metrics without a value are omitted");
+        assert!(text.contains("walrus_build_info{version=\"0.1.0\",backend=\"threads\"} 1\n"), "{text}");
+        assert!(!text.contains("walrus_raft_last_log_index"), "metrics without a value are omitted");
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').expect("name and value");
             let name = name.split('{').next().expect("a name");
@@ -211,19 +197,19 @@ mod tests {
 
     #[test]
     fn group_names_are_escaped() {
-        assert!(!render(&json!({})).contains("walrus_group_lag"), "there are no groups");
+        assert!(!rendered(json!({})).contains("walrus_group_lag"), "there are no groups");
         let row = json!({ "group": "a\"b\\c\n", "topic": "t", "members": 2, "lag": 7 });
-        let text = render(&json!({ "walrus": { "consumers": [row] } }));
+        let text = rendered(json!({ "consumers": [row] }));
         assert!(text.contains(r#"walrus_group_lag{group="a\"b\\c\n",topic="t"} 7"#), "{text}");
         assert!(text.contains(r#"walrus_group_members{group="a\"b\\c\n",topic="t"} 2"#), "{text}");
     }
 
     #[test]
     fn renamed_metrics_are_also_exported_under_their_old_names() {
-        let text = render(&json!({ "walrus": {
+        let text = rendered(json!({
             "deadlines_missed": 1, "free_bytes": 1, "disk_refuses": true, "topics_led": 1, "under_replicated": 1,
-            "silent_nodes": 1, "unreadable_copies": 1, "possible_losses": 1, "lease_left_ms": 1000,
-        }}));
+            "unreadable_copies": 1, "possible_losses": 1, "lease_left_ms": 1000,
+        }));
         assert_eq!(DEPRECATED_NAMES.len(), 9, "each old name is a public interface");
         for (name, old_name) in DEPRECATED_NAMES {
             let one = if name.ends_with("_seconds") { "1.0" } else { "1" };

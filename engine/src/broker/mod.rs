@@ -26,6 +26,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{Offset, split_partition};
@@ -34,12 +36,13 @@ use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
 use self::partition_limit::PartitionLimit;
+use self::status::PartitionStatus;
 use self::unreachable::UnreachableNodes;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups;
 use crate::groups::cursors::CursorError;
 use crate::groups::kafka::Coordinators;
-use crate::groups::{Groups, cursors};
+use crate::groups::{GroupStatus, Groups, cursors};
 use crate::log::Log;
 use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
@@ -128,6 +131,14 @@ pub enum BrokerResponse {
     },
 }
 
+impl BrokerResponse {
+    /// Returns `value` as JSON, with the keys of each object sorted.
+    pub fn json(value: &impl Serialize) -> Self {
+        // Serializing plain data cannot fail.
+        BrokerResponse::Json(serde_json::to_value(value).unwrap_or_default().to_string().into())
+    }
+}
+
 /// The result of forwarding a request to the leader.
 enum ForwardOutcome {
     Answered(BrokerResponse),
@@ -206,9 +217,8 @@ impl Broker {
                     }
                 }
             }
-            BrokerRequest::State { topic } | BrokerRequest::Groups { topic } => {
-                self.describe(&request, topic, context.origin).await
-            }
+            BrokerRequest::State { topic } => Ok(BrokerResponse::json(&self.state_of(topic, context.origin).await?)),
+            BrokerRequest::Groups { topic } => Ok(BrokerResponse::json(&self.cursors_of(topic, context.origin).await?)),
         }
     }
 
@@ -310,25 +320,30 @@ impl Broker {
         }
     }
 
-    /// Handles `State` and `Groups`. Prefers the leader's view, and falls back to this node's.
-    async fn describe(
+    async fn state_of(&self, topic: &str, origin: Origin) -> Result<PartitionStatus, BrokerError> {
+        self.describe(BrokerRequest::State { topic }, origin, |partition| status::partition(self, partition)).await
+    }
+
+    async fn cursors_of(&self, topic: &str, origin: Origin) -> Result<Vec<GroupStatus>, BrokerError> {
+        self.describe(BrokerRequest::Groups { topic }, origin, |partition| groups::describe(&self.log, partition)).await
+    }
+
+    /// Returns the leader's response to `request`, and falls back to this node's view.
+    async fn describe<T: DeserializeOwned>(
         &self,
-        request: &BrokerRequest<'_>,
-        name: &str,
+        request: BrokerRequest<'_>,
         origin: Origin,
-    ) -> Result<BrokerResponse, BrokerError> {
-        let partition = self.log.partition(name).await?;
+        local_view: impl FnOnce(&Partition) -> Result<T, BrokerError>,
+    ) -> Result<T, BrokerError> {
+        let partition = self.log.partition(request.topic()).await?;
         let route = partition.chain().route();
         if let (Route::Node(node_id), Origin::Client) = (route, origin)
-            && let Ok(ForwardOutcome::Answered(response)) =
-                self.forward_to_leader(request, &partition, node_id, 0, Duration::ZERO).await
+            && let Ok(ForwardOutcome::Answered(BrokerResponse::Json(json))) =
+                self.forward_to_leader(&request, &partition, node_id, 0, Duration::ZERO).await
         {
-            return Ok(response);
+            return serde_json::from_slice(&json)
+                .map_err(|error| BrokerError::new(ErrorKind::Internal, error.to_string()));
         }
-        let described = match request {
-            BrokerRequest::Groups { .. } => groups::describe(&self.log, &partition),
-            _ => status::partition_state(self, &partition),
-        };
-        described.map(|json| BrokerResponse::Json(json.into()))
+        local_view(&partition)
     }
 }

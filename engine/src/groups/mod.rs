@@ -11,7 +11,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 pub mod cursors;
@@ -19,6 +19,7 @@ pub mod kafka;
 
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::Offset;
 use walrus_metadata::state::{CursorInfo, PartitionInfo};
 
 use self::cursors::checkpoint::Committer;
@@ -67,21 +68,44 @@ impl Groups {
     }
 }
 
-/// Builds the JSON response to `GROUPS`: each group's committed offset, lag and idle time.
-pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<u8>, BrokerError> {
+/// One row of the `GROUPS` response: a group's position in one partition.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GroupStatus {
+    pub group: String,
+    /// The partition's index, if the request names a topic with several partitions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition: Option<usize>,
+    /// The committed offset.
+    pub offset: Offset,
+    pub lag: u64,
+    #[serde(flatten)]
+    pub kind: GroupKind,
+}
+
+/// The fields of a [`GroupStatus`] that depend on the kind of group.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum GroupKind {
+    Kafka { members: usize },
+    Cursor { idle_ms: Option<u64> },
+}
+
+/// Returns the status of each cursor of a partition.
+pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<GroupStatus>, BrokerError> {
     let (cursors, now_ms, (first, tail)) = (partition.cursors(), now_ms(), partition.acknowledged_bounds());
-    let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| -> Value {
+    let describe = |info: &PartitionInfo, (group, at): (&String, &CursorInfo)| {
         let used_ms = cursors.used_ms(group).max(at.used_ms);
-        json!({
-            "group": group,
-            "offset": at.offset,
-            "lag": info.records_between(at.offset.max(first), tail),
-            "idle_ms": (used_ms > 0).then(|| now_ms.saturating_sub(used_ms)),
-        })
+        GroupStatus {
+            group: group.clone(),
+            partition: None,
+            offset: at.offset,
+            lag: info.records_between(at.offset.max(first), tail),
+            kind: GroupKind::Cursor { idle_ms: (used_ms > 0).then(|| now_ms.saturating_sub(used_ms)) },
+        }
     };
     let groups = log.metadata.view(|state| {
         let (_, info) = state.partition_by_id(partition.id)?;
-        Some(info.cursors.iter().map(|cursor| describe(info, cursor)).collect::<Value>())
+        Some(info.cursors.iter().map(|cursor| describe(info, cursor)).collect())
     });
-    groups.map(|groups| groups.to_string().into_bytes()).ok_or_else(|| BrokerError::unknown_topic(&partition.name))
+    groups.ok_or_else(|| BrokerError::unknown_topic(&partition.name))
 }

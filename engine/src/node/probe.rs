@@ -51,9 +51,9 @@ impl Probe {
 
     /// Returns the number of Raft voters, or 0 during a membership change.
     pub fn voters(&self) -> usize {
-        let metrics = self.0.upgrade().map(|broker| broker.log.metadata.raft_metrics_json()).unwrap_or_default();
-        let configs = metrics["membership_config"]["membership"]["configs"].as_array().cloned().unwrap_or_default();
-        if let [one] = &configs[..] { one.as_array().map_or(0, Vec::len) } else { 0 }
+        let Some(broker) = self.0.upgrade() else { return 0 };
+        let membership = broker.log.metadata.raft_metrics().membership_config;
+        if let [one] = &membership.membership().get_joint_config()[..] { one.len() } else { 0 }
     }
 
     /// Returns the number of members in the node's metadata.

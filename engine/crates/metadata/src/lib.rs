@@ -44,6 +44,7 @@ pub use self::bootstrap::{ELECTION_MS, Setup};
 pub use self::error::MetadataError;
 use self::lease::Lease;
 use self::raft::RaftNode;
+pub use self::raft::types::{RaftMetrics, node_of};
 use self::state::{Command, Outcome, State};
 
 /// Proof that the local state includes everything that was committed when this process started. Code that deletes data
@@ -184,11 +185,16 @@ impl Metadata {
         self.runtime.spawn(task);
     }
 
-    /// Returns openraft's metrics as JSON.
+    /// Returns openraft's metrics.
+    pub fn raft_metrics(&self) -> RaftMetrics {
+        self.raft_node.raft.metrics().borrow().clone()
+    }
+
+    /// Returns openraft's metrics as JSON, for tests.
+    #[doc(hidden)]
     pub fn raft_metrics_json(&self) -> serde_json::Value {
-        let metrics = self.raft_node.raft.metrics();
         // Serialization cannot fail: the metrics hold only numbers, strings and maps with numeric keys.
-        serde_json::to_value(&*metrics.borrow()).unwrap_or_default()
+        serde_json::to_value(self.raft_metrics()).unwrap_or_default()
     }
 
     /// Proposes a change through the Raft leader, and waits until it is committed and applied *on this node*. After

@@ -4,16 +4,17 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use tokio::time::Instant;
 use walrus_common::types::{Offset, SeekTo, split_partition};
 use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
+use super::status::GroupLag;
 use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::cursors::CursorError;
 use crate::groups::kafka::{Committed, GroupError, Positions};
+use crate::groups::{GroupKind, GroupStatus};
 use crate::log::partition::Partition;
 use crate::log::partition::reader::Limits;
 use crate::log::read::Search;
@@ -36,31 +37,33 @@ impl Broker {
         let consumers = self.positions(None, context).await?;
         let mut all = Vec::new();
         for (number, name) in names.iter().enumerate() {
-            let mut rows = match self.describe(&BrokerRequest::Groups { topic: name }, name, Origin::Client).await? {
-                BrokerResponse::Json(json) => serde_json::from_slice(&json).unwrap_or_default(),
-                _ => Vec::new(),
-            };
+            let mut rows = self.cursors_of(name, Origin::Client).await?;
             rows.extend(self.consumers_of(name, &consumers).await?);
             if count.is_some() {
-                rows.iter_mut().for_each(|row: &mut Value| row["partition"] = number.into());
+                rows.iter_mut().for_each(|row| row.partition = Some(number));
             }
             all.append(&mut rows);
         }
-        Ok(BrokerResponse::Json(Value::Array(all).to_string().into()))
+        Ok(BrokerResponse::json(&all))
     }
 
-    async fn consumers_of(&self, name: &str, consumers: &[Positions]) -> Result<Vec<Value>, BrokerError> {
+    async fn consumers_of(&self, name: &str, consumers: &[Positions]) -> Result<Vec<GroupStatus>, BrokerError> {
         let partition = self.log.partition(name).await?;
         let position =
             |positions: &Positions| positions.offsets.get(&partition.id).map(|offset| Offset(*offset as u64));
         if !consumers.iter().any(|positions| position(positions).is_some()) {
             return Ok(Vec::new());
         }
-        let (first, high_watermark) = bounds_in(&self.state_of(name).await?)?;
+        let state = self.state_of(name, Origin::Client).await?;
         let row = |positions: &Positions| {
             let offset = position(positions)?;
-            let (lag, members) = (self.lag(&partition, offset, (first, high_watermark)), positions.members);
-            Some(json!({ "group": positions.group, "offset": offset, "lag": lag, "members": members }))
+            Some(GroupStatus {
+                group: positions.group.clone(),
+                partition: None,
+                offset,
+                lag: self.lag(&partition, offset, (state.first_offset, state.next_offset)),
+                kind: GroupKind::Kafka { members: positions.members },
+            })
         };
         Ok(consumers.iter().filter_map(row).collect())
     }
@@ -73,21 +76,14 @@ impl Broker {
         self.log.metadata.view(lag).unwrap_or_default()
     }
 
-    async fn state_of(&self, name: &str) -> Result<Value, BrokerError> {
-        match self.describe(&BrokerRequest::State { topic: name }, name, Origin::Client).await? {
-            BrokerResponse::Json(json) => Ok(serde_json::from_slice(&json).unwrap_or_default()),
-            _ => Err(BrokerError::no_leader()),
-        }
-    }
-
     /// Returns a partition's log start offset and high watermark, waiting for a leader up to the request timeout. Only
     /// the leader's values are reliable: to a node without a replica, the open segment looks empty.
     async fn bounds_from_leader(&self, name: &str) -> Result<(Offset, Offset), BrokerError> {
         let deadline = self.default_deadline();
         loop {
-            let state = self.state_of(name).await?;
-            if state["from_leader"] == true {
-                return bounds_in(&state);
+            let state = self.state_of(name, Origin::Client).await?;
+            if state.from_leader {
+                return Ok((state.first_offset, state.next_offset));
             }
             if Instant::now() >= deadline {
                 return Err(BrokerError::no_leader());
@@ -179,7 +175,7 @@ impl Broker {
         group: Option<&str>,
     ) -> Result<BrokerResponse, CursorError> {
         let positions = self.consumers.for_partition(internal).positions(group).await.map_err(cursor_error)?;
-        Ok(BrokerResponse::Json(json!(positions).to_string().into()))
+        Ok(BrokerResponse::json(&positions))
     }
 
     pub(super) async fn set_position_here(
@@ -196,17 +192,17 @@ impl Broker {
 
     /// Returns the lag per topic of the groups that this node coordinates, from local state only. Keeps the
     /// [`SHOWN_MAX`] rows with the largest lag.
-    pub(super) fn lags(&self) -> Vec<Value> {
+    pub(super) fn lags(&self) -> Vec<GroupLag> {
         let known = self.consumers.here().into_iter().flat_map(|coordinator| coordinator.known_positions());
-        let mut rows: Vec<Value> = known.flat_map(|positions| self.lags_of(&positions)).collect();
+        let mut rows: Vec<GroupLag> = known.flat_map(|positions| self.lags_of(&positions)).collect();
         if rows.len() > SHOWN_MAX {
-            rows.sort_by_key(|row| Reverse(row["lag"].as_u64()));
+            rows.sort_by_key(|row| Reverse(row.lag));
             rows.truncate(SHOWN_MAX);
         }
         rows
     }
 
-    fn lags_of(&self, positions: &Positions) -> Vec<Value> {
+    fn lags_of(&self, positions: &Positions) -> Vec<GroupLag> {
         let mut by_topic = std::collections::BTreeMap::<String, u64>::new();
         for (id, offset) in &positions.offsets {
             if let Some(partition) = self.log.partitions.by_id(*id) {
@@ -214,15 +210,10 @@ impl Broker {
                 *by_topic.entry(split_partition(&partition.name).0.to_owned()).or_default() += lag;
             }
         }
-        let row = |(topic, lag)| json!({ "group": positions.group, "topic": topic, "members": positions.members, "lag": lag });
+        let row =
+            |(topic, lag)| GroupLag { group: positions.group.clone(), topic, members: positions.members as u64, lag };
         by_topic.into_iter().map(row).collect()
     }
-}
-
-/// Extracts the log start offset and the high watermark from a `STATE` response.
-fn bounds_in(state: &Value) -> Result<(Offset, Offset), BrokerError> {
-    let at = |field: &str| state[field].as_u64().map(Offset).ok_or_else(BrokerError::no_leader);
-    Ok((at("first_offset")?, at("next_offset")?))
 }
 
 fn cursor_error(error: GroupError) -> CursorError {

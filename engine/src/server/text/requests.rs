@@ -54,7 +54,7 @@ async fn dispatch(
         Request::Leave { node_id, lost } => {
             return broker.decommission(node_id, lost).await.map(|()| BrokerResponse::Done);
         }
-        Request::Metrics => return Ok(BrokerResponse::Json(status::metrics(broker).into())),
+        Request::Metrics => return Ok(BrokerResponse::json(&status::node(broker))),
         Request::Topics => return Ok(BrokerResponse::Json(Box::pin(status::topics(broker)).await.into())),
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => BrokerRequest::Seek { topic, group, to },

@@ -24,6 +24,8 @@ pub(crate) type NodeId = u64;
 pub(crate) type Entry = openraft::Entry<TypeConfig>;
 pub(crate) type EntryPayload = openraft::EntryPayload<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig>;
+/// openraft's metrics. The ids in them are Raft ids: see [`node_of`].
+pub type RaftMetrics = openraft::RaftMetrics<NodeId, openraft::BasicNode>;
 
 /// Exclusive upper bound on node ids.
 const NODE_IDS: u64 = 65_536;
@@ -34,7 +36,7 @@ pub(crate) fn raft_id(generation: u64, node_id: u64) -> NodeId {
 }
 
 /// Returns the node id within a Raft id.
-pub(crate) fn node_of(raft_id: NodeId) -> u64 {
+pub fn node_of(raft_id: NodeId) -> u64 {
     raft_id % NODE_IDS
 }
 

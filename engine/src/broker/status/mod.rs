@@ -1,85 +1,85 @@
-//! Builds the JSON responses of `STATE`, `METRICS` and `TOPICS`, and decides whether the node is ready.
+//! Builds the responses to `STATE`, `METRICS` and `TOPICS`, and decides whether the node is ready.
 
+mod types;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use walrus_common::platform::exec;
 use walrus_common::types::Offset;
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
+pub use self::types::{BrokerMetrics, GroupLag, NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics};
 use super::Broker;
 use crate::error::BrokerError;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::{AppendState, Chain, Partition, Route, producer_budget};
 
-/// Returns the `STATE` response. Its first five fields are those of the original Walrus.
-pub fn partition_state(broker: &Broker, partition: &Partition) -> Result<Vec<u8>, BrokerError> {
+/// Returns this node's view of a partition.
+pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStatus, BrokerError> {
     let name = &*partition.name;
-    let value =
+    let status =
         broker.log.metadata.view(|state| state.partitions.get(name).map(|info| describe(state, partition, info)));
-    let value = value.map(|mut value| {
-        let unreadable = broker.log.replicas.unreadable().into_iter().filter(|uid| uid.partition_id == partition.id);
-        value["unreadable_copies"] = unreadable.map(|uid| uid.number).collect();
-        if !name.contains('/') && partition.partitions() > 1 {
-            value["partition_leaders"] = broker
-                .log
-                .metadata
-                .view(|state| state.partitions_of(name).map(|(_, info)| info.last().leader).collect());
-        }
-        // Check this last, because leadership may have moved while the state was read.
-        value["from_leader"] = broker.log.knows_tail(partition).into();
-        value
-    });
-    value.map(|value| value.to_string().into_bytes()).ok_or_else(|| BrokerError::unknown_topic(name))
+    let mut status = status.ok_or_else(|| BrokerError::unknown_topic(name))?;
+    let unreadable = broker.log.replicas.unreadable().into_iter().filter(|uid| uid.partition_id == partition.id);
+    status.unreadable_replicas = unreadable.map(|uid| uid.number).collect();
+    if !name.contains('/') && partition.partitions() > 1 {
+        let leaders = |state: &State| state.partitions_of(name).map(|(_, info)| info.last().leader).collect();
+        status.partition_leaders = Some(broker.log.metadata.view(leaders));
+    }
+    // Check this last, because leadership may have moved while the state was read.
+    status.from_leader = broker.log.knows_tail(partition);
+    Ok(status)
 }
 
-fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Value {
+/// Fills in the fields that are read under the metadata lock.
+fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> PartitionStatus {
     let last = info.last();
-    let mut sealed = Map::new();
-    let mut leaders = Map::new();
+    let mut sealed_segments = BTreeMap::new();
     let mut bytes = partition.chain().last().segment.as_ref().map_or(0, walrus_store::Segment::size_bytes);
     for segment in &info.segments {
-        leaders.insert(segment.number.to_string(), segment.leader.into());
         if let Phase::Sealed { count, bytes: sealed_bytes, .. } = segment.phase {
-            sealed.insert(segment.number.to_string(), count.into());
+            sealed_segments.insert(segment.number, count);
             bytes += sealed_bytes;
         }
     }
     let next_offset = partition.acknowledged_bounds().1;
     let chain = partition.chain();
-    let cursors: Map<String, Value> =
-        info.cursors.iter().map(|(group, cursor)| (group.clone(), cursor.offset.0.into())).collect();
-    json!({
-        "current_segment": last.number,
-        "leader_node": last.leader,
-        "last_sealed_entry_offset": last.base_offset,
-        "sealed_segments": sealed,
-        "segment_leaders": leaders,
-        "topic": &*partition.name,
-        "topic_id": info.id,
-        "epoch": last.epoch,
-        "phase": phase(&last.phase, &chain.writing),
-        "replicas": last.replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>(),
-        "under_replicated": under_replicated_segments(state, info),
-        "write_quorum": last.write_quorum,
-        "first_offset": chain.first_offset,
-        "next_offset": next_offset,
-        "bytes": bytes,
-        "possible_loss": info.lost,
-        "losses": info.losses,
-        "cursors": cursors,
-        "settings": info.config,
-    })
+    PartitionStatus {
+        current_segment: last.number,
+        leader_node: last.leader,
+        last_sealed_entry_offset: last.base_offset,
+        sealed_segments,
+        segment_leaders: info.segments.iter().map(|segment| (segment.number, segment.leader)).collect(),
+        name: partition.name.to_string(),
+        partition_id: info.id,
+        epoch: last.epoch,
+        phase: phase(&last.phase, &chain.writing),
+        replicas: last.replicas.iter().map(|replica| replica.node_id).collect(),
+        under_replicated: under_replicated_segments(state, info),
+        write_quorum: last.write_quorum,
+        first_offset: chain.first_offset,
+        next_offset,
+        bytes,
+        possible_loss: info.lost.clone(),
+        losses: info.losses,
+        cursors: info.cursors.iter().map(|(group, cursor)| (group.clone(), cursor.offset)).collect(),
+        settings: info.config.clone(),
+        unreadable_replicas: Vec::new(),
+        partition_leaders: None,
+        from_leader: false,
+    }
 }
 
-fn phase(phase: &Phase, writing: &AppendState) -> Value {
+fn phase(phase: &Phase, writing: &AppendState) -> PartitionPhase {
     match (phase, writing) {
-        (_, AppendState::Rejecting(rejection)) => json!({ "refusing": rejection.to_string() }),
-        (Phase::Sealing { .. }, _) => "sealing".into(),
-        (_, AppendState::RollingOver) => "rolling-over".into(),
-        (Phase::Open, _) => "open".into(),
-        (Phase::Sealed { .. }, _) => "sealed".into(),
+        (_, AppendState::Rejecting(rejection)) => PartitionPhase::Rejecting(rejection.to_string()),
+        (Phase::Sealing { .. }, _) => PartitionPhase::Sealing,
+        (_, AppendState::RollingOver) => PartitionPhase::RollingOver,
+        (Phase::Open, _) => PartitionPhase::Open,
+        (Phase::Sealed { .. }, _) => PartitionPhase::Sealed,
     }
 }
 
@@ -129,22 +129,17 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
     Value::from(rows).to_string().into_bytes()
 }
 
-/// Returns the `METRICS` response. See [`metrics_value`].
-pub fn metrics(broker: &Broker) -> Vec<u8> {
-    metrics_value(broker).to_string().into_bytes()
+/// Returns the `METRICS` response.
+pub fn node(broker: &Broker) -> NodeStatus {
+    let raft = broker.log.metadata.raft_metrics();
+    NodeStatus { raft, broker: broker_metrics(broker, &broker.log.metadata.view(Totals::of)) }
 }
 
-/// Runs [`metrics_value`] on a blocking thread, because it is slow with thousands of groups and partitions.
-pub async fn spawn_metrics(broker: &Arc<Broker>) -> Value {
+/// Runs [`node`] on a blocking thread, because it is slow with thousands of groups and partitions. Returns `None` if
+/// that task fails.
+pub async fn spawn_node(broker: &Arc<Broker>) -> Option<NodeStatus> {
     let broker = Arc::clone(broker);
-    exec::spawn_blocking(move || metrics_value(&broker)).await.unwrap_or_default()
-}
-
-/// Returns openraft's metrics, with this node's own metrics under the key `walrus`.
-pub fn metrics_value(broker: &Broker) -> Value {
-    let mut value = broker.log.metadata.raft_metrics_json();
-    value["walrus"] = walrus_metrics(broker, &broker.log.metadata.view(Totals::of));
-    value
+    exec::spawn_blocking(move || node(&broker)).await.ok()
 }
 
 /// Cluster-wide totals from the metadata.
@@ -223,13 +218,15 @@ pub fn under_replicated_partitions(state: &State, states: &ReplicaStates) -> usi
     state.partitions.values().filter(|info| states.is_under_replicated(state, info)).count()
 }
 
-/// Adds the metrics that need the other nodes' reports. `METRICS` omits them, because it must not wait for a peer.
-pub async fn add_replica_metrics(broker: &Broker, metrics: &mut Value) {
+/// Asks the other nodes for the state of their replicas.
+pub async fn replication_metrics(broker: &Broker) -> ReplicationMetrics {
+    let unreachable_nodes = broker.unreachable.check(&broker.log).await.len() as u64;
     let states = broker.replica_states().await;
-    broker.log.metadata.view(|state| {
-        metrics["lagging_partitions"] = states.lagging_partitions(state, broker.log.config.node_id).len().into();
-        metrics["under_replicated_partitions"] = under_replicated_partitions(state, &states).into();
-    });
+    broker.log.metadata.view(|state| ReplicationMetrics {
+        unreachable_nodes,
+        lagging_partitions: states.lagging_partitions(state, broker.log.config.node_id).len() as u64,
+        under_replicated_partitions: under_replicated_partitions(state, &states) as u64,
+    })
 }
 
 /// Counts the partitions whose last segment this node leads.
@@ -244,38 +241,38 @@ fn lease_remaining_ms(broker: &Broker) -> Option<u64> {
     Some(broker.log.metadata.lease().remaining_ms()).filter(|left| *left < LONGEST_MS)
 }
 
-fn walrus_metrics(broker: &Broker, totals: &Totals) -> Value {
+fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
     let counters = &broker.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    json!({
-        "version": env!("CARGO_PKG_VERSION"),
-        "backend": broker.log.store.backend(),
-        "disk_id": broker.log.disk_id(),
-        "free_bytes": broker.log.store.free_bytes(),
-        "disk_refuses": broker.log.store.health().write_error().is_some(),
-        "ready": not_ready(broker).is_none(),
-        "lease_left_ms": lease_remaining_ms(broker),
-        "topics_led": leader_partitions(broker),
-        "uptime_ms": counters.started.elapsed().as_millis() as u64,
-        "topics": totals.topics,
-        "partitions": totals.partitions,
-        "segments": totals.segments,
-        "under_replicated": totals.under_replicated,
-        "unreadable_copies": broker.log.replicas.unreadable().len(),
-        "possible_losses": totals.losses,
-        "connections": counters.connections.load(Ordering::Relaxed),
-        "connections_max": broker.connections_max,
-        "connections_refused": count(&counters.connections_rejected),
-        "connection_buffer_bytes": broker.buffers.used_bytes() + broker.replies.used_bytes(),
-        "read_ahead_bytes": broker.groups.read_ahead.used_bytes(),
-        "producer_state_bytes": producer_budget::used_bytes(&broker.log.partitions),
-        "producers_evicted": broker.log.producer_budget.evicted(),
-        "group_state_bytes": broker.consumers.state_bytes(),
-        "group_member_bytes": broker.consumers.member_bytes(),
-        "deadlines_missed": count(&counters.connection_timeouts),
-        "consumers": broker.lags(),
-        "records_in": count(&counters.records_in),
-        "bytes_in": count(&counters.bytes_in),
-        "bytes_out": count(&counters.bytes_out),
-    })
+    BrokerMetrics {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        backend: broker.log.store.backend().to_owned(),
+        disk_id: broker.log.disk_id(),
+        free_bytes: broker.log.store.free_bytes(),
+        disk_write_blocked: broker.log.store.health().write_error().is_some(),
+        ready: not_ready(broker).is_none(),
+        lease_remaining_ms: lease_remaining_ms(broker),
+        leader_partitions: leader_partitions(broker) as u64,
+        uptime_ms: counters.started.elapsed().as_millis() as u64,
+        topics: totals.topics as u64,
+        partitions: totals.partitions as u64,
+        segments: totals.segments as u64,
+        under_replicated_segments: totals.under_replicated as u64,
+        unreadable_replicas: broker.log.replicas.unreadable().len() as u64,
+        data_loss_events: totals.losses,
+        connections: counters.connections.load(Ordering::Relaxed) as u64,
+        connections_max: broker.connections_max as u64,
+        connections_refused: count(&counters.connections_rejected),
+        connection_buffer_bytes: (broker.buffers.used_bytes() + broker.replies.used_bytes()) as u64,
+        read_ahead_bytes: broker.groups.read_ahead.used_bytes() as u64,
+        producer_state_bytes: producer_budget::used_bytes(&broker.log.partitions) as u64,
+        producers_evicted: broker.log.producer_budget.evicted(),
+        group_state_bytes: broker.consumers.state_bytes() as u64,
+        group_member_bytes: broker.consumers.member_bytes() as u64,
+        connection_timeouts: count(&counters.connection_timeouts),
+        consumers: broker.lags(),
+        records_in: count(&counters.records_in),
+        bytes_in: count(&counters.bytes_in),
+        bytes_out: count(&counters.bytes_out),
+    }
 }
