@@ -31,7 +31,7 @@ use walrus_metadata::Metadata;
 use walrus_metadata::lease::Lease;
 use walrus_metadata::state::{Phase, Replica, State};
 use walrus_peer::Peers;
-use walrus_peer::pool::IdleConnections;
+use walrus_peer::rpc::RpcPool;
 use walrus_store::Store;
 
 use self::backlog::Backlog;
@@ -42,6 +42,7 @@ use self::partition::registry::PartitionRegistry;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
+use self::replication::messages::Purpose;
 use self::replication::queue::ReplicaQueue;
 use self::replication::recoveries::Recoveries;
 use crate::config::Config;
@@ -73,8 +74,8 @@ pub struct Log {
     pub recoveries: Recoveries,
     /// Outgoing replication queues by node id.
     pub queues: Mutex<HashMap<u64, Arc<ReplicaQueue>>>,
-    /// Idle connections for [`rpc::call`].
-    pub idle: IdleConnections,
+    /// The connections for [`rpc::call`].
+    pub rpc_pool: RpcPool,
     /// Tracks the nodes that do not respond to requests.
     pub liveness: Liveness,
     /// Limits concurrent remote reads. Thousands of consumers may read at once, and their memory is charged only after
@@ -105,12 +106,12 @@ impl Log {
             store,
             lease: metadata.lease(),
             peers: metadata.peers(),
+            rpc_pool: RpcPool::new(metadata.peers(), Purpose::Call as u8, rpc::IDLE_MAX),
             metadata,
             partitions,
             led: Arc::default(),
             recoveries: Recoveries::default(),
             queues: Mutex::default(),
-            idle: IdleConnections::new(rpc::IDLE_MAX),
             liveness: Liveness::default(),
             fetches: Semaphore::new(FETCHES_MAX),
             read_budget: ReadBudget::default(),

@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 pub mod control;
+pub mod frame;
 pub mod handshake;
-pub mod pool;
+pub mod rpc;
 
 use walrus_common::platform::lock::lock;
 use walrus_common::platform::net;

@@ -15,10 +15,8 @@
 //! The metadata index is the sender's applied Raft index. A receiver that is behind catches up before it handles the
 //! request.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncReadExt;
-use walrus_common::platform::net::TcpStream;
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, Records, put_prefix, put_record};
 use walrus_common::types::{Offset, SeekTo};
 use walrus_metadata::state::SegmentAt;
@@ -35,8 +33,6 @@ pub const WRITE: u8 = 1;
 pub const REQUEST: u8 = 2;
 /// The frame kind of the last response of a stopping node. Requests that have no response yet were not processed.
 pub const STOPPING: u8 = 3;
-/// Maximum frame size.
-const FRAME_BYTES_MAX: usize = 256 << 20;
 
 /// A request other than an append. In every variant, `topic` is the name of a topic or of one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -291,29 +287,6 @@ fn take_error(body: &mut Bytes) -> Option<BrokerError> {
     let json = (bytes <= body.len()).then(|| body.split_to(bytes))?;
     let (kind, text): (ErrorKind, String) = serde_json::from_slice(&json).ok()?;
     Some(BrokerError::new(kind, text))
-}
-
-/// Reads the next frame and returns its kind and body, or `None` at the end of the stream.
-pub async fn read_frame(stream: &mut TcpStream, input: &mut BytesMut) -> std::io::Result<Option<(u8, Bytes)>> {
-    loop {
-        if let Some(prefix) = input.first_chunk::<PREFIX_BYTES>() {
-            let length = u32::from_le_bytes(*prefix) as usize;
-            if length == 0 || length > FRAME_BYTES_MAX {
-                return Err(std::io::ErrorKind::InvalidData.into());
-            }
-            if input.len() >= PREFIX_BYTES + length {
-                input.advance(PREFIX_BYTES);
-                let mut body = input.split_to(length).freeze();
-                return Ok(Some((body.get_u8(), body)));
-            }
-            input.reserve(PREFIX_BYTES + length - input.len());
-        } else {
-            input.reserve(64 << 10);
-        }
-        if stream.read_buf(input).await? == 0 {
-            return Ok(None);
-        }
-    }
 }
 
 #[cfg(test)]

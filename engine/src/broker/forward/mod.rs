@@ -12,21 +12,16 @@
 pub mod generations;
 pub mod messages;
 
-use std::io;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use tokio::io::AsyncWriteExt;
-use walrus_common::platform::net::TcpStream;
+use bytes::{BufMut, Bytes};
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_metadata::Metadata;
-use walrus_peer::pool::IdleConnections;
+use walrus_peer::rpc::{self, RpcError, RpcPool};
 use walrus_peer::{DataConnection, Peers};
 
 use self::generations::Generations;
-use self::messages::{
-    BrokerRequest, REQUEST, Remainder, STOPPING, WRITE, WriteOutcome, read_frame, take_response, take_written,
-};
+use self::messages::{BrokerRequest, REQUEST, Remainder, STOPPING, WRITE, WriteOutcome, take_response, take_written};
 use super::BrokerResponse;
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
@@ -51,15 +46,18 @@ pub enum ForwardError {
 
 /// The forwarding client: a pool of connections to other nodes, and the write generation for each node.
 pub struct Forwards {
-    peers: Peers,
+    pool: RpcPool,
     metadata: Metadata,
-    idle: IdleConnections,
     generations: Generations,
 }
 
 impl Forwards {
     pub fn new(peers: Peers, metadata: Metadata) -> Self {
-        Forwards { peers, metadata, idle: IdleConnections::new(IDLE_MAX), generations: Generations::default() }
+        Forwards {
+            pool: RpcPool::new(peers, Purpose::Forward as u8, IDLE_MAX),
+            metadata,
+            generations: Generations::default(),
+        }
     }
 
     /// Sends groups of records, encoded by [`messages::put_group`], to a node. Returns one outcome per group.
@@ -68,7 +66,7 @@ impl Forwards {
         // The write counts as abandoned unless a response arrives, including when this future is dropped.
         let pending = self.generations.begin(node_id);
         let request = self.request(WRITE, &[&pending.generation.to_le_bytes(), groups]);
-        let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT).await?;
+        let body = self.exchange(&mut connection, &request, REPLY_TIMEOUT).await?;
         pending.answered();
         let written = take_written(body).ok_or(ForwardError::Unknown)?;
         self.keep(connection, written.iter().all(|written| written.rest != Remainder::NotLeader));
@@ -89,7 +87,7 @@ impl Forwards {
         let mut connection = self.connect(node_id).await?;
         let reply_bytes_max = u32::try_from(reply_bytes_max).unwrap_or(u32::MAX).to_le_bytes();
         let request = self.request(REQUEST, &[&reply_bytes_max, &encoded]);
-        let body = self.exchange(&mut connection.stream, &request, REPLY_TIMEOUT + wait).await?;
+        let body = self.exchange(&mut connection, &request, REPLY_TIMEOUT + wait).await?;
         let response = take_response(body).ok_or(ForwardError::Unknown)?;
         self.keep(connection, !matches!(response, Ok(BrokerResponse::NotLeader)));
         Ok(response)
@@ -99,7 +97,7 @@ impl Forwards {
     /// process that has been replaced and will never lead again, so the next request reconnects.
     fn keep(&self, connection: DataConnection, leads: bool) {
         if leads {
-            self.idle.keep(connection);
+            self.pool.keep(connection);
         }
     }
 
@@ -116,32 +114,28 @@ impl Forwards {
     }
 
     async fn connect(&self, node_id: u64) -> Result<DataConnection, ForwardError> {
-        if let Some(connection) = self.idle.take(node_id) {
+        if let Some(connection) = self.pool.take(node_id) {
             return Ok(connection);
         }
-        self.open_connection(node_id).await.map_err(|error| {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.pool.connect(node_id)).await;
+        connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
             tracing::debug!(node = node_id, %error, "failed to connect to forward a request");
             ForwardError::NotSent
         })
     }
 
-    async fn open_connection(&self, node_id: u64) -> io::Result<DataConnection> {
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.peers.connect_data(node_id));
-        let mut connection = connecting.await?.map_err(io::Error::other)?;
-        connection.stream.set_nodelay(true)?;
-        connection.stream.write_u8(Purpose::Forward as u8).await?;
-        Ok(connection)
-    }
-
     /// Sends a request and reads the reply. Gives up early if this node is isolated, so that its client can move on.
-    async fn exchange(&self, stream: &mut TcpStream, request: &[u8], timeout: Duration) -> Result<Bytes, ForwardError> {
+    async fn exchange(
+        &self,
+        connection: &mut DataConnection,
+        request: &[u8],
+        timeout: Duration,
+    ) -> Result<Bytes, ForwardError> {
         let answered = async {
-            // The receiver never processes an incomplete request.
-            stream.write_all(request).await.map_err(|_| ForwardError::NotSent)?;
-            match read_frame(stream, &mut BytesMut::new()).await {
-                Ok(Some((STOPPING, _))) => Err(ForwardError::NotSent),
-                Ok(Some((_, reply))) => Ok(reply),
-                Ok(None) | Err(_) => Err(ForwardError::Unknown),
+            match rpc::exchange(connection, request).await {
+                Ok((STOPPING, _)) | Err(RpcError::NotSent(_)) => Err(ForwardError::NotSent),
+                Ok((_, reply)) => Ok(reply),
+                Err(RpcError::Unknown(_)) => Err(ForwardError::Unknown),
             }
         };
         let lease = self.metadata.lease();

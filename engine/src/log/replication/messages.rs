@@ -21,14 +21,13 @@ use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Durability, SegmentUid};
 use walrus_metadata::state::{Replica, SegmentAt};
+use walrus_peer::frame::{BadMessage, FRAME_BYTES_MAX, next_frame};
 use walrus_store::SegmentSpec;
 
 use crate::config::CLIENT_FRAME_BYTES_MAX;
 
 /// Size of an `Append` header, including the length and kind.
 pub const APPEND_HEAD_BYTES: usize = PREFIX_BYTES + 1 + 4 * 8;
-/// Maximum size of an incoming frame.
-const FRAME_BYTES_MAX: usize = 256 << 20;
 // The largest client request can become one batch, which must fit in a frame.
 const _: () = assert!(CLIENT_FRAME_BYTES_MAX <= FRAME_BYTES_MAX / 2);
 
@@ -50,11 +49,6 @@ impl Purpose {
         [Purpose::Replicate, Purpose::Call, Purpose::Forward].into_iter().find(|purpose| *purpose as u8 == byte)
     }
 }
-
-/// The error for a frame that cannot be decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed message from another node")]
-pub struct BadMessage;
 
 /// The leader's announcement of a segment. The follower's metadata may not show the segment yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,24 +226,6 @@ fn put_numbers(out: &mut Vec<u8>, kind: u8, at: SegmentAt, numbers: &[u64]) {
 
 fn number(body: &mut Bytes) -> Result<u64, BadMessage> {
     body.try_get_u64_le().map_err(|_| BadMessage)
-}
-
-/// Splits the next frame off `input`, and returns its kind and body. Returns `None` if the frame is incomplete.
-pub fn next_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>, BadMessage> {
-    let Some(prefix) = input.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-    let length = u32::from_le_bytes(*prefix) as usize;
-    if length == 0 || length > FRAME_BYTES_MAX {
-        return Err(BadMessage);
-    }
-    if input.len() < PREFIX_BYTES + length {
-        // Reserve the whole frame at once to avoid repeated reallocation.
-        input.reserve(PREFIX_BYTES + length - input.len());
-        return Ok(None);
-    }
-    input.advance(PREFIX_BYTES);
-    let mut body = input.split_to(length).freeze();
-    let kind = body.get_u8();
-    Ok(Some((kind, body)))
 }
 
 /// Decodes the next message from `input`. Returns `None` if it is incomplete.

@@ -6,14 +6,15 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Offset, SegmentUid};
+use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
 use crate::log::partition::reader::Limits;
-use crate::log::replication::messages::{BadMessage, Spec, next_frame};
+use crate::log::replication::messages::Spec;
 use crate::log::replication::quorum::FenceResult;
 
 const CALL: u8 = 8;
@@ -187,26 +188,29 @@ pub fn encode_call(call: &impl Serialize, batches: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Decodes the next request or response and its attached batches. Returns `None` if the frame is incomplete.
-pub fn next_call<T: for<'a> Deserialize<'a>>(input: &mut BytesMut) -> Result<Option<(T, Bytes)>, BadMessage> {
-    let Some((kind, mut body)) = next_frame(input)? else { return Ok(None) };
+/// Decodes a frame into a request or response and its attached batches.
+pub fn decode_call<T: for<'a> Deserialize<'a>>((kind, mut body): (u8, Bytes)) -> Result<(T, Bytes), BadMessage> {
     let json_bytes = body.try_get_u32_le().map_err(|_| BadMessage)? as usize;
     if kind != CALL || json_bytes > body.len() {
         return Err(BadMessage);
     }
     let json = body.split_to(json_bytes);
-    serde_json::from_slice(&json).map(|call| Some((call, body))).map_err(|_| BadMessage)
+    serde_json::from_slice(&json).map(|call| (call, body)).map_err(|_| BadMessage)
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
+    use walrus_peer::frame::next_frame;
+
     use super::*;
 
     #[test]
     fn calls_carry_their_batches() {
         let call = ReplicaResponse::Batches { base_index: 3, end_index: 9 };
         let mut input = BytesMut::from(&encode_call(&call, b"batches")[..]);
-        let (found, batches) = next_call::<ReplicaResponse>(&mut input).expect("valid").expect("complete");
+        let frame = next_frame(&mut input).expect("valid").expect("complete");
+        let (found, batches) = decode_call::<ReplicaResponse>(frame).expect("valid");
         assert_eq!((found, &batches[..]), (call, &b"batches"[..]));
     }
 }

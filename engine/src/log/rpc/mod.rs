@@ -1,5 +1,5 @@
-//! Request-response calls between nodes, for fencing, write-back, repair and remote reads. A connection carries one
-//! request at a time, and idle connections are pooled.
+//! Request-response calls between nodes, for fencing, write-back, repair and remote reads. The transport is
+//! [`walrus_peer::rpc`].
 
 pub mod messages;
 mod report;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
@@ -17,15 +17,17 @@ use walrus_common::platform::net::TcpStream;
 use walrus_common::types::{Durability, SegmentUid};
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::{Phase, State};
+use walrus_peer::frame::read_frame;
+use walrus_peer::{DataConnection, rpc};
 #[cfg(feature = "sim")]
 use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
-use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, encode_call, next_call};
+use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, decode_call, encode_call};
 pub use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
-use super::replication::messages::{Purpose, Spec};
+use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
 use crate::error::BrokerError;
 use crate::log::Log;
@@ -80,54 +82,39 @@ async fn ask(
     let request = encode_call(call, batches);
     let generation = log.peers.generation(node_id);
     // A connection of an older generation may lead to a process that has been replaced.
-    let kept = log.idle.take(node_id).filter(|connection| connection.generation >= generation);
-    if let Some(mut connection) = kept
-        && let Ok(reply) = exchange(&mut connection.stream, &request).await
+    let kept = log.rpc_pool.take(node_id).filter(|connection| connection.generation >= generation);
+    if let Some(connection) = kept
+        && let Ok(reply) = ask_on(log, connection, &request).await
     {
-        log.idle.keep(connection);
         return Ok(reply);
     }
     // The pooled connection may have been dead. All requests are idempotent, so retry on a new one.
-    let mut connection = log.peers.connect_data(node_id).await.map_err(io::Error::other)?;
+    let connection = log.rpc_pool.connect(node_id).await?;
     // A completed handshake shows that the node is reachable, even if its response is slow.
     log.liveness.record(node_id, true);
-    connection.stream.set_nodelay(true)?;
-    connection.stream.write_u8(Purpose::Call as u8).await?;
-    let reply = exchange(&mut connection.stream, &request).await?;
-    log.idle.keep(connection);
-    Ok(reply)
+    ask_on(log, connection, &request).await
 }
 
-async fn exchange(stream: &mut TcpStream, request: &[u8]) -> io::Result<(ReplicaResponse, Bytes)> {
-    stream.write_all(request).await?;
-    let mut input = BytesMut::new();
-    loop {
-        if let Some(reply) = next_call(&mut input).map_err(io::Error::other)? {
-            return Ok(reply);
-        }
-        if stream.read_buf(&mut input).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
+async fn ask_on(log: &Log, mut connection: DataConnection, request: &[u8]) -> io::Result<(ReplicaResponse, Bytes)> {
+    let reply = decode_call(rpc::exchange(&mut connection, request).await?).map_err(io::Error::other)?;
+    log.rpc_pool.keep(connection);
+    Ok(reply)
 }
 
 /// Serves the requests of one connection.
 pub async fn serve(log: &Arc<Log>, mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
-    loop {
-        while let Some((call, batches)) = next_call(&mut input).map_err(io::Error::other)? {
-            if matches!(call, ReplicaRequest::Ping) && log.lease.is_isolated() {
-                // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
-                return Ok(());
-            }
-            let (reply, batches) = answer(log, call, &batches).await;
-            stream.write_all(&encode_call(&reply, &batches)).await?;
+    while let Some(frame) = read_frame(&mut stream, &mut input).await? {
+        let (call, batches) = decode_call(frame).map_err(io::Error::other)?;
+        if matches!(call, ReplicaRequest::Ping) && log.lease.is_isolated() {
+            // This node rejects clients. Without a reply, the caller leaves it out of the brokers that it lists.
+            break;
         }
-        if stream.read_buf(&mut input).await? == 0 {
-            return Ok(());
-        }
+        let (reply, batches) = answer(log, call, &batches).await;
+        stream.write_all(&encode_call(&reply, &batches)).await?;
     }
+    Ok(())
 }
 
 async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (ReplicaResponse, Bytes) {

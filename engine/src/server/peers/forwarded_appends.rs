@@ -10,12 +10,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_common::platform::net::TcpStream;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
+use walrus_peer::frame::read_frame;
 
 use crate::broker::forward::REPLY_TIMEOUT;
 use crate::broker::forward::generations::Sender;
 use crate::broker::forward::messages::{
-    BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, read_frame,
-    take_group,
+    BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, take_group,
 };
 use crate::broker::{Broker, Origin, RequestContext};
 use crate::error::{BrokerError, ErrorKind};

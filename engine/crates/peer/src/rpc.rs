@@ -1,0 +1,84 @@
+//! Requests and responses over pooled data connections. A connection carries one request at a time.
+//!
+//! **Invariant:** this module never sends a request twice. Retries and timeouts are up to the caller, which knows
+//! whether its request is idempotent. A connection returns to the pool only through [`RpcPool::keep`], so a failed or
+//! cancelled exchange closes it.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Mutex;
+
+use bytes::{Bytes, BytesMut};
+use tokio::io::AsyncWriteExt;
+use walrus_common::platform::lock::lock;
+
+use crate::frame::read_frame;
+use crate::{DataConnection, Peers};
+
+/// Why a request has no response.
+#[derive(Debug)]
+pub enum RpcError {
+    /// The request was not written completely, so the receiver cannot have processed it.
+    NotSent(io::Error),
+    /// The request may have taken effect.
+    Unknown(io::Error),
+}
+
+impl From<RpcError> for io::Error {
+    fn from(error: RpcError) -> Self {
+        let (RpcError::NotSent(error) | RpcError::Unknown(error)) = error;
+        error
+    }
+}
+
+/// Sends `request`, which is one encoded [frame](crate::frame), and returns the kind and body of the response.
+pub async fn exchange(connection: &mut DataConnection, request: &[u8]) -> Result<(u8, Bytes), RpcError> {
+    connection.stream.write_all(request).await.map_err(RpcError::NotSent)?;
+    let response = read_frame(&mut connection.stream, &mut BytesMut::new()).await.map_err(RpcError::Unknown)?;
+    response.ok_or_else(|| RpcError::Unknown(io::ErrorKind::UnexpectedEof.into()))
+}
+
+/// Opens connections for one protocol, and keeps the idle ones.
+pub struct RpcPool {
+    peers: Peers,
+    /// The first byte of each connection, which selects the protocol on the receiver.
+    protocol: u8,
+    /// Maximum number of idle connections per node.
+    kept_max: usize,
+    by_node: Mutex<HashMap<u64, Vec<DataConnection>>>,
+}
+
+impl RpcPool {
+    /// Creates an empty pool that keeps up to `kept_max` connections per node.
+    pub fn new(peers: Peers, protocol: u8, kept_max: usize) -> Self {
+        RpcPool { peers, protocol, kept_max, by_node: Mutex::default() }
+    }
+
+    /// Opens a new connection to a node.
+    pub async fn connect(&self, node_id: u64) -> io::Result<DataConnection> {
+        let mut connection = self.peers.connect_data(node_id).await.map_err(io::Error::other)?;
+        connection.stream.set_nodelay(true)?;
+        connection.stream.write_u8(self.protocol).await?;
+        Ok(connection)
+    }
+
+    /// Takes an open connection to a node, if there is one. Connections with unsolicited bytes are dropped, because
+    /// those would be mistaken for the next reply.
+    pub fn take(&self, node_id: u64) -> Option<DataConnection> {
+        loop {
+            let connection = lock(&self.by_node).get_mut(&node_id)?.pop()?;
+            if connection.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+                return Some(connection);
+            }
+        }
+    }
+
+    /// Returns a connection to the pool. Its last reply must have been read completely.
+    pub fn keep(&self, connection: DataConnection) {
+        let mut by_node = lock(&self.by_node);
+        let kept = by_node.entry(connection.node_id).or_default();
+        if kept.len() < self.kept_max {
+            kept.push(connection);
+        }
+    }
+}
