@@ -17,7 +17,7 @@ use crate::broker::forward::generations::Sender;
 use crate::broker::forward::messages::{
     BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, take_group,
 };
-use crate::broker::{Broker, Origin, RequestContext};
+use crate::broker::{Broker, Origin, RequestContext, WRITE_BUFFER_TIMEOUT};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
@@ -133,7 +133,10 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
                 left = &left[accepted.count as usize..];
                 appended.accepted.push((partition, accepted));
             }
-            Err(Blocked::Pool) => broker.log.store.pool_available().await,
+            Err(Blocked::Pool) => {
+                // Retry after the timeout too, because another node may be the leader by now.
+                let _ = tokio::time::timeout(WRITE_BUFFER_TIMEOUT, broker.log.store.pool_available()).await;
+            }
             Err(Blocked::Rejected(rejection)) => {
                 appended.rest = Remainder::Rejected(rejection);
                 break;
@@ -164,4 +167,42 @@ async fn wait_for_commit(broker: &Arc<Broker>, group: Appended) -> WriteOutcome 
         }
     }
     written
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use walrus_common::platform::Platform;
+    use walrus_common::types::TopicSettings;
+    use walrus_store::SplitPolicy;
+    use walrus_store::disk::faulty::FaultDisk;
+
+    use super::*;
+    use crate::node::test_nodes::{Running, eventually};
+
+    /// Without a response, the sender cannot retry at the next leader, and its client gets `Timeout`.
+    #[test]
+    fn a_write_that_waits_for_a_stalled_disk_is_returned_once_the_lease_is_lost() {
+        let (dir, disk) = (tempfile::tempdir().expect("temp dir"), Arc::new(FaultDisk::default()));
+        let platform = Platform { disk: Arc::clone(&disk) as _, ..Platform::default() };
+        let node = Running::start_cluster_on(&[platform], &[dir.path()]).remove(0);
+        let settings = TopicSettings { segment_entries: Some(1 << 20), ..TopicSettings::default() };
+        node.client().register("t", settings).expect("is registered");
+        node.client().put("t", b"opens the segment").expect("is stored");
+        let (partition, record) = (node.log().partitions.get("t").expect("exists"), vec![0; 1 << 20]);
+        let (at, take) = (partition.last_at(), SplitPolicy::UpToLimit);
+        let group = ForwardedGroup { partition: "t", at, take, records: vec![&record] };
+        let _stall = disk.hang();
+        node.runtime.block_on(async {
+            eventually("the write buffers are full", || {
+                matches!(try_append_in(node.log(), &partition, at, &group.records, take), Err(Blocked::Pool))
+                    .then_some(())
+            });
+            let sender = Sender::default();
+            let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group));
+            assert!(tokio::time::timeout(Duration::ZERO, &mut appending).await.is_err(), "the write must wait");
+            node.log().lease.revoke();
+            let appended = tokio::time::timeout(REPLY_TIMEOUT, appending).await.expect("the wait ends");
+            assert_eq!((appended.accepted.len(), appended.rest), (0, Remainder::NotLeader));
+        });
+    }
 }
