@@ -1,4 +1,9 @@
 //! Tracks which nodes fail to respond to requests, and for how long.
+//!
+//! Two other checks send pings, and cannot use this record. `broker::unreachable` must omit an isolated node, which
+//! answers every request except a ping. The watchdog needs nodes that can store records, and a node with a full disk
+//! responds like any other. Conversely, a ping that is merely slow must not count here, because
+//! [`Liveness::long_unreachable`] allows a recovery to proceed without a node's records.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
