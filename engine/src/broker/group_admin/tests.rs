@@ -20,7 +20,7 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     let settings = TopicSettings { replicas: Some(1), ..TopicSettings::default() };
     nodes[0].client().register("t", settings).expect("is registered");
-    nodes[0].client().append("is stored", [b"a".as_slice(), b"b", b"c"]).expect("is taken");
+    nodes[0].client().append("t", [b"a".as_slice(), b"b", b"c"]).expect("is stored");
     let leads = |state: &State| (state.partitions["t"].id, state.partitions["t"].last().leader);
     let (partition_id, leader) = nodes[0].log().metadata.view(leads);
     drop(nodes.remove(leader as usize - 1));
