@@ -20,6 +20,7 @@ PAGE_STATE = """JSON.stringify({
     rows: [...document.querySelectorAll("tbody tr")].filter((row) => row.offsetParent).length,
     crashed: [...document.querySelectorAll(".survival tbody tr:not([hidden]) th")].map((name) => name.textContent),
     overflow: document.documentElement.scrollWidth > document.documentElement.clientWidth,
+    charts: [...document.querySelectorAll("figure svg")].map((svg) => svg.clientWidth),
     cut: [...document.querySelectorAll(".scroll")].filter((box) => !box.querySelector(".all"))
         .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.ariaLabel),
 })"""
@@ -44,6 +45,7 @@ def check(browser, url, is_wide):
     assert everything["bars"] and everything["rows"], everything
     assert not everything["overflow"], "the page is wider than the window"
     assert not (is_wide and everything["cut"]), everything["cut"]
+    assert all(width >= 800 for width in everything["charts"]), "a chart must scroll, not shrink"
 
     # Deselect Kafka using only the keyboard.
     browser.evaluate("document.querySelector('#choice [value=kafka]').focus()")

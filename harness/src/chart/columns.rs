@@ -1,20 +1,11 @@
-//! Draws the bars of a panel: vertical on a wide page, and horizontal on a phone, where the labels need the width.
+//! Draws the bars of a panel.
 
-use super::canvas::{Align, Canvas, DrawResult, Font, Marker, Stroke};
-use super::figure::{Bar, Ceiling};
-use super::render::{Frame, Page};
+use super::canvas::{Align, Canvas, DrawResult, Font, Marker};
+use super::figure::Bar;
+use super::render::Frame;
 use super::scale::Scale;
 use super::theme;
 
-/// Height of a horizontal bar including its gap, in CSS pixels.
-const ROW_STEP: f64 = 40.0;
-/// Like [`ROW_STEP`], when a label needs three lines.
-const ROW_STEP_TALL: f64 = 54.0;
-const ROW_HALF_HEIGHT: f64 = 11.0;
-/// Width reserved for the labels left of horizontal bars.
-pub(crate) const ROW_LABEL_WIDTH: f64 = 118.0;
-/// Width reserved for the values right of horizontal bars.
-const ROW_VALUE_WIDTH: f64 = 50.0;
 /// Distance from the centre of a value label to the bar or dot below it.
 const LABEL_ABOVE: f64 = 12.0;
 /// Opacity of the client's share of a cost, and of the remainder.
@@ -26,7 +17,6 @@ pub(crate) struct Columns<'b> {
     pub(crate) scale: &'b Scale,
     /// Formats the value labels.
     pub(crate) format: fn(f64) -> String,
-    pub(crate) ceiling: Option<&'b Ceiling>,
 }
 
 /// Returns the font for a line of a bar's label.
@@ -44,27 +34,14 @@ fn name_lines(bar: &Bar, width: f64) -> Vec<(bool, String)> {
 }
 
 impl Columns<'_> {
-    /// Returns the height of the plot area.
-    pub(crate) fn height(&self, page: Page, default_height: f64) -> f64 {
-        if page == Page::Wide { default_height } else { self.bars.len() as f64 * self.row_step() }
-    }
-
-    fn row_step(&self) -> f64 {
-        let lines = self.bars.iter().map(|bar| name_lines(bar, ROW_LABEL_WIDTH - 10.0).len()).max();
-        if lines > Some(2) { ROW_STEP_TALL } else { ROW_STEP }
-    }
-
-    /// Returns the height below the plot: labels for vertical bars, or the axis for horizontal ones.
-    pub(crate) fn foot_height(&self, page: Page, width: f64) -> f64 {
-        if page == Page::Narrow {
-            return 40.0;
-        }
+    /// Returns the height of the labels below the plot.
+    pub(crate) fn foot_height(&self, width: f64) -> f64 {
         let step = width / self.bars.len().max(1) as f64;
         let lines = self.bars.iter().map(|bar| name_lines(bar, step - 4.0).len()).max();
         8.0 + lines.unwrap_or(0) as f64 * name_font(false).line_px()
     }
 
-    /// Returns the centre of each vertical bar, and half the bar width.
+    /// Returns the centre of each bar, and half the bar width.
     fn places(&self, frame: &Frame) -> (impl Iterator<Item = (f64, &Bar)>, f64) {
         let step = frame.width() / self.bars.len().max(1) as f64;
         let left = frame.left;
@@ -72,8 +49,8 @@ impl Columns<'_> {
         (middles, (step * 0.3).min(34.0))
     }
 
-    /// Draws vertical bars on an existing grid.
-    pub(crate) fn draw_vertical(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
+    /// Draws the bars on an existing grid.
+    pub(crate) fn draw(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
         let (places, half) = self.places(frame);
         for (middle, bar) in places {
             let y = |value: f64| frame.y(self.scale, value);
@@ -84,8 +61,8 @@ impl Columns<'_> {
         Ok(())
     }
 
-    /// Draws the dots, values and labels of vertical bars on top of any lines.
-    pub(crate) fn label_vertical(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
+    /// Draws the dots, values and labels of the bars on top of any lines.
+    pub(crate) fn label(&self, canvas: &Canvas<'_>, frame: &Frame) -> DrawResult {
         let step = frame.width() / self.bars.len().max(1) as f64;
         let (places, half) = self.places(frame);
         for (middle, bar) in places {
@@ -107,57 +84,6 @@ impl Columns<'_> {
         }
         Ok(())
     }
-
-    /// Draws horizontal bars with their own grid and axis. `label` is the axis label.
-    pub(crate) fn draw_horizontal(&self, canvas: &Canvas<'_>, frame: &Frame, label: &str) -> DrawResult {
-        let right = frame.right - ROW_VALUE_WIDTH;
-        let x = |value: f64| frame.left + self.scale.position(value) * (right - frame.left);
-        self.horizontal_grid(canvas, frame, label, &x)?;
-        let step = self.row_step();
-        for (i, bar) in self.bars.iter().enumerate() {
-            let middle = frame.top + (i as f64 + 0.5) * step;
-            for (low, high, alpha) in parts(bar) {
-                let (top, bottom) = (middle - ROW_HALF_HEIGHT, middle + ROW_HALF_HEIGHT);
-                canvas.rect((x(low), top), (x(high), bottom), bar.tone, alpha)?;
-            }
-            for (offset, value) in spread_dots(&bar.repeats, ROW_HALF_HEIGHT) {
-                canvas.marker((x(value), middle + offset), 2.4, Marker::Circle, theme::INK)?;
-            }
-            let value = Font::new(12.5, theme::INK).bold();
-            let end = x(highest(bar)) + 8.0;
-            canvas.plate((end, middle), &(self.format)(bar.median), value)?;
-            let lines = name_lines(bar, ROW_LABEL_WIDTH - 10.0);
-            let line_px = name_font(false).line_px() - 2.0;
-            let mut y = middle - (lines.len() as f64 - 1.0) * line_px / 2.0;
-            for (is_system, line) in lines {
-                canvas.text((frame.left - 8.0, y), &line, name_font(is_system), Align::End)?;
-                y += line_px;
-            }
-        }
-        Ok(())
-    }
-
-    fn horizontal_grid(&self, canvas: &Canvas<'_>, frame: &Frame, label: &str, x: &impl Fn(f64) -> f64) -> DrawResult {
-        let font = Font::new(12.0, theme::MUTED);
-        let mut free_from = f64::MIN;
-        for (value, text) in &self.scale.ticks {
-            let grid = Stroke::solid(theme::GRID, 1.0);
-            canvas.line(&[(x(*value), frame.top), (x(*value), frame.bottom)], grid)?;
-            let half = font.width(text) / 2.0;
-            if x(*value) - half > free_from {
-                canvas.text((x(*value), frame.bottom + 12.0), text, font, Align::Middle)?;
-                free_from = x(*value) + half + 8.0;
-            }
-        }
-        canvas.text((frame.right, frame.bottom + 30.0), label, font, Align::End)?;
-        let Some(ceiling) = self.ceiling else { return Ok(()) };
-        let at = x(ceiling.value);
-        let dashed = Stroke { dash: Some((7.0, 4.0)), ..Stroke::solid(theme::CEILING, 1.5) };
-        canvas.line(&[(at, frame.top - 4.0), (at, frame.bottom)], dashed)?;
-        let text = format!("{}: {}", ceiling.label, (self.format)(ceiling.value));
-        let end = (at + font.width(&text) / 2.0).min(frame.right);
-        canvas.text((end, frame.top - 13.0), &text, font, Align::End)
-    }
 }
 
 /// Returns a bar's sections as `(from, to, opacity)`. The client's share of a cost is lighter.
@@ -165,10 +91,6 @@ fn parts(bar: &Bar) -> Vec<(f64, f64, f64)> {
     let (pale, strong) = ALPHAS;
     bar.lower_part
         .map_or_else(|| vec![(0.0, bar.median, strong)], |part| vec![(0.0, part, pale), (part, bar.median, strong)])
-}
-
-fn highest(bar: &Bar) -> f64 {
-    bar.repeats.iter().copied().fold(bar.median, f64::max)
 }
 
 /// Returns the y position of a value label: as close above the bar as possible without covering a dot.

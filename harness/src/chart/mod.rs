@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Results ──▶ measurements ──▶ Figure (content) ──────▶ render (layout) ──▶ SVG ──▶ PNG
-//!             results/mod.rs   bars, curves, latency    wide and narrow
+//!             results/mod.rs   bars, curves, latency
 //! ```
 //!
 //! Only verified rows are drawn. A workload without rows has no figure.
@@ -28,7 +28,6 @@ use walrus_drivers::walrus::BASELINE;
 
 pub(crate) use self::canvas::escape;
 use self::figure::Figure;
-use self::render::Page;
 use crate::results::{ReportError, Results};
 
 /// The subdirectory of a run that holds its charts.
@@ -44,10 +43,7 @@ pub struct Chart {
     pub title: String,
     /// The caption shown next to the image on the page.
     pub caption: String,
-    /// For wide pages.
-    pub wide_svg: String,
-    /// For phones.
-    pub narrow_svg: String,
+    pub svg: String,
 }
 
 /// Draws every chart for which there are rows. The baseline build is left out, because it has its own table.
@@ -74,15 +70,13 @@ pub fn draw(results: &Results) -> Result<Vec<Chart>, ReportError> {
 }
 
 fn chart(figure: &Figure) -> Result<Chart, ReportError> {
-    let draw =
-        |page| render::svg(figure, page).map_err(|cause| ReportError::Draw { chart: figure.stem.clone(), cause });
+    let svg = render::svg(figure).map_err(|cause| ReportError::Draw { chart: figure.stem.clone(), cause })?;
     Ok(Chart {
         stem: figure.stem.clone(),
         workload: figure.workload.clone(),
         title: figure.title.clone(),
         caption: figure.caption.clone(),
-        wide_svg: draw(Page::Wide)?,
-        narrow_svg: draw(Page::Narrow)?,
+        svg,
     })
 }
 
@@ -100,10 +94,10 @@ pub fn write(charts: &[Chart], dir: &Path) -> Result<Vec<PathBuf>, ReportError> 
         Ok::<(), ReportError>(())
     };
     for chart in charts {
-        save(&chart.stem, "svg", chart.wide_svg.as_bytes())?;
+        save(&chart.stem, "svg", chart.svg.as_bytes())?;
         #[cfg(feature = "png")]
         {
-            let png = png::from_svg(&chart.wide_svg);
+            let png = png::from_svg(&chart.svg);
             let png = png.map_err(|cause| ReportError::Draw { chart: chart.stem.clone(), cause })?;
             save(&chart.stem, "png", &png)?;
         }

@@ -232,11 +232,11 @@ fn figure(chart: &Chart) -> String {
         ..FilterTags::default()
     };
     format!(
-        "<figure{}><div class=\"wide\">{}</div><div class=\"narrow\">{}</div>\
+        "<figure{}><div class=\"scroll\" tabindex=\"0\" role=\"region\" aria-label=\"{}\">{}</div>\
          <figcaption>{}</figcaption></figure>\n",
         tags.attributes(),
-        chart.wide_svg,
-        chart.narrow_svg,
+        escape(&chart.title),
+        chart.svg,
         escape(&chart.caption)
     )
 }

@@ -143,14 +143,14 @@ fn headings_are_in_order_and_every_image_has_a_description() {
         assert!(heading <= before + 1, "h{heading} after h{before}");
         before = heading;
     }
-    assert_eq!(page.matches("<svg").count(), 2 * charts.len());
-    assert_eq!(page.matches("role=\"img\" aria-label=").count(), 2 * charts.len());
+    assert_eq!(page.matches("<svg").count(), charts.len());
+    assert_eq!(page.matches("role=\"img\" aria-label=").count(), charts.len());
 }
 
 #[test]
 fn a_failed_row_is_listed_and_in_no_chart() {
     let (results, charts) = full();
-    assert!(charts.iter().all(|c| !c.wide_svg.contains("broken") && !c.narrow_svg.contains("broken")));
+    assert!(charts.iter().all(|c| !c.svg.contains("broken")));
     let page = report::page(results, charts);
     assert!(page.contains("lost 3 acknowledged records &lt;of topic 2&gt;"));
     let (before, _) = page.split_once("id=\"failed\"").expect("the section of failures");
