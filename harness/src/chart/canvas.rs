@@ -3,6 +3,7 @@
 
 use std::sync::OnceLock;
 
+use maud::Render;
 use plotters::backend::SVGBackend;
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -276,7 +277,7 @@ fn dashes(points: &[(f64, f64)], (dash, gap): (f64, f64)) -> Vec<Vec<(f64, f64)>
 fn decorate(svg: &str, size: (u32, u32), px: (f64, f64), title: &str, desc: &str) -> String {
     let body = svg.split_once('>').map_or("", |(_, body)| body);
     let body = body.replace("font-family=\"sans-serif\"", &format!("font-family=\"{FAMILY_CSS}\""));
-    let (title, desc) = (escape(title), escape(desc));
+    let (title, desc) = (title.render().into_string(), desc.render().into_string());
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {} {}\" width=\"{}\" height=\"{}\" \
          role=\"img\" aria-label=\"{title}\">\n<title>{title}</title>\n<desc>{desc}</desc>\n\
@@ -287,11 +288,6 @@ fn decorate(svg: &str, size: (u32, u32), px: (f64, f64), title: &str, desc: &str
         px.1,
         theme::dark_css(),
     )
-}
-
-/// Escapes text for XML and HTML.
-pub(crate) fn escape(raw: &str) -> String {
-    raw.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 /// Registers the embedded fonts with plotters. This can only fail for invalid font data.

@@ -26,7 +26,6 @@ use std::path::{Path, PathBuf};
 
 use walrus_drivers::walrus::BASELINE;
 
-pub(crate) use self::canvas::escape;
 use self::figure::Figure;
 use crate::results::{ReportError, Results};
 

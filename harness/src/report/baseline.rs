@@ -3,6 +3,7 @@
 //! A pair is a row and its baseline row in the same repeat. Ratios are oriented so that a value below 1 always means
 //! that this build is slower, even for measures where lower is better.
 
+use maud::Markup;
 use serde::Serialize;
 use walrus_drivers::walrus::BASELINE;
 
@@ -140,7 +141,7 @@ pub fn markdown(pairs: &[BaselinePair]) -> String {
 }
 
 /// Formats the table as HTML.
-pub fn html(pairs: &[BaselinePair]) -> String {
+pub fn html(pairs: &[BaselinePair]) -> Markup {
     let row = |pair: &BaselinePair| {
         let class = match pair.change() {
             Change::NoRegression => "faster",

@@ -5,15 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use super::html::{FilterTags, escape, push};
+use maud::{Markup, html};
+
+use super::html::non_empty;
 use crate::chart::theme;
 use crate::results::comparisons::caveats;
 use crate::results::csv::SummaryRow;
 use crate::results::units::{human, human_us, three_digits};
 use crate::results::{RowGroup, RowKey, labels};
-
-/// The script that applies the filters.
-pub const SCRIPT: &str = include_str!("choice.js");
 
 /// Workloads with many cases, which are drawn as curves instead of bar lists.
 const CURVES: [&str; 4] = ["everyday", "latency", "scaling", "sizes"];
@@ -33,7 +32,7 @@ impl<'r> MachineGroup<'r> {
 }
 
 /// Renders the filter form, with a checkbox for each machine, system, durability level and workload.
-pub fn form(measured: &[MachineGroup<'_>]) -> String {
+pub fn form(measured: &[MachineGroup<'_>]) -> Markup {
     let machines = measured.iter().filter(|row| !row.machine.0.is_empty());
     let machines = distinct(machines.map(|row| (row.machine.0.clone(), row.machine.1.clone(), String::new())));
     let groups = || measured.iter().map(|row| &row.group);
@@ -49,37 +48,31 @@ pub fn form(measured: &[MachineGroup<'_>]) -> String {
         let name = &group.key.workload;
         (name.clone(), labels::workload_name(name).to_owned(), String::new())
     }));
-    let mut html = String::from("<form id=\"choice\" hidden>\n");
-    for (legend, name, boxes) in [
-        ("Machines", "machine", machines),
-        ("Systems", "system", systems),
-        ("Durability", "tier", durabilities),
-        ("Workloads", "workload", workloads),
-    ] {
-        if !boxes.is_empty() {
-            fieldset(&mut html, legend, name, &boxes);
+    html! {
+        form id="choice" hidden {
+            (fieldset("Machines", "machine", &machines))
+            (fieldset("Systems", "system", &systems))
+            (fieldset("Durability", "tier", &durabilities))
+            (fieldset("Workloads", "workload", &workloads))
+            p {
+                button type="reset" { "Show everything" } " " output {} " The URL of this page includes your filters."
+            }
         }
     }
-    html.push_str(
-        "<p><button type=\"reset\">Show everything</button> <output></output> The URL of this page includes your \
-         filters.</p>\n</form>\n",
-    );
-    html
 }
 
-fn fieldset(html: &mut String, legend: &str, name: &str, boxes: &[(String, String, String)]) {
-    push(html, format_args!("<fieldset><legend>{legend}</legend>"));
-    for (value, label, tone) in boxes {
-        let (value, label) = (escape(value), escape(label));
-        push(
-            html,
-            format_args!(
-                "<label><input type=\"checkbox\" name=\"{name}\" value=\"{value}\" data-tone=\"{tone}\" checked> \
-                 {label}</label>"
-            ),
-        );
+fn fieldset(legend: &str, name: &str, boxes: &[(String, String, String)]) -> Markup {
+    html! {
+        @if !boxes.is_empty() {
+            fieldset {
+                legend { (legend) }
+                @for (value, label, tone) in boxes {
+                    label { input type="checkbox" name=(name) value=(value) data-tone=(tone) checked; " " (label) }
+                }
+            }
+            "\n"
+        }
     }
-    html.push_str("</fieldset>\n");
 }
 
 fn distinct(boxes: impl Iterator<Item = (String, String, String)>) -> Vec<(String, String, String)> {
@@ -128,7 +121,7 @@ pub fn case_of(key: &RowKey) -> RowKey {
 }
 
 /// Renders a bar list for each case that at least two systems ran.
-pub fn cases(measured: &[MachineGroup<'_>]) -> String {
+pub fn cases(measured: &[MachineGroup<'_>]) -> Markup {
     let compared = measured
         .iter()
         .filter(|row| labels::is_system(&row.group) && !CURVES.contains(&row.group.key.workload.as_str()));
@@ -144,38 +137,35 @@ pub fn cases(measured: &[MachineGroup<'_>]) -> String {
         let names: BTreeSet<&str> = entries.iter().map(|row| labels::system_name(&row.group.key.system)).collect();
         names.len() > 1
     });
-    let boxes: String = cases.iter().map(|(key, entries)| case(key, entries)).collect();
-    if boxes.is_empty() { boxes } else { format!("<div class=\"cases\">\n{boxes}</div>\n") }
+    html! {
+        @if !cases.is_empty() {
+            div.cases { @for (key, entries) in &cases { (case(key, entries)) } }
+        }
+    }
 }
 
-fn case(key: &RowKey, entries: &[&MachineGroup<'_>]) -> String {
+fn case(key: &RowKey, entries: &[&MachineGroup<'_>]) -> Markup {
     let measure = measure_of(key);
     let mut bars: Vec<(&MachineGroup<'_>, f64)> =
         entries.iter().filter_map(|row| Some((*row, row.group.spread(measure.value)?.median))).collect();
     let most = bars.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
     // Sort the best first.
     bars.sort_by(|(_, a), (_, b)| if measure.more_is_better { b.total_cmp(a) } else { a.total_cmp(b) });
-    let tags = FilterTags {
-        durability: labels::durability_name(key.durability),
-        workload: key.workload.clone(),
-        ..FilterTags::default()
-    };
-    let mut html = format!(
-        "<section class=\"case\"{}><h3>{}</h3><p class=\"small\">{}, {}<br>{}<br>{}, {} is better</p>\
-         <ol class=\"bars\">\n",
-        tags.attributes(),
-        escape(&title(key)),
-        labels::durability_name(key.durability),
-        labels::deployment_name(key.deployment),
-        escape(&labels::full_load(key)),
-        measure.unit,
-        if measure.more_is_better { "higher" } else { "lower" },
-    );
-    for (row, value) in bars {
-        html.push_str(&bar(row, value, value / most, &(measure.text)(value)));
+    let durability = labels::durability_name(key.durability);
+    html! {
+        section.case data-tier=(durability) data-workload=(key.workload) {
+            h3 { (title(key)) }
+            p.small {
+                (durability) ", " (labels::deployment_name(key.deployment)) br;
+                (labels::full_load(key)) br;
+                (measure.unit) ", " @if measure.more_is_better { "higher" } @else { "lower" } " is better"
+            }
+            ol.bars {
+                @for (row, value) in bars { "\n" (bar(row, value, value / most, &(measure.text)(value))) }
+            }
+        }
+        "\n"
     }
-    html.push_str("</ol></section>\n");
-    html
 }
 
 fn title(key: &RowKey) -> String {
@@ -184,28 +174,24 @@ fn title(key: &RowKey) -> String {
     format!("{}{}", labels::workload_name(&key.workload), extra.collect::<String>())
 }
 
-fn bar(row: &MachineGroup<'_>, value: f64, share: f64, text: &str) -> String {
+fn bar(row: &MachineGroup<'_>, value: f64, share: f64, text: &str) -> Markup {
     let key = &row.group.key;
     let tone = theme::of_system(&key.system);
     let system = labels::slug(labels::system_name(&key.system));
-    let tags = FilterTags { system, machine: row.machine.0.clone(), ..FilterTags::default() };
-    let machine = match row.machine.1.as_str() {
-        "" => String::new(),
-        name => format!("<br><small>{}</small>", escape(name)),
-    };
+    let (machine, machine_label) = &row.machine;
     let mut known = caveats(&row.group);
     if row.group.rows.len() == 1 {
         known.insert(0, "one repeat".to_owned());
     }
-    let known =
-        if known.is_empty() { known.concat() } else { format!("<br><small>{}</small>", escape(&known.join(", "))) };
-    format!(
-        "<li{} data-value=\"{value}\" style=\"--light:{};--dark:{};--share:{share:.4}\">\
-         <span>{}{machine}{known}</span> <b>{}</b></li>\n",
-        tags.attributes(),
-        tone.hex(),
-        tone.dark_hex(),
-        escape(&labels::full_name(key)),
-        escape(text),
-    )
+    let style = format!("--light:{};--dark:{};--share:{share:.4}", tone.hex(), tone.dark_hex());
+    html! {
+        li data-system=(system) data-machine=[non_empty(machine)] data-value=(value) style=(style) {
+            span {
+                (labels::full_name(key))
+                @if !machine_label.is_empty() { br; small { (machine_label) } }
+                @if !known.is_empty() { br; small { (known.join(", ")) } }
+            }
+            " " b { (text) }
+        }
+    }
 }

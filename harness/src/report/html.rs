@@ -1,8 +1,13 @@
-//! HTML building blocks. All text passed to them is escaped.
+//! HTML building blocks.
+//!
+//! Published runs are untrusted input, and `maud` escapes all text. Only the style sheet, the script and the charts are
+//! inserted verbatim. Rows end with a newline, which keeps the diffs of committed pages readable.
 
-use std::fmt::Write as _;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-pub(crate) use crate::chart::escape;
+const STYLE: &str = include_str!("style.css");
+/// The script that applies the filters.
+const SCRIPT: &str = include_str!("choice.js");
 
 /// A cell of a table.
 #[derive(Debug, Clone)]
@@ -28,7 +33,7 @@ impl Cell {
     }
 }
 
-/// The values by which the reader can filter an element. An empty value matches every filter.
+/// The values by which the reader can filter a table row. An empty value matches every filter.
 #[derive(Debug, Clone, Default)]
 pub struct FilterTags {
     /// The system's slug.
@@ -39,23 +44,50 @@ pub struct FilterTags {
     pub machine: String,
 }
 
-impl FilterTags {
-    /// Renders the values as `data-*` attributes, each with a leading space.
-    pub fn attributes(&self) -> String {
-        let tags = [
-            ("system", self.system.as_str()),
-            ("tier", self.durability),
-            ("workload", &self.workload),
-            ("machine", &self.machine),
-        ];
-        let known = tags.iter().filter(|(_, value)| !value.is_empty());
-        known.map(|(name, value)| format!(" data-{name}=\"{}\"", escape(value))).collect()
+/// Returns `None` for an empty value, so that its attribute is omitted.
+pub fn non_empty(value: &str) -> Option<&str> {
+    (!value.is_empty()).then_some(value)
+}
+
+/// Renders a self-contained page. `has_filters` adds the script that drives the filter form.
+pub fn document(title: &str, main: &Markup, has_filters: bool) -> String {
+    let page = html! {
+        (DOCTYPE) "\n"
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width,initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (title) }
+                style { "\n" (PreEscaped(STYLE)) }
+            }
+            body {
+                main { (main) }
+                @if has_filters { script { "\n" (PreEscaped(SCRIPT)) } }
+            }
+        }
+        "\n"
+    };
+    page.into_string()
+}
+
+/// Renders links to the sections of a page, given as `(id, name)`.
+pub fn navigation<'s>(sections: impl IntoIterator<Item = (&'s str, &'s str)>) -> Markup {
+    html! {
+        nav aria-label="Sections" {
+            ul { @for (id, name) in sections { li { a href={ "#" (id) } { (name) } } } }
+        }
     }
+}
+
+/// Renders a region that scrolls horizontally if the window is too narrow for it.
+pub fn scrollable(label: &str, content: &Markup) -> Markup {
+    html! { div.scroll tabindex="0" role="region" aria-label=(label) { (content) } }
 }
 
 /// Renders a caption and a table that scrolls horizontally on narrow pages. The first column is the row header. A
 /// heading that starts with `#` marks a numeric column.
-pub fn table(class: &str, caption: &str, heads: &[&str], rows: &[Vec<Cell>]) -> String {
+pub fn table(class: &str, caption: &str, heads: &[&str], rows: &[Vec<Cell>]) -> Markup {
     table_of(class, caption, heads, rows.iter().map(|row| (FilterTags::default(), row.as_slice())))
 }
 
@@ -65,47 +97,38 @@ pub fn table_of<'c>(
     caption: &str,
     heads: &[&str],
     rows: impl Iterator<Item = (FilterTags, &'c [Cell])>,
-) -> String {
-    let mut html = format!(
-        "<p class=\"small\">{0}</p>\n<div class=\"scroll\" tabindex=\"0\" role=\"region\" \
-         aria-label=\"{0}\"><table class=\"{class}\"><thead><tr>",
-        escape(caption)
-    );
-    for head in heads {
-        let (class, text) = head.strip_prefix('#').map_or(("", *head), |text| ("n", text));
-        push(&mut html, format_args!("<th scope=\"col\" class=\"{class}\">{}</th>", escape(text)));
-    }
-    html.push_str("</tr></thead><tbody>\n");
-    for (tags, row) in rows {
-        push(&mut html, format_args!("<tr{}>", tags.attributes()));
-        for (i, cell) in row.iter().enumerate() {
-            let (class, text) = (cell.class, escape(&cell.text));
-            if i == 0 {
-                push(&mut html, format_args!("<th scope=\"row\" class=\"{class}\">{text}</th>"));
-            } else {
-                push(&mut html, format_args!("<td class=\"{class}\">{text}</td>"));
+) -> Markup {
+    let table = html! {
+        table class=[non_empty(class)] {
+            thead { tr {
+                @for head in heads {
+                    th scope="col" class=[head.starts_with('#').then_some("n")] { (head.trim_start_matches('#')) }
+                }
+            } }
+            tbody { "\n" @for (tags, cells) in rows { (row(&tags, cells)) "\n" } }
+        }
+    };
+    html! { p.small { (caption) } (scrollable(caption, &table)) }
+}
+
+fn row(tags: &FilterTags, cells: &[Cell]) -> Markup {
+    html! {
+        tr data-system=[non_empty(&tags.system)] data-tier=[non_empty(tags.durability)]
+            data-workload=[non_empty(&tags.workload)] data-machine=[non_empty(&tags.machine)] {
+            @for (column, cell) in cells.iter().enumerate() {
+                @if column == 0 {
+                    th scope="row" class=[non_empty(cell.class)] { (cell.text) }
+                } @else {
+                    td class=[non_empty(cell.class)] { (cell.text) }
+                }
             }
         }
-        html.push_str("</tr>\n");
     }
-    html.push_str("</tbody></table></div>\n");
-    html
 }
 
 /// Renders a definition list.
-pub fn definitions(pairs: &[(String, String)]) -> String {
-    let mut html = String::from("<dl>");
-    for (name, value) in pairs {
-        push(&mut html, format_args!("<dt>{}</dt><dd>{}</dd>", escape(name), escape(value)));
-    }
-    html.push_str("</dl>\n");
-    html
-}
-
-/// Appends formatted text.
-pub fn push(html: &mut String, text: std::fmt::Arguments<'_>) {
-    // Writing to a String cannot fail.
-    let _ = html.write_fmt(text);
+pub fn definitions(pairs: &[(String, String)]) -> Markup {
+    html! { dl { @for (name, value) in pairs { dt { (name) } dd { (value) } "\n" } } }
 }
 
 #[cfg(test)]
@@ -114,7 +137,7 @@ mod tests {
 
     #[test]
     fn text_cannot_become_markup() {
-        let html = table("", "a<b", &["x"], &[vec![Cell::text("<script>\"")]]);
+        let html = table("", "a<b", &["x"], &[vec![Cell::text("<script>\"")]]).into_string();
         assert!(!html.contains("<script>") && html.contains("&lt;script&gt;&quot;"));
     }
 }

@@ -1,48 +1,49 @@
 //! Generates `results/index.html`, which compares the published runs of all machines.
 
+use maud::{Markup, html};
+
 use super::choice::MachineGroup;
-use super::html::{Cell, FilterTags, escape, push, table_of};
-use super::{STYLE, choice, provenance, sentence, survival};
+use super::html::{Cell, FilterTags, document, navigation, table_of};
+use super::{choice, provenance, sentence, survival};
 use crate::results::{Results, RowGroup, labels};
+
+const TITLE: &str = "Walrus benchmark results";
+const SECTIONS: [(&str, &str); 4] =
+    [("survival", "Crash tests"), ("compare", "Compare"), ("runs", "Runs"), ("add", "Add your machine")];
 
 /// Renders the page. `runs` must be sorted newest first.
 pub fn page(runs: &[Results]) -> String {
     let measured: Vec<MachineGroup<'_>> = runs.iter().flat_map(best).collect();
-    let mut html = format!(
-        "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">\n\
-         <meta name=\"color-scheme\" content=\"light dark\">\n\
-         <title>Walrus benchmark results</title>\n<style>\n{STYLE}</style></head>\n<body><main>\n\
-         <h1>Walrus benchmark results</h1>\n<p class=\"result\">The same workloads on every system, by machine.</p>\n\
-         <p>Only records that were acknowledged and read back are counted. Compare systems on the same machine: \
-         differences between machines mostly reflect the hardware.</p>\n\
-         <nav aria-label=\"Sections\"><ul><li><a href=\"#survival\">Crash tests</a></li>\
-         <li><a href=\"#compare\">Compare</a></li><li><a href=\"#runs\">Runs</a></li>\
-         <li><a href=\"#add\">Add your machine</a></li></ul></nav>\n\
-         {}<h2 id=\"compare\">Compare systems</h2>\n",
-        crashes(runs)
-    );
-    html.push_str(&choice::form(&measured));
-    html.push_str(&choice::cases(&measured));
-    push(&mut html, format_args!("<h2 id=\"runs\">Runs</h2>\n{}", table(runs)));
-    for run in runs {
-        push(
-            &mut html,
-            format_args!(
-                "<details{}><summary>Versions and licences: {}</summary>{}</details>\n",
-                tags(run).attributes(),
-                escape(&name(run).1),
-                provenance::systems(&run.env),
-            ),
-        );
-    }
-    html.push_str(
-        "<h2 id=\"add\">Add your machine</h2>\n<pre><code>make bench-all\nmake publish</code></pre>\n\
-         <p>The second command saves the run as one file in <code>results/machines</code> and rebuilds this page. \
-         Open a pull request with both files.</p>\n",
-    );
-    push(&mut html, format_args!("</main>\n<script>\n{}</script></body></html>\n", choice::SCRIPT));
-    html
+    let main = html! {
+        h1 { (TITLE) }
+        p.result { "The same workloads on every system, by machine." }
+        p {
+            "Only records that were acknowledged and read back are counted. Compare systems on the same machine: \
+             differences between machines mostly reflect the hardware."
+        }
+        (navigation(SECTIONS))
+        h2 id="survival" { "Crash tests" }
+        @for run in runs { (crashes(run)) }
+        h2 id="compare" { "Compare systems" }
+        (choice::form(&measured))
+        (choice::cases(&measured))
+        h2 id="runs" { "Runs" }
+        (table(runs))
+        @for run in runs {
+            @let (slug, label) = name(run);
+            details data-machine=(slug) {
+                summary { "Versions and licences: " (label) }
+                (provenance::systems(&run.env))
+            }
+        }
+        h2 id="add" { "Add your machine" }
+        pre { code { "make bench-all\nmake publish" } }
+        p {
+            "The second command saves the run as one file in " code { "results/machines" } " and rebuilds this page. \
+             Open a pull request with both files."
+        }
+    };
+    document(TITLE, &main, true)
 }
 
 /// Returns the best row of each system in each case.
@@ -72,23 +73,22 @@ fn date(run: &Results) -> &str {
     run.env["started_utc"].as_str().and_then(|time| time.split('T').next()).unwrap_or("?")
 }
 
-/// Renders the crash test results of each machine.
-fn crashes(runs: &[Results]) -> String {
-    let of_run = |run: &Results| {
-        let found = survival::sentence(&run.survival)
-            .map_or("Power cuts were not tested.".into(), |s| sentence::as_sentence(&s));
-        let mut html =
-            format!("<div{}><h3>{}</h3>\n<p>{}</p>\n", tags(run).attributes(), escape(&name(run).1), escape(&found));
-        if !run.survival.is_empty() {
-            let table = survival::table(&run.survival);
-            push(&mut html, format_args!("<details><summary>All crashes</summary>{table}</details>"));
+/// Renders the crash test results of one machine.
+fn crashes(run: &Results) -> Markup {
+    let (slug, label) = name(run);
+    let found = survival::sentence(&run.survival);
+    html! {
+        div data-machine=(slug) {
+            h3 { (label) }
+            p { (sentence::as_sentence(found.as_deref().unwrap_or("power cuts were not tested"))) }
+            @if !run.survival.is_empty() {
+                details { summary { "All crashes" } (survival::table(&run.survival)) }
+            }
         }
-        html + "</div>\n"
-    };
-    format!("<h2 id=\"survival\">Crash tests</h2>\n{}", runs.iter().map(of_run).collect::<String>())
+    }
 }
 
-fn table(runs: &[Results]) -> String {
+fn table(runs: &[Results]) -> Markup {
     let cells: Vec<(FilterTags, Vec<Cell>)> = runs.iter().map(|run| (tags(run), row(run))).collect();
     table_of(
         "",

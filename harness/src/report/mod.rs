@@ -18,9 +18,11 @@ pub mod terminal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use maud::{Markup, PreEscaped, html};
+
 use self::baseline::BaselinePair;
 use self::choice::MachineGroup;
-use self::html::{FilterTags, definitions, escape, push};
+use self::html::{definitions, document, navigation, scrollable};
 use crate::chart;
 use crate::chart::Chart;
 use crate::results::comparisons::Comparison;
@@ -29,7 +31,18 @@ use crate::results::{ReportError, Results, RowGroup};
 /// File name of the page.
 pub const PAGE_FILE: &str = "index.html";
 
-const STYLE: &str = include_str!("style.css");
+const TITLE: &str = "Walrus benchmark report";
+/// The id and link text of each section that a page may have.
+const SECTIONS: [(&str, &str); 8] = [
+    ("headline", "Headline"),
+    ("survival", "Crash tests"),
+    ("compare", "Compare"),
+    ("ratios", "Ratios"),
+    ("reproduce", "Reproduce it"),
+    ("charts", "More charts"),
+    ("rows", "All rows"),
+    ("machine", "Machine"),
+];
 
 /// Redraws the charts of a results directory and writes its page. Returns the files written.
 pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
@@ -94,238 +107,203 @@ pub fn page(results: &Results, charts: &[Chart]) -> String {
     let groups = results.groups();
     let comparisons = crate::results::comparisons::of_run(results, &groups);
     let sentence = result(results, &comparisons, &baseline::pairs(&groups));
-    let mut body = headline(results, charts);
-    // A run of `survival` alone has nothing to compare.
-    if !results.rows.is_empty() {
-        body.push_str(&chosen(&groups));
-        body.push_str(&ratios(results, &comparisons, &groups));
-    }
-    body.push_str(&reproduce(results));
-    if !results.rows.is_empty() {
-        for section in [published(&groups), other_charts(charts), rows(&groups), failures(results)] {
-            body.push_str(&section);
-        }
-    }
-    body.push_str(&machine(results));
-    let mut html = format!(
-        "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">\n\
-         <meta name=\"color-scheme\" content=\"light dark\">\n\
-         <title>Walrus benchmark report</title>\n<style>\n{STYLE}</style></head>\n<body><main>\n"
-    );
-    html.push_str(&opening(results, &sentence));
-    html.push_str(&navigation(&body));
-    html.push_str(&body);
-    html.push_str("</main>\n");
-    // The script only drives the filter form, which needs rows.
-    if !results.rows.is_empty() {
-        push(&mut html, format_args!("<script>\n{}</script>", choice::SCRIPT));
-    }
-    html + "</body></html>\n"
+    // A run of `survival` alone has nothing to compare or filter.
+    let has_rows = !results.rows.is_empty();
+    let body = html! {
+        (headline(results, charts))
+        @if has_rows { (chosen(&groups)) (ratios(results, &comparisons, &groups)) }
+        (reproduce(results))
+        @if has_rows { (published(&groups)) (other_charts(charts)) (rows(&groups)) (failures(results)) }
+        (machine(results))
+    };
+    let sections = SECTIONS.into_iter().filter(|(id, _)| body.0.contains(&format!(" id=\"{id}\"")));
+    document(TITLE, &html! { (opening(results, &sentence)) (navigation(sections)) (body) }, has_rows)
 }
 
-fn opening(results: &Results, sentence: &str) -> String {
-    let name = results.dir.file_name().map(|n| n.to_string_lossy().into_owned());
-    let mut html =
-        format!("<h1>Walrus benchmark report{}</h1>\n", name.map(|n| format!(": {}", escape(&n))).unwrap_or_default());
-    // The first statement is the headline, and the others follow as separate paragraphs.
-    for (i, words) in sentence.split("; ").enumerate() {
-        let class = if i == 0 { "result" } else { "also" };
-        push(&mut html, format_args!("<p class=\"{class}\">{}</p>\n", escape(&sentence::as_sentence(words))));
-    }
-    html.push_str(
-        "<p class=\"muted\">Ratios are computed within each repeat and shown as median (minimum–maximum). A \
-         difference is reported only if there are at least three repeats and all of them agree. Only acknowledged \
-         records count, and each one was read back afterwards.</p>\n",
-    );
+fn opening(results: &Results, sentence: &str) -> Markup {
     let failed = results.failed().count();
-    if failed > 0 {
-        push(
-            &mut html,
-            format_args!(
-                "<p class=\"warning\">{failed} of {} rows failed and are excluded. <a href=\"#failed\">See which and \
-                 why</a>.</p>\n",
-                results.rows.len()
-            ),
-        );
-    }
     let noisy = results.rows.iter().filter(|row| row.has_flag("noisy") && !row.has_flag("superseded")).count();
-    if noisy > 0 {
-        push(
-            &mut html,
-            format_args!(
-                "<p class=\"warning\">The machine was noisy: {noisy} of {} rows are flagged <code>noisy</code>. While \
-                 their block ran, the throughput of the bare hardware changed by more than 10 %, or the hypervisor \
-                 stole more than 2 % of the CPU time. Rely on the ratios within a repeat, not on absolute \
-                 speeds.</p>\n",
-                results.rows.len()
-            ),
-        );
+    html! {
+        h1 { (TITLE) @if let Some(name) = results.dir.file_name() { ": " (name.to_string_lossy()) } }
+        // The first statement is the headline, and the others follow as separate paragraphs.
+        @for (i, words) in sentence.split("; ").enumerate() {
+            p class=(if i == 0 { "result" } else { "also" }) { (sentence::as_sentence(words)) } "\n"
+        }
+        p.muted {
+            "Ratios are computed within each repeat and shown as median (minimum–maximum). A difference is reported \
+             only if there are at least three repeats and all of them agree. Only acknowledged records count, and \
+             each one was read back afterwards."
+        }
+        @if failed > 0 {
+            p.warning {
+                (failed) " of " (results.rows.len()) " rows failed and are excluded. "
+                a href="#failed" { "See which and why" } "."
+            }
+        }
+        @if noisy > 0 {
+            p.warning {
+                "The machine was noisy: " (noisy) " of " (results.rows.len()) " rows are flagged " code { "noisy" }
+                ". While their block ran, the throughput of the bare hardware changed by more than 10 %, or the \
+                 hypervisor stole more than 2 % of the CPU time. Rely on the ratios within a repeat, not on absolute \
+                 speeds."
+            }
+        }
+        @for warning in provenance::warnings(&results.env) { p.warning { (warning) } }
     }
-    for warning in provenance::warnings(&results.env) {
-        push(&mut html, format_args!("<p class=\"warning\">{}</p>\n", escape(&warning)));
-    }
-    html
-}
-
-/// Renders links to the sections that `body` contains.
-fn navigation(body: &str) -> String {
-    let sections = [
-        ("headline", "Headline"),
-        ("survival", "Crash tests"),
-        ("compare", "Compare"),
-        ("ratios", "Ratios"),
-        ("reproduce", "Reproduce it"),
-        ("charts", "More charts"),
-        ("rows", "All rows"),
-        ("machine", "Machine"),
-    ];
-    let mut html = String::from("<nav aria-label=\"Sections\"><ul>");
-    for (id, name) in sections.iter().filter(|(id, _)| body.contains(&format!(" id=\"{id}\""))) {
-        push(&mut html, format_args!("<li><a href=\"#{id}\">{name}</a></li>"));
-    }
-    html + "</ul></nav>\n"
 }
 
 fn is_headline(chart: &Chart) -> bool {
     chart.stem.starts_with("headline")
 }
 
-fn headline(results: &Results, charts: &[Chart]) -> String {
-    let figures = charts.iter().filter(|chart| is_headline(chart)).map(figure);
-    let survival = survival::section(&results.survival);
-    format!("<h2 id=\"headline\">Headline</h2>\n{}{survival}", figures.collect::<String>())
+fn headline(results: &Results, charts: &[Chart]) -> Markup {
+    html! {
+        h2 id="headline" { "Headline" }
+        @for chart in charts.iter().filter(|chart| is_headline(chart)) { (figure(chart)) }
+        @if !results.survival.is_empty() {
+            h3 id="survival" { "Crash tests" }
+            (survival::table(&results.survival))
+        }
+    }
 }
 
-fn ratios(results: &Results, comparisons: &[Comparison], groups: &[RowGroup<'_>]) -> String {
-    let mut html = String::from("<h2 id=\"ratios\">Ratios</h2>\n");
+fn ratios(results: &Results, comparisons: &[Comparison], groups: &[RowGroup<'_>]) -> Markup {
     let pairs = baseline::pairs(groups);
-    if !pairs.is_empty() {
-        html.push_str("<h3>Against the baseline</h3>\n");
-        html.push_str(&baseline::html(&pairs));
+    html! {
+        h2 id="ratios" { "Ratios" }
+        @if !pairs.is_empty() {
+            h3 { "Against the baseline" }
+            (baseline::html(&pairs))
+        }
+        @if !comparisons.is_empty() { (tables::ratios(comparisons)) }
+        (tables::steady(results, groups).unwrap_or_default())
+        (tables::topics(&crate::results::comparisons::topic_scaling(groups)).unwrap_or_default())
+        @if tables::has_rocksdb(groups) {
+            p {
+                "RocksDB maintains a searchable index of its keys. Walrus, like any log, does not. These numbers do \
+                 not reflect the value of lookups by key."
+            }
+        }
     }
-    if !comparisons.is_empty() {
-        html.push_str(&tables::ratios(comparisons));
-    }
-    html.push_str(&tables::steady(results, groups).unwrap_or_default());
-    html.push_str(&tables::topics(&crate::results::comparisons::topic_scaling(groups)).unwrap_or_default());
-    if tables::has_rocksdb(groups) {
-        html.push_str(
-            "<p>RocksDB maintains a searchable index of its keys. Walrus, like any log, does not. These numbers do \
-             not reflect the value of lookups by key.</p>\n",
-        );
-    }
-    html
 }
 
 /// Renders the filter form, which applies to the whole page, and the bar lists.
-fn chosen(groups: &[RowGroup<'_>]) -> String {
+fn chosen(groups: &[RowGroup<'_>]) -> Markup {
     let measured: Vec<MachineGroup<'_>> = groups.iter().map(MachineGroup::here).collect();
-    format!("<h2 id=\"compare\">Compare systems</h2>\n{}{}", choice::form(&measured), choice::cases(&measured))
+    html! {
+        h2 id="compare" { "Compare systems" }
+        (choice::form(&measured))
+        (choice::cases(&measured))
+    }
 }
 
-fn figure(chart: &Chart) -> String {
+fn figure(chart: &Chart) -> Markup {
     let durability = ["synced", "page-cache", "memory"].into_iter().find(|durability| chart.stem.contains(durability));
-    let tags = FilterTags {
-        durability: durability.unwrap_or_default(),
-        workload: chart.workload.clone(),
-        ..FilterTags::default()
-    };
-    format!(
-        "<figure{}><div class=\"scroll\" tabindex=\"0\" role=\"region\" aria-label=\"{}\">{}</div>\
-         <figcaption>{}</figcaption></figure>\n",
-        tags.attributes(),
-        escape(&chart.title),
-        chart.svg,
-        escape(&chart.caption)
-    )
-}
-
-fn reproduce(results: &Results) -> String {
-    let mut html = String::from("<h2 id=\"reproduce\">Reproduce it</h2>\n");
-    if let Some(command) = provenance::command_line(&results.env) {
-        push(
-            &mut html,
-            format_args!("<p>This run used the command</p>\n<pre><code>{}</code></pre>\n", escape(&command)),
-        );
+    html! {
+        figure data-tier=[durability] data-workload=(chart.workload) {
+            (scrollable(&chart.title, &PreEscaped(chart.svg.clone())))
+            figcaption { (chart.caption) }
+        }
     }
-    html.push_str(
-        "<p>On a fresh machine, <code>make bench-all</code> builds everything, runs every system and writes this \
-         page. <code>harness chart DIR</code> redraws the charts from the CSV files, and <code>harness compare DIR \
-         DIR</code> compares two runs. The data is in <code>summary.csv</code>, <code>throughput.csv</code>, \
-         <code>latency.csv</code> and <code>survival.csv</code>, next to this page.</p>\n",
-    );
-    html
 }
 
-fn published(groups: &[RowGroup<'_>]) -> String {
-    tables::published(groups).map_or(String::new(), |table| {
-        format!(
-            "<h2 id=\"published\">The original project's numbers, remeasured</h2>\n{table}<p>The numbers differ for \
-             several reasons. The published ones come from another machine. They count writes that were sent, whereas \
-             this run counts writes that were acknowledged and read back. A short run measures memory and a long one \
-             measures the device, so this run separates burst from sustained writes. Each system had a different \
-             workload there, whereas here all get the same records, the same amount in flight, and their best \
-             settings. Compare the published best with the best 500 ms, not with the average.</p>\n"
-        )
-    })
+fn reproduce(results: &Results) -> Markup {
+    html! {
+        h2 id="reproduce" { "Reproduce it" }
+        @if let Some(command) = provenance::command_line(&results.env) {
+            p { "This run used the command" }
+            pre { code { (command) } }
+        }
+        p {
+            "On a fresh machine, " code { "make bench-all" } " builds everything, runs every system and writes this \
+             page. " code { "harness chart DIR" } " redraws the charts from the CSV files, and "
+            code { "harness compare DIR DIR" } " compares two runs. The data is in " code { "summary.csv" } ", "
+            code { "throughput.csv" } ", " code { "latency.csv" } " and " code { "survival.csv" } ", next to this page."
+        }
+    }
 }
 
-fn other_charts(charts: &[Chart]) -> String {
+fn published(groups: &[RowGroup<'_>]) -> Markup {
+    html! {
+        @if let Some(table) = tables::published(groups) {
+            h2 id="published" { "The original project's numbers, remeasured" }
+            (table)
+            p {
+                "The numbers differ for several reasons. The published ones come from another machine. They count \
+                 writes that were sent, whereas this run counts writes that were acknowledged and read back. A short \
+                 run measures memory and a long one measures the device, so this run separates burst from sustained \
+                 writes. Each system had a different workload there, whereas here all get the same records, the same \
+                 amount in flight, and their best settings. Compare the published best with the best 500 ms, not with \
+                 the average."
+            }
+        }
+    }
+}
+
+fn other_charts(charts: &[Chart]) -> Markup {
     let others: Vec<&Chart> = charts.iter().filter(|chart| !is_headline(chart)).collect();
-    if others.is_empty() {
-        return String::new();
+    html! {
+        @if !others.is_empty() {
+            h2 id="charts" { "More charts" }
+            p {
+                "Each system has the same colour in every chart. Dots are individual repeats. A dashed grey line is \
+                 the hardware ceiling: the speed of a program that only writes the bytes."
+            }
+            @for chart in others { (figure(chart)) }
+        }
     }
-    let mut html = String::from(
-        "<h2 id=\"charts\">More charts</h2>\n<p>Each system has the same colour in every chart. Dots are individual \
-         repeats. A dashed grey line is the hardware ceiling: the speed of a program that only writes the \
-         bytes.</p>\n",
-    );
-    for chart in others {
-        html.push_str(&figure(chart));
-    }
-    html
 }
 
-fn rows(groups: &[RowGroup<'_>]) -> String {
-    format!(
-        "<h2 id=\"rows\">All rows</h2>\n{}<p>The ceiling is the median of the bare-hardware rows in the same repeat. \
-         A row and its ceiling run minutes apart, so a percentage above 100 only means that the device was faster \
-         while the row ran.</p>\n<p>Flags show their largest value over the repeats. <code>killed</code>: verified \
-         after SIGKILL; <code>noisy</code>: the machine's speed varied; <code>client-bound</code>: the client used \
-         over half of the machine, or one of its threads used a whole core; <code>warm-up-cut</code>: the warm-up \
-         ended before performance was stable; <code>time-limit</code>: the run timed out before writing its volume; \
-         <code>late_p99_us</code>: how late the load generator sent records. See docs/benchmarks.md for the \
-         others.</p>\n",
-        tables::all_rows(groups)
-    )
+fn rows(groups: &[RowGroup<'_>]) -> Markup {
+    html! {
+        h2 id="rows" { "All rows" }
+        (tables::all_rows(groups))
+        p {
+            "The ceiling is the median of the bare-hardware rows in the same repeat. A row and its ceiling run minutes \
+             apart, so a percentage above 100 only means that the device was faster while the row ran."
+        }
+        p {
+            "Flags show their largest value over the repeats. "
+            code { "killed" } ": verified after SIGKILL; "
+            code { "noisy" } ": the machine's speed varied; "
+            code { "client-bound" }
+            ": the client used over half of the machine, or one of its threads used a whole core; "
+            code { "warm-up-cut" } ": the warm-up ended before performance was stable; "
+            code { "time-limit" } ": the run timed out before writing its volume; "
+            code { "late_p99_us" } ": how late the load generator sent records. See docs/benchmarks.md for the others."
+        }
+    }
 }
 
-fn failures(results: &Results) -> String {
+fn failures(results: &Results) -> Markup {
     let missing = provenance::warnings(&results.env).into_iter().filter(|words| words.contains(" is missing: "));
-    let missing: String = missing.map(|words| format!("<p>Not run: {}</p>\n", escape(&words))).collect();
-    let table =
-        tables::failures(results).unwrap_or_else(|| "<p>Every row that was run passed verification.</p>\n".to_owned());
-    format!("<h2 id=\"failed\">Failed and missing</h2>\n{missing}{table}")
+    html! {
+        h2 id="failed" { "Failed and missing" }
+        @for words in missing { p { "Not run: " (words) } }
+        @if let Some(table) = tables::failures(results) {
+            (table)
+        } @else {
+            p { "Every row that was run passed verification." }
+        }
+    }
 }
 
-fn machine(results: &Results) -> String {
+fn machine(results: &Results) -> Markup {
     let pairs = provenance::flatten(&results.env);
     if pairs.is_empty() {
-        return "<h2 id=\"machine\">Machine</h2>\n<p>There is no env.json.</p>\n".to_owned();
+        return html! { h2 id="machine" { "Machine" } p { "There is no env.json." } };
     }
     let first = |(name, _): &(String, String)| {
         let group = name.split('.').next().unwrap_or(name);
         matches!(group, "machine" | "filesystem" | "git_revision" | "started_utc" | "profile")
     };
     let (short, rest): (Vec<_>, Vec<_>) = pairs.into_iter().partition(first);
-    format!(
-        "<h2 id=\"machine\">Machine, versions and settings</h2>\n{}{}\
-         <details><summary>System settings and the rest of env.json</summary>{}</details>\n",
-        definitions(&short),
-        provenance::systems(&results.env),
-        definitions(&rest)
-    )
+    html! {
+        h2 id="machine" { "Machine, versions and settings" }
+        (definitions(&short))
+        (provenance::systems(&results.env))
+        details { summary { "System settings and the rest of env.json" } (definitions(&rest)) }
+    }
 }
 
 #[cfg(test)]

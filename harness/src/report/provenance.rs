@@ -3,6 +3,7 @@
 //! The page lists the whole file, so new fields appear without a change here. Only the command line, the warnings and
 //! the systems are looked up by name.
 
+use maud::Markup;
 use serde_json::Value;
 
 use super::html::{Cell, table};
@@ -30,7 +31,7 @@ pub fn warnings(env: &Value) -> Vec<String> {
 }
 
 /// Renders a table of each system's version and licence.
-pub fn systems(env: &Value) -> String {
+pub fn systems(env: &Value) -> Markup {
     let warnings = warnings(env);
     let is_missing = |system: &str| warnings.iter().any(|words| words.starts_with(&format!("{system} is missing")));
     let row = |(system, version): (&String, &Value)| {
@@ -112,7 +113,8 @@ mod tests {
             "versions": {"kafka": "4.4.0", "nats": "2.15"},
             "licences": {"kafka": "Apache-2.0"},
             "warnings": ["nats is missing: it is not installed"],
-        }));
+        }))
+        .into_string();
         assert!(html.lines().any(|row| row.contains("4.4.0") && row.contains("Apache-2.0")), "{html}");
         assert!(html.contains("not run") && !html.contains("2.15"), "{html}");
     }

@@ -1,5 +1,7 @@
 //! Presents the crash tests as a summary sentence and a table.
 
+use maud::{Markup, html};
+
 use super::html::{Cell, FilterTags, table_of};
 use crate::results::labels::{slug, system_name};
 use crate::results::stats::Spread;
@@ -28,16 +30,8 @@ pub fn sentence(rows: &[SurvivalRow]) -> Option<String> {
     Some(format!("worst-case loss of acknowledged records in a power cut after {moment_s} s: {}", parts.join(", and ")))
 }
 
-/// Renders the crash test section, or nothing if there are no rows.
-pub fn section(rows: &[SurvivalRow]) -> String {
-    if rows.is_empty() {
-        return String::new();
-    }
-    format!("<h3 id=\"survival\">Crash tests</h3>\n{}", table(rows))
-}
-
 /// Renders the table, with one row per system, setting and event. The reader's system filter applies to it.
-pub fn table(rows: &[SurvivalRow]) -> String {
+pub fn table(rows: &[SurvivalRow]) -> Markup {
     let tags = |outcome: &Outcome<'_>| FilterTags {
         system: slug(system_name(&outcome.rows[0].system)),
         ..FilterTags::default()
@@ -57,12 +51,14 @@ pub fn table(rows: &[SurvivalRow]) -> String {
         "#Recovery time",
         "Reports the loss",
     ];
-    format!(
-        "{}<p class=\"small\">Every system is offered 10,000 records per second; slower ones acknowledge fewer. The \
-         power cut with flushes ignored is a control experiment: it must lose records even with durable settings, \
-         which shows that the test can detect data loss.</p>\n",
-        table_of("survival", "Acknowledged records that survived each crash", &heads, lines)
-    )
+    html! {
+        (table_of("survival", "Acknowledged records that survived each crash", &heads, lines))
+        p.small {
+            "Every system is offered 10,000 records per second; slower ones acknowledge fewer. The power cut with \
+             flushes ignored is a control experiment: it must lose records even with durable settings, which shows \
+             that the test can detect data loss."
+        }
+    }
 }
 
 fn cells(outcome: &Outcome<'_>) -> Vec<Cell> {

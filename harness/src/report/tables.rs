@@ -1,5 +1,6 @@
 //! Renders the tables of the report.
 
+use maud::Markup;
 use walrus_drivers::Deployment;
 
 use super::html::{Cell, FilterTags, table, table_of};
@@ -46,7 +47,7 @@ fn verdict(c: &Comparison) -> String {
 }
 
 /// Renders the table of Walrus against each competitor.
-pub fn ratios(comparisons: &[Comparison]) -> String {
+pub fn ratios(comparisons: &[Comparison]) -> Markup {
     let rows: Vec<Vec<Cell>> = comparisons
         .iter()
         .map(|c| {
@@ -95,7 +96,7 @@ const OURS: [(&str, &[&str], [&str; 2]); 2] = [
 ];
 
 /// Renders the original project's published results next to those measured here.
-pub fn published(groups: &[RowGroup<'_>]) -> Option<String> {
+pub fn published(groups: &[RowGroup<'_>]) -> Option<Markup> {
     let cells = |systems: &[&str], workload: &str| -> [Cell; 2] {
         let best = groups
             .iter()
@@ -137,7 +138,7 @@ pub fn published(groups: &[RowGroup<'_>]) -> Option<String> {
 }
 
 /// Renders the table of sustained writes, for the whole run and for its second half.
-pub fn steady(results: &Results, groups: &[RowGroup<'_>]) -> Option<String> {
+pub fn steady(results: &Results, groups: &[RowGroup<'_>]) -> Option<Markup> {
     let rows: Vec<Vec<Cell>> = groups
         .iter()
         .filter(|g| g.key.workload == "writes" && g.key.system != "null")
@@ -166,7 +167,7 @@ pub fn steady(results: &Results, groups: &[RowGroup<'_>]) -> Option<String> {
 }
 
 /// Renders the table of throughput retained with more topics.
-pub fn topics(scaling: &[TopicScaling]) -> Option<String> {
+pub fn topics(scaling: &[TopicScaling]) -> Option<Markup> {
     let rows: Vec<Vec<Cell>> = scaling
         .iter()
         .map(|scaling| {
@@ -194,7 +195,7 @@ pub fn topics(scaling: &[TopicScaling]) -> Option<String> {
 }
 
 /// Renders the table of all verified measurements.
-pub fn all_rows(groups: &[RowGroup<'_>]) -> String {
+pub fn all_rows(groups: &[RowGroup<'_>]) -> Markup {
     let rows: Vec<Vec<Cell>> = groups.iter().map(group_row).collect();
     let tags = groups.iter().map(|group| FilterTags {
         system: labels::slug(labels::system_name(&group.key.system)),
@@ -292,7 +293,7 @@ fn flags(group: &RowGroup<'_>) -> String {
 }
 
 /// Renders the failed rows with their errors. Returns `None` if there are none.
-pub fn failures(results: &Results) -> Option<String> {
+pub fn failures(results: &Results) -> Option<Markup> {
     let rows: Vec<Vec<Cell>> = results
         .failed()
         .map(|row| {
