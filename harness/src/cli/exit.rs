@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use crate::report::baseline;
 use crate::report::baseline::{BaselinePair, Change};
+use crate::report::difference;
 use crate::results::ReportError;
 use crate::results::csv::SummaryRow;
 use crate::run::provenance;
@@ -60,10 +60,9 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
 
 /// Chooses the exit code. A regression takes precedence over missing rows, because it was found without them.
 fn exit_code(is_complete: bool, pairs: &[BaselinePair]) -> i32 {
-    let has = |change: Change| pairs.iter().any(|pair| pair.change() == change);
-    if has(Change::Regression) {
+    if pairs.iter().any(|pair| pair.verdict == Change::Regression) {
         EXIT_REGRESSION
-    } else if is_complete && !has(Change::TooFewPairs) && !has(Change::Unclear) {
+    } else if is_complete && pairs.iter().all(|pair| pair.verdict == Change::NoRegression) {
         0
     } else {
         EXIT_INCOMPLETE
@@ -79,7 +78,7 @@ fn draw(out: &Path) -> Result<Vec<BaselinePair>, ReportError> {
     println!("{}", report::sentence_of(out)?);
     let pairs = report::baseline_pairs_of(out)?;
     if !pairs.is_empty() {
-        print!("{}", baseline::text(&pairs));
+        print!("{}", difference::text(&pairs));
     }
     Ok(pairs)
 }

@@ -3,40 +3,22 @@
 //! A pair is a row and its baseline row in the same repeat. Ratios are oriented so that a value below 1 always means
 //! that this build is slower, even for measures where lower is better.
 
+use std::fmt;
+
 use maud::Markup;
-use serde::Serialize;
 use walrus_drivers::walrus::BASELINE;
 
+use super::difference::Difference;
 use super::html::{Cell, table};
-use super::tables::{ratio, value};
-use crate::report::compare::{aligned, work};
-use crate::results::comparisons::Measure;
 use crate::results::stats::{Better, PAIRS, Spread, paired_ratios};
 use crate::results::units::three_digits;
-use crate::results::{RowGroup, RowKey, labels, stats};
+use crate::results::{RowGroup, RowKey, stats};
 
 /// A median ratio below this may be a regression.
 pub const REGRESSION_THRESHOLD: f64 = 0.95;
 
-const HEADS: [&str; 6] = ["case", "row", "this build", "baseline", "ratio: median (min–max)", "verdict"];
-
-/// A row measured on both this build and the baseline.
-#[derive(Debug, Clone, Serialize)]
-pub struct BaselinePair {
-    /// Describes the case.
-    pub work: String,
-    /// Label of the row's variant.
-    pub row: String,
-    pub measure: Measure,
-    /// Median of this build.
-    pub new_median: f64,
-    /// Median of the baseline.
-    pub old_median: f64,
-    /// Speed of this build ÷ speed of the baseline, computed per pair.
-    pub speed: Spread,
-    /// Number of pairs in which this build was slower.
-    pub slower: usize,
-}
+/// A row measured on the baseline (before) and on this build (after).
+pub type BaselinePair = Difference<Change>;
 
 /// The verdict on a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,42 +28,19 @@ pub enum Change {
     /// The median is below the threshold, and the sign test finds the difference significant.
     Regression,
     /// The median is below the threshold, but the difference is not significant.
-    Unclear,
+    Unclear { slower: usize, count: usize },
     /// There are fewer than [`PAIRS`] pairs.
-    TooFewPairs,
+    TooFewPairs { count: usize },
 }
 
-impl BaselinePair {
-    /// Returns the verdict.
-    pub fn change(&self) -> Change {
-        match self.speed {
-            speed if speed.count < PAIRS as usize => Change::TooFewPairs,
-            speed if speed.median >= REGRESSION_THRESHOLD => Change::NoRegression,
-            speed if stats::is_significant(self.slower, speed.count) => Change::Regression,
-            _ => Change::Unclear,
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoRegression => write!(f, "no regression"),
+            Self::Regression => write!(f, "REGRESSION: below {REGRESSION_THRESHOLD}"),
+            Self::Unclear { slower, count } => write!(f, "slower in {slower} of {count}: inconclusive, run more pairs"),
+            Self::TooFewPairs { count } => write!(f, "{count} of {PAIRS} pairs: too few to tell"),
         }
-    }
-
-    fn verdict(&self) -> String {
-        match self.change() {
-            Change::NoRegression => "no regression".to_owned(),
-            Change::Regression => format!("REGRESSION: below {REGRESSION_THRESHOLD}"),
-            Change::Unclear => {
-                format!("slower in {} of {}: inconclusive, run more pairs", self.slower, self.speed.count)
-            }
-            Change::TooFewPairs => format!("{} of {PAIRS} pairs: too few to tell", self.speed.count),
-        }
-    }
-
-    fn cells(&self) -> [String; 6] {
-        [
-            self.work.clone(),
-            self.row.clone(),
-            value(self.measure, self.new_median),
-            value(self.measure, self.old_median),
-            ratio(&self.speed),
-            self.verdict(),
-        ]
     }
 }
 
@@ -92,33 +51,34 @@ pub fn pairs(groups: &[RowGroup<'_>]) -> Vec<BaselinePair> {
         groups.iter().find(|old| old.key == key)
     };
     let new = groups.iter().filter(|group| group.key.system == "walrus");
-    new.filter_map(|new| compare(new, old_of(new)?)).collect()
+    new.filter_map(|new| paired(old_of(new)?, new)).collect()
 }
 
-fn compare(new: &RowGroup<'_>, old: &RowGroup<'_>) -> Option<BaselinePair> {
-    let measure = Measure::of_work(&new.key.workload, new.key.load_mode);
-    let (new_values, old_values) = (new.repeats(|row| measure.of(row)), old.repeats(|row| measure.of(row)));
-    let speeds = match measure.better() {
-        Better::Higher => paired_ratios(&new_values, &old_values),
-        Better::Lower => paired_ratios(&old_values, &new_values),
-    };
-    Some(BaselinePair {
-        work: work(&new.key),
-        row: labels::variant_name(&new.key),
-        measure,
-        new_median: new.spread(|row| measure.of(row))?.median,
-        old_median: old.spread(|row| measure.of(row))?.median,
-        speed: Spread::of(&speeds)?,
-        slower: speeds.iter().filter(|speed| **speed < 1.0).count(),
+fn paired(old: &RowGroup<'_>, new: &RowGroup<'_>) -> Option<BaselinePair> {
+    Difference::of(old, new, |measure| {
+        let (new, old) = (new.repeats(|row| measure.of(row)), old.repeats(|row| measure.of(row)));
+        let speeds = match measure.better() {
+            Better::Higher => paired_ratios(&new, &old),
+            Better::Lower => paired_ratios(&old, &new),
+        };
+        let speed = Spread::of(&speeds)?;
+        let slower = speeds.iter().filter(|speed| **speed < 1.0).count();
+        let change = match speed.count {
+            count if count < PAIRS as usize => Change::TooFewPairs { count },
+            _ if speed.median >= REGRESSION_THRESHOLD => Change::NoRegression,
+            count if stats::is_significant(slower, count) => Change::Regression,
+            count => Change::Unclear { slower, count },
+        };
+        Some((speed, change))
     })
 }
 
 /// Summarizes the comparison in one sentence. Returns `None` if there was no baseline.
 pub fn sentence(pairs: &[BaselinePair]) -> Option<String> {
-    let medians: Vec<f64> = pairs.iter().map(|pair| pair.speed.median).collect();
+    let medians: Vec<f64> = pairs.iter().map(|pair| pair.ratio.median).collect();
     let Spread { min, max, count, .. } = Spread::of(&medians)?;
-    let with = |change: Change| pairs.iter().filter(|pair| pair.change() == change).count();
-    let found = match (with(Change::Regression), with(Change::TooFewPairs) + with(Change::Unclear)) {
+    let with = |change: Change| pairs.iter().filter(|pair| pair.verdict == change).count();
+    let found = match (with(Change::Regression), pairs.len() - with(Change::Regression) - with(Change::NoRegression)) {
         (0, 0) => "no regression".to_owned(),
         (0, few) => format!("{few} inconclusive"),
         (slower, _) => format!("a regression in {slower}"),
@@ -127,29 +87,16 @@ pub fn sentence(pairs: &[BaselinePair]) -> Option<String> {
     Some(format!("{count} rows compared with the baseline: {found} (median ratios {range})"))
 }
 
-/// Formats the table for a terminal.
-pub fn text(pairs: &[BaselinePair]) -> String {
-    let rows: Vec<[String; 6]> = pairs.iter().map(BaselinePair::cells).collect();
-    aligned(HEADS, &rows)
-}
-
-/// Formats the table as Markdown.
-pub fn markdown(pairs: &[BaselinePair]) -> String {
-    let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
-    let head = format!("{}|{}\n", line(&HEADS.map(str::to_owned)), "---|".repeat(HEADS.len()));
-    pairs.iter().fold(head, |text, pair| text + &line(&pair.cells()))
-}
-
 /// Formats the table as HTML.
 pub fn html(pairs: &[BaselinePair]) -> Markup {
     let row = |pair: &BaselinePair| {
-        let class = match pair.change() {
+        let class = match pair.verdict {
             Change::NoRegression => "faster",
             Change::Regression => "slower",
-            Change::Unclear | Change::TooFewPairs => "none",
+            Change::Unclear { .. } | Change::TooFewPairs { .. } => "none",
         };
-        let [work, row, new, old, ratio, verdict] = pair.cells();
-        let numbers = [new, old, ratio].map(Cell::number);
+        let [work, row, old, new, ratio, verdict] = pair.cells();
+        let numbers = [old, new, ratio].map(Cell::number);
         [Cell::text(work), Cell::text(row)].into_iter().chain(numbers).chain([Cell::classed(verdict, class)]).collect()
     };
     let caption = format!(
@@ -158,13 +105,14 @@ pub fn html(pairs: &[BaselinePair]) -> Markup {
          finds it significant."
     );
     let rows: Vec<Vec<Cell>> = pairs.iter().map(row).collect();
-    table("", &caption, &["Case", "Row", "#This build", "#Baseline", "#Ratio", "Verdict"], &rows)
+    table("", &caption, &["Case", "System", "#Baseline", "#This build", "#Ratio", "Verdict"], &rows)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::report::difference::text;
     use crate::results::csv::{LoadMode, SummaryRow};
     use crate::results::fixture::plain_row;
 
@@ -190,7 +138,7 @@ mod tests {
         // One low and one high outlier do not affect the verdict.
         let of = |usual: f64| {
             let new = rows("walrus", &[1e5, usual, usual, usual, usual, usual, usual, usual, 9e6]);
-            compared(&new, &old)[0].change()
+            compared(&new, &old)[0].verdict
         };
         assert_eq!(of(0.94e6), Change::Regression);
         assert_eq!(of(0.96e6), Change::NoRegression);
@@ -202,7 +150,7 @@ mod tests {
         // The same build on both sides, on a noisy machine.
         let new = rows("walrus", &[0.7e6, 0.8e6, 0.8e6, 0.9e6, 0.93e6, 0.94e6, 1.1e6, 1.2e6, 1.3e6]);
         let pairs = compared(&new, &old);
-        assert_eq!(pairs[0].change(), Change::Unclear);
+        assert_eq!(pairs[0].verdict, Change::Unclear { slower: 6, count: 9 });
         assert!(text(&pairs).contains("slower in 6 of 9"), "{}", text(&pairs));
     }
 
@@ -211,13 +159,13 @@ mod tests {
         // The machine slows down steadily, which affects both builds.
         let values: Vec<f64> = (1..=9).map(|repeat| 1e6 / f64::from(repeat)).collect();
         let pairs = compared(&rows("walrus", &values), &rows(BASELINE, &values));
-        assert_eq!((pairs[0].speed.min.to_bits(), pairs[0].speed.max.to_bits()), (1f64.to_bits(), 1f64.to_bits()));
+        assert_eq!((pairs[0].ratio.min.to_bits(), pairs[0].ratio.max.to_bits()), (1f64.to_bits(), 1f64.to_bits()));
     }
 
     #[test]
     fn too_few_pairs_give_no_verdict() {
         let pairs = compared(&rows("walrus", &[1e5; 8]), &rows(BASELINE, &[1e6; 9]));
-        assert_eq!(pairs[0].change(), Change::TooFewPairs);
+        assert_eq!(pairs[0].verdict, Change::TooFewPairs { count: 8 });
         assert!(text(&pairs).contains("8 of 9 pairs"), "{}", text(&pairs));
     }
 
@@ -228,7 +176,7 @@ mod tests {
             rows.iter_mut().for_each(|row| row.load_mode = LoadMode::Open);
             rows
         };
-        let change = |new: f64, old: f64| compared(&open("walrus", new), &open(BASELINE, old))[0].change();
+        let change = |new: f64, old: f64| compared(&open("walrus", new), &open(BASELINE, old))[0].verdict;
         assert_eq!(change(1200.0, 1000.0), Change::Regression);
         assert_eq!(change(1000.0, 1200.0), Change::NoRegression);
     }

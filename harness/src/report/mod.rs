@@ -6,6 +6,7 @@
 pub mod baseline;
 pub mod choice;
 pub mod compare;
+pub mod difference;
 pub mod html;
 pub mod machines;
 pub mod provenance;
@@ -95,7 +96,7 @@ pub fn markdown(dir: &Path) -> Result<String, ReportError> {
     let mut text = result(&results, &comparisons, &pairs);
     text.push_str("\n\n");
     if !pairs.is_empty() {
-        text.push_str(&baseline::markdown(&pairs));
+        text.push_str(&difference::markdown(&pairs));
         text.push('\n');
     }
     text.push_str(&tables::markdown(&comparisons, &crate::results::comparisons::topic_scaling(&groups)));
