@@ -1,4 +1,5 @@
-//! Enforces the layers of `engine/src`: a module may import only from its own layer and the layers below it.
+//! Enforces the layers of `engine/src` and `harness/src`: a module may import only from its own layer and the layers
+//! below it.
 //!
 //! Cargo enforces the order of the crates in `engine/crates`. If a module needs an item from a layer above it, one of
 //! the two is in the wrong layer.
@@ -6,8 +7,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers from top to bottom. An entry names a top-level module or one of its children.
-const LAYERS: &[&str] = &[
+/// The engine's layers from top to bottom. An entry names a top-level module or one of its children.
+const ENGINE: &[&str] = &[
     "node",
     "server",
     "admin",
@@ -30,9 +31,21 @@ const LAYERS: &[&str] = &[
     "memory",
 ];
 
+/// The harness's layers from top to bottom.
+const HARNESS: &[&str] = &["cli", "run", "report", "chart", "plan", "worker", "host", "results", "error"];
+
 #[test]
-fn every_import_points_downward() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+fn every_import_of_the_engine_points_downward() {
+    check("src", ENGINE);
+}
+
+#[test]
+fn every_import_of_the_harness_points_downward() {
+    check("../harness/src", HARNESS);
+}
+
+fn check(src: &str, layers: &[&str]) {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(src);
     let mut upward = Vec::new();
     for file in files(&src).iter().filter(|file| !is_test(file)) {
         let path = file.strip_prefix(&src).expect("the file is below src").with_extension("");
@@ -41,22 +54,22 @@ fn every_import_points_downward() {
             continue;
         }
         module.pop_if(|name| *name == "mod");
-        let here = layer(&module).unwrap_or_else(|| panic!("{} is missing from LAYERS", module[0]));
+        let here = layer(layers, &module).unwrap_or_else(|| panic!("{} has no layer", module[0]));
         let text = code(&fs::read_to_string(file).expect("the source tree is readable"));
         for (line, named) in paths(&text) {
             let there = absolute(&module, &named);
             // In an inline module, `super` may name the file itself, which has no layer of its own.
-            if layer(&there).is_some_and(|layer| layer < here) {
-                upward.push(format!("{}:{line}: {} is above {}", file.display(), there.join("::"), LAYERS[here]));
+            if layer(layers, &there).is_some_and(|layer| layer < here) {
+                upward.push(format!("{}:{line}: {} is above {}", file.display(), there.join("::"), layers[here]));
             }
         }
     }
     assert!(upward.is_empty(), "these imports point upward:\n{}", upward.join("\n"));
 }
 
-/// Returns the index of a module's layer in [`LAYERS`].
-fn layer(module: &[&str]) -> Option<usize> {
-    let place = |name: &str| LAYERS.iter().position(|layer| *layer == name);
+/// Returns the index of a module's layer in `layers`.
+fn layer(layers: &[&str], module: &[&str]) -> Option<usize> {
+    let place = |name: &str| layers.iter().position(|layer| *layer == name);
     let first = module.first()?;
     let of_child = module.get(1).and_then(|inner| place(&format!("{first}/{inner}")));
     of_child.or_else(|| place(first))

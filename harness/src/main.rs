@@ -9,6 +9,7 @@
 
 pub mod chart;
 mod cli;
+pub mod error;
 pub mod host;
 pub mod plan;
 pub mod report;

@@ -3,9 +3,9 @@
 use super::figure::{Axis, Bar, Figure, Panel, Plot};
 use super::scale::Kind;
 use super::theme;
-use crate::report::survival::percent;
 use crate::results::stats::Spread;
 use crate::results::survival::{Event, Outcome, Setting, outcomes};
+use crate::results::units::percent;
 use crate::results::{Results, labels};
 
 /// Returns one figure per power-cut time. The earliest is part of the headline.

@@ -4,13 +4,13 @@
 
 use std::path::Path;
 
+use crate::error::RunError;
 use crate::report::baseline::{BaselinePair, Change};
 use crate::report::difference;
 use crate::results::ReportError;
 use crate::results::csv::SummaryRow;
 use crate::run::provenance;
 use crate::run::session::SessionError;
-use crate::run::worker_process::RunError;
 use crate::{report, results};
 
 /// Some results are missing.

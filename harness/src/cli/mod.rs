@@ -15,6 +15,7 @@ use walrus_drivers::walrus::Baseline;
 use walrus_drivers::{System, Tools, registry};
 
 use self::exit::{EXIT_INCOMPLETE, EXIT_INTERRUPTED, conclude};
+use crate::error::{RunError, STOP};
 use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
 use crate::host::proc::Device;
@@ -23,7 +24,6 @@ use crate::plan::{Plan, RunOptions, profile, resume};
 use crate::run::preflight::Finding;
 use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
-use crate::run::worker_process::{RunError, STOP};
 use crate::run::{Env, estimate, preflight, progress, provenance, tune};
 use crate::{host, worker};
 

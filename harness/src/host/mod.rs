@@ -2,6 +2,7 @@
 
 pub mod bench_dir;
 pub mod meter;
+pub mod mount;
 pub mod proc;
 
 use std::fs::{self, File};
@@ -10,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::run::worker_process::{RunError, check_stop};
+use crate::error::{RunError, check_stop};
 
 /// The device counts as idle below this many dirty bytes.
 const QUIET_BYTES: u64 = 64 << 20;
@@ -219,7 +220,7 @@ mod tests {
         file.sync_all().unwrap();
         assert_eq!(cached_bytes(&File::open(&path).unwrap(), 1 << 20).unwrap(), 1 << 20);
         // Pages of an in-memory file system cannot be evicted.
-        if crate::run::provenance::Mount::of(dir.path()).is_some_and(|mount| mount.kind != "tmpfs") {
+        if mount::Mount::of(dir.path()).is_some_and(|mount| mount.kind != "tmpfs") {
             assert!(drop_cache(dir.path()).unwrap() < 50.0);
         }
     }

@@ -6,13 +6,9 @@ use walrus_drivers::walrus::BASELINE;
 
 use crate::plan::profile::natural_deployment;
 use crate::results::survival::{Crash, Event, Setting, Trial};
-use crate::worker::record::RecordBytes;
 
 /// Number of producers. Each has its own topic.
 pub const PRODUCERS: u32 = 10;
-/// Total records per second. Low enough for most systems to sustain even with an fsync per acknowledgement.
-pub const RATE_PER_S: f64 = 10_000.0;
-pub const RECORD_BYTES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 
 /// Systems that are never crashed: the ceilings store nothing, and the others use a server that is already tested.
 const LEFT_OUT: [&str; 4] = ["null", "raw", "kafka-java", BASELINE];

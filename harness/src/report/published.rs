@@ -13,10 +13,9 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use crate::report::{machines, provenance};
-use crate::results::csv::SummaryRow;
+use crate::results::csv::{STEAL_PCT, SummaryRow};
 use crate::results::survival::{Event, SurvivalRow};
 use crate::results::{ReportError, Results};
-use crate::run::noise;
 
 /// The subdirectory of the results directory that holds the published runs.
 const MACHINES: &str = "machines";
@@ -146,7 +145,8 @@ fn problem(row: &SummaryRow) -> Option<&'static str> {
         return Some("the record count, duration and rate are inconsistent");
     }
     let is_flagged = row.has_flag("noisy") || row.has_flag("superseded");
-    (noise::is_stolen(row) && !is_flagged).then_some("CPU time was stolen, but the row is not flagged as noisy")
+    let is_stolen = row.steal_pct.is_some_and(|steal_pct| steal_pct > STEAL_PCT);
+    (is_stolen && !is_flagged).then_some("CPU time was stolen, but the row is not flagged as noisy")
 }
 
 /// Returns true if a power cut lost nothing and no control experiment lost records either.

@@ -6,7 +6,7 @@ use super::html::{Cell, FilterTags, table_of};
 use crate::results::labels::{slug, system_name};
 use crate::results::stats::Spread;
 use crate::results::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
-use crate::results::units::{human, three_digits};
+use crate::results::units::{human, percent, three_digits};
 
 /// Summarizes the worst loss in the earliest power cuts. Returns `None` if there were none.
 pub fn sentence(rows: &[SurvivalRow]) -> Option<String> {
@@ -94,12 +94,6 @@ fn name(outcome: &Outcome<'_>) -> String {
 fn range(spread: Spread, words: fn(f64) -> String) -> String {
     let (min, max) = (words(spread.min), words(spread.max));
     if min == max { max } else { format!("{}–{max}", min.trim_end_matches(" %").trim_end_matches(" s")) }
-}
-
-/// Formats a percentage, never rounding it to 0 or 100.
-pub(crate) fn percent(value: f64) -> String {
-    let shown = if value > 0.0 && value < 100.0 { value.clamp(0.01, 99.9) } else { value };
-    format!("{} %", three_digits(shown))
 }
 
 fn seconds(value: f64) -> String {

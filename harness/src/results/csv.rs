@@ -47,6 +47,8 @@ pub enum LoadMode {
 /// A system sustains a rate if it acknowledges [`SHARE_MIN`] of the offered records with a p99 latency of at most this
 /// many µs.
 pub(crate) const P99_MAX_US: f64 = 100_000.0;
+/// A repeat is noisy if the hypervisor stole more than this percentage of CPU time.
+pub(crate) const STEAL_PCT: f64 = 2.0;
 /// See [`P99_MAX_US`].
 pub(crate) const SHARE_MIN: f64 = 0.99;
 

@@ -37,6 +37,12 @@ fn round_to_digits(value: f64, digits: i32) -> f64 {
     (value * factor).round() / factor
 }
 
+/// Formats a percentage, never rounding it to 0 or 100.
+pub fn percent(value: f64) -> String {
+    let shown = if value > 0.0 && value < 100.0 { value.clamp(0.01, 99.9) } else { value };
+    format!("{} %", three_digits(shown))
+}
+
 /// Formats microseconds with a suitable unit: `840 µs`, `3.2 ms`, `1.5 s`.
 pub fn human_us(us: f64) -> String {
     match us {

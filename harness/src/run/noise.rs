@@ -4,14 +4,12 @@ use std::collections::HashSet;
 
 use walrus_drivers::Deployment;
 
-use crate::results::csv::{LoadMode, P99_MAX_US, SHARE_MIN, SummaryRow};
+use crate::results::csv::{LoadMode, P99_MAX_US, SHARE_MIN, STEAL_PCT, SummaryRow};
 use crate::results::stats::Spread;
 use crate::run::Task;
 
 /// A repeat is noisy if `raw` changed by more than this percentage between its start and end.
 const RAW_MOVED_PCT: f64 = 10.0;
-/// A repeat is noisy if the hypervisor stole more than this percentage of CPU time.
-const STEAL_PCT: f64 = 2.0;
 
 /// Returns true if the row failed to sustain two lower rates in this repeat. A higher rate would only measure how long
 /// the queue grows.
@@ -66,11 +64,6 @@ pub(crate) fn noise(rows: &[SummaryRow], ids: &HashSet<String>) -> Option<String
         return Some(format!("raw hardware throughput changed by {moved_pct:.0} %"));
     }
     (steal_pct > STEAL_PCT).then(|| format!("{steal_pct:.1} % of the CPU was stolen"))
-}
-
-/// Returns true if the hypervisor stole more than [`STEAL_PCT`] of CPU time during the run.
-pub(crate) fn is_stolen(row: &SummaryRow) -> bool {
-    row.steal_pct.is_some_and(|steal_pct| steal_pct > STEAL_PCT)
 }
 
 /// Adds a flag to the rows in `ids`.

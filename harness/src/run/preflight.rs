@@ -7,12 +7,12 @@ use std::time::Duration;
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Tools, registry};
 
+use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc;
 use crate::host::proc::MachineCpu;
 use crate::plan::{Plan, settings};
 use crate::run;
 use crate::run::estimate::Estimate;
-use crate::run::provenance::{Mount, free_bytes};
 use crate::run::tuned_host::Machine;
 use crate::run::{estimate, tuned_host};
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use walrus_drivers::Deployment;
 
+use crate::error::{RunError, check_stop};
 use crate::plan::profile::RowName;
 use crate::plan::survival::Subject;
 use crate::plan::workload::Kind;
@@ -26,7 +27,6 @@ use crate::run::estimate::Pace;
 use crate::run::noise::{fill_ceilings, flag_rows, is_beyond_knee, noise};
 use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
-use crate::run::worker_process::{RunError, check_stop};
 use crate::run::{Env, Outcome, Task, estimate, progress, provenance, tune};
 
 /// An error that ends a session early.

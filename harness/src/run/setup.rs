@@ -3,10 +3,10 @@
 use walrus_drivers::{Deployment, Setup};
 
 use super::{Env, Task};
+use crate::error::RunError;
 use crate::plan::profile::RowName;
 use crate::plan::settings;
 use crate::plan::workload::Kind;
-use crate::run::worker_process::RunError;
 
 /// Returns the setup for a task. For a shared server, the caller sets the endpoint and the topics afterwards.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use walrus_drivers::Setup;
 
+use crate::error::{RunError, check_stop};
 use crate::plan::settings;
 use crate::plan::survival::{PRODUCERS, Subject};
 use crate::results::csv;
 use crate::results::survival::{FILE, Setting, SurvivalRow};
 use crate::run::Env;
 use crate::run::session::SessionError;
-use crate::run::worker_process::{RunError, Worker, check_stop};
+use crate::worker::process::Worker;
 use crate::worker::protocol::{Event, Job, Spec};
 
 /// Timeout for one crash, including the writes before it.

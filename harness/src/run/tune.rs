@@ -11,6 +11,7 @@ use std::path::Path;
 use serde::Serialize;
 use walrus_drivers::{Deployment, DriverError, Durability};
 
+use crate::error::{RunError, check_stop};
 use crate::plan::profile::RowName;
 use crate::plan::workload::Case;
 use crate::plan::{Plan, settings, workload};
@@ -20,7 +21,6 @@ use crate::run;
 use crate::run::provenance::utc_now;
 use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
-use crate::run::worker_process::{RunError, check_stop};
 use crate::run::{Env, Task};
 use crate::worker::protocol::Load;
 

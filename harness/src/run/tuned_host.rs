@@ -5,9 +5,9 @@ use std::path::Path;
 use serde::Deserialize;
 use walrus_drivers::DriverError;
 
+use crate::host::mount::Mount;
 use crate::host::proc;
 use crate::plan::settings;
-use crate::run::provenance::Mount;
 
 /// The machine properties that affect the best settings most.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

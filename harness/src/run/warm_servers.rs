@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use walrus_drivers::{Server, Setup, System};
 
+use crate::error::RunError;
 use crate::run::warm_up::{Metric, WarmUp, Warmed, remove_topics};
-use crate::run::worker_process::RunError;
 use crate::worker::protocol::Load;
 
 /// Maximum number of idle servers, which cost memory.

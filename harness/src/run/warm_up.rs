@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use walrus_drivers::{Server, Setup, System};
 
+use crate::error::RunError;
 use crate::host::proc::ProcessUse;
-use crate::run::worker_process::{RunError, Worker};
+use crate::worker::process::Worker;
 use crate::worker::protocol::{Event, Job, Load, Spec};
 
 /// Number of consecutive windows that must agree.

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use walrus_drivers::Server;
 
+use crate::error::RunError;
 use crate::host::meter::Meter;
 use crate::results::csv::ThroughputRow;
-use crate::run::worker_process::{RunError, Worker};
+use crate::worker::process::Worker;
 use crate::worker::protocol::{Drained, Event};
 
 /// A worker that sends nothing for this long is considered stuck.

@@ -6,14 +6,18 @@ use std::time::{Duration, Instant};
 use walrus_drivers::{DriverError, Server, Setup, System};
 use walrus_faults::{DiskCache, DiskSize, Machine, cut_power};
 
-use crate::plan::survival::{RATE_PER_S, RECORD_BYTES};
+use crate::error::RunError;
 use crate::results::survival::{Crash, Event, SurvivalRow, Trial};
-use crate::run::worker_process::{RunError, Worker};
 use crate::worker::load::ack_log;
+use crate::worker::process::Worker;
 use crate::worker::protocol::{Job, Load, Spec};
+use crate::worker::record::RecordBytes;
 use crate::worker::verify::{AckedSet, Verification};
 use crate::worker::{WorkerError, protocol, send_event};
 
+/// Total records per second. Low enough for most systems to sustain even with an fsync per acknowledgement.
+const RATE_PER_S: f64 = 10_000.0;
+const RECORD_BYTES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 /// Size of the simulated disk. Only written blocks use memory.
 const DISK: DiskSize = DiskSize::bytes(4 << 30);
 /// Age at which the harness forces writeback. Most kernels write dirty pages back after 30 s, but some wait for

@@ -52,6 +52,7 @@ pub mod crash_trial;
 pub mod histogram;
 mod inspect;
 pub mod load;
+pub mod process;
 pub mod protocol;
 mod read;
 pub mod record;
