@@ -84,11 +84,11 @@ build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
 
 test: ## Run the unit tests and the single-node tests (needs only Rust)
-	$(PLAIN) test
+	$(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness
 
 # engine/Cargo.toml sets `test = false` for these test programs, which keeps them out of `make test`.
 test-slow: ## Run the multi-node tests, the simulation and the small TLA+ models (needs Python 3.11 and Java)
-	$(PLAIN) test -p walrus-engine --test metadata --test replication --test cluster
+	$(PLAIN) test -p walrus-engine --test metadata --test cluster
 	@$(MAKE) --no-print-directory test-sim
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
@@ -138,7 +138,6 @@ cluster-down: ## Stop the local cluster and keep its data
 
 cluster-test: build ## Run all cluster scenarios, including the long ones (network partitions need root)
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --include-ignored --nocapture --test-threads=1
-	$(PLAIN) test --release -p walrus-engine --test replication -- --ignored --nocapture
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
 power-cuts: needs-root build ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
@@ -200,7 +199,7 @@ lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs
 	python3 scripts/scorecard.py --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
-	$(PLAIN) clippy --profile measure --workspace --all-targets --test metadata --test replication --test cluster -- -D warnings
+	$(PLAIN) clippy --profile measure --workspace --all-targets --test metadata --test cluster -- -D warnings
 	$(PLAIN) clippy -p walrus-engine --features sim --lib --test sim -- -D warnings
 
 tlc: ## Model-check all TLA+ configurations

@@ -1,9 +1,6 @@
 //! The store survives a failure of its io_uring. The test breaks every ring in the process, so it is a separate binary.
 #![cfg(target_os = "linux")]
 
-#[path = "support/skipped.rs"]
-mod skipped;
-
 use std::fs::File;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::mpsc::channel;
@@ -12,6 +9,7 @@ use std::time::Duration;
 
 use walrus_common::types::{Durability, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig, StoreError};
+use walrus_testkit::skipped;
 
 /// Too large for the shared journal, so it is written through the ring.
 const RECORD: &[u8] = &[7; 100_000];
@@ -21,7 +19,7 @@ fn a_broken_ring_poisons_only_the_segments_with_writes_in_flight() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
     if store.backend() != "io_uring" {
-        return skipped::skipped("no io_uring here");
+        return skipped("no io_uring here");
     }
     let [before, during, after] = [1, 2, 3].map(|number| store.create(spec(number)));
     append(&before).expect("the ring works");

@@ -1,14 +1,11 @@
 //! Ten thousand idle connections use little memory. This is a separate binary because it uses nearly all file
-//! descriptors and measures the memory of the whole process.
+//! descriptors.
 
-#[expect(dead_code, reason = "shared with the broker's other tests, which use all of it")]
-#[path = "broker/support.rs"]
-mod support;
+use walrus_testkit::process::Broker;
+use walrus_testkit::text::{RawClient, frame};
 
-use support::{RawClient, TestBroker, frame};
-
-fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/statm").expect("Linux");
+fn resident_bytes(broker: &Broker) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/statm", broker.process.pid())).expect("Linux");
     let pages: u64 = status.split(' ').nth(1).and_then(|pages| pages.parse().ok()).expect("a number");
     pages * 4096
 }
@@ -25,16 +22,16 @@ fn raise_descriptor_limit(wanted: u64) -> u64 {
 
 #[test]
 fn ten_thousand_idle_connections_use_less_than_100_mib() {
-    // Each connection needs two descriptors, because both ends are in this process.
+    // The broker inherits the limit, and reserves part of it for its files.
     let count = ((raise_descriptor_limit(21_000) - 500) / 2).min(10_000) as usize;
     if count < 10_000 {
         eprintln!("only {count} connections: the descriptor limit cannot be raised");
     }
-    let broker = TestBroker::start();
-    let mut busy = broker.client();
+    let broker = Broker::start();
+    let mut busy = RawClient::connect(broker.address);
     busy.call("REGISTER t");
-    let before = resident_bytes();
-    let mut idle: Vec<RawClient> = (0..count).map(|_| RawClient::connect(broker.address())).collect();
+    let before = resident_bytes(&broker);
+    let mut idle: Vec<RawClient> = (0..count).map(|_| RawClient::connect(broker.address)).collect();
     // Every connection sends one request, and one in a hundred then sends a partial frame.
     for (n, client) in idle.iter_mut().enumerate() {
         client.send("PUT t once");
@@ -45,7 +42,7 @@ fn ten_thousand_idle_connections_use_less_than_100_mib() {
     for client in &mut idle {
         assert_eq!(client.receive_text(), "OK");
     }
-    let used = resident_bytes().saturating_sub(before);
+    let used = resident_bytes(&broker).saturating_sub(before);
     assert!(used < 100 << 20, "{count} idle connections use {used} bytes");
     assert_eq!(busy.json("METRICS")["walrus"]["connections"], count + 1);
     assert_eq!(busy.call("PUT t still served"), "OK");

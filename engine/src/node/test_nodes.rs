@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 use walrus_client::Client;
 use walrus_common::platform::Platform;
 use walrus_common::types::Durability;
+pub(crate) use walrus_testkit::eventually;
 
 use super::Node;
 use crate::broker::Broker;
@@ -99,17 +99,5 @@ impl Drop for Running {
     fn drop(&mut self) {
         // Otherwise the metadata thread briefly outlives the node, and a restart may reuse its directory.
         self.broker().log.metadata.shutdown();
-    }
-}
-
-/// Polls until `poll` returns a value. Panics after a minute.
-pub(crate) fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use crate::support::{TestBroker, WAIT_TIMEOUT, config, eventually};
+use crate::support::{TestBroker, config};
 
 fn broker() -> (TestBroker, SocketAddr) {
     let broker = TestBroker::start_with(|config| config.admin_port = Some(0));

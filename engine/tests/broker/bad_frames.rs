@@ -1,6 +1,8 @@
 //! An invalid frame gets one `ERR` and closes its connection. Other clients are unaffected.
 
-use crate::support::{TestBroker, frame};
+use walrus_testkit::text::frame;
+
+use crate::support::TestBroker;
 
 #[test]
 fn a_zero_length_frame_closes_the_connection() {

@@ -1,6 +1,8 @@
 //! An invalid request in a valid frame gets an `ERR`, and the connection stays open.
 
-use crate::support::{TestBroker, append_body, frame};
+use walrus_testkit::text::{append_body, frame};
+
+use crate::support::TestBroker;
 
 #[test]
 fn malformed_requests_get_bad_request_and_the_connection_stays_open() {

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::support::{TestBroker, parse_fetched};
+use walrus_testkit::text::parse_fetched;
+
+use crate::support::TestBroker;
 
 /// Returns every file under `dir` that contains `needle`, with the position of the first match.
 fn files_with(dir: &Path, needle: &[u8]) -> Vec<(PathBuf, usize)> {

@@ -1,6 +1,8 @@
 //! Cursors of the text protocol: the default group, named groups, `SEEK` and persistence.
 
-use crate::support::{TestBroker, eventually};
+use walrus_testkit::eventually;
+
+use crate::support::TestBroker;
 
 #[test]
 fn named_groups_are_independent_and_connections_share_the_default_group() {

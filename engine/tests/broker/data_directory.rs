@@ -5,8 +5,9 @@ use std::path::Path;
 
 use tokio::runtime::Runtime;
 use walrus_engine::node::{Node, NodeError};
+use walrus_testkit::text::RawClient;
 
-use crate::support::{RawClient, config};
+use crate::support::config;
 
 /// How one part of the directory is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

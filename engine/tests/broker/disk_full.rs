@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_store::disk::faulty::{Fault, FaultDisk};
+use walrus_testkit::eventually;
+use walrus_testkit::text::RawClient;
 
-use crate::support::{RawClient, TestBroker, eventually};
+use crate::support::TestBroker;
 
 #[test]
 fn writes_are_rejected_on_a_full_disk_and_resume_when_space_is_freed() {

@@ -15,8 +15,9 @@ use std::process::Command;
 use tokio::runtime::Runtime;
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_engine::node::Node;
+use walrus_testkit::text::RawClient;
 
-use crate::support::{RawClient, config};
+use crate::support::config;
 
 const ARCHIVE: &str = "tests/broker/data/written-before-partitions.tar.gz";
 /// The boot id recorded in the archive.

@@ -3,8 +3,10 @@
 use std::time::Instant;
 
 use walrus_client::{ClientConfig, Reader, ReaderConfig};
+use walrus_testkit::text::{frame, parse_fetched};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use crate::support::{TestBroker, WAIT_TIMEOUT, eventually, frame, parse_fetched};
+use crate::support::TestBroker;
 
 #[test]
 fn fetch_honors_the_record_and_byte_limits() {

@@ -3,8 +3,10 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use walrus_testkit::text::RawClient;
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use crate::support::{RawClient, TestBroker, WAIT_TIMEOUT, eventually};
+use crate::support::TestBroker;
 
 fn names(client: &mut RawClient) -> Vec<String> {
     let groups = client.json("GROUPS t");

@@ -5,8 +5,9 @@ use std::io::{BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
-use crate::process::Process;
-use crate::support::{RawClient, WAIT_TIMEOUT, eventually, frame};
+use walrus_testkit::process::{Broker, Process, binary};
+use walrus_testkit::text::{RawClient, frame};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 /// Sends numbered records until the connection breaks; returns how many were acknowledged.
 fn load(address: SocketAddr, topic: &str, enough: &std::sync::Barrier) -> u64 {
@@ -39,24 +40,24 @@ fn load(address: SocketAddr, topic: &str, enough: &std::sync::Barrier) -> u64 {
 
 fn everything_acknowledged_survives(signal: i32, expect_success: bool) {
     let dir = tempfile::tempdir().expect("temp dir");
-    let mut process = Process::start(dir.path());
-    let mut client = RawClient::connect(process.address);
+    let mut broker = Broker::start_in(dir.path(), &[]);
+    let mut client = RawClient::connect(broker.address);
     let topics = ["a", "b"];
     // Topic `a` rolls over many times, and topic `b` never does.
     assert_eq!(client.call("REGISTER a segment_entries=1500"), "OK");
     assert_eq!(client.call("REGISTER b"), "OK");
     let enough = std::sync::Barrier::new(topics.len() + 1);
     let acked: Vec<u64> = std::thread::scope(|scope| {
-        let (address, enough) = (process.address, &enough);
+        let (address, enough) = (broker.address, &enough);
         let loads: Vec<_> = topics.iter().map(|topic| scope.spawn(move || load(address, topic, enough))).collect();
         enough.wait();
-        process.signal(signal);
+        broker.process.signal(signal);
         loads.into_iter().map(|load| load.join().expect("a load ends")).collect()
     });
-    let status = process.child.wait().expect("the process ends");
+    let status = broker.process.wait();
     assert_eq!(status.success(), expect_success);
-    let process = Process::start(dir.path());
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &[]);
+    let mut client = RawClient::connect(broker.address);
     for (topic, acked) in topics.iter().zip(acked) {
         let records = client.fetch_all(topic, 0);
         assert!(records.len() as u64 >= acked, "{topic}: {} records, {acked} acknowledged", records.len());
@@ -85,16 +86,12 @@ fn sigterm_loses_nothing_and_exits_successfully() {
 fn a_failure_to_write_log_messages_does_not_affect_the_broker() {
     let dir = tempfile::tempdir().expect("temp dir");
     let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port");
-    let child = Command::new(env!("CARGO_BIN_EXE_walrus"))
-        .args(["--node-id", "1", "--raft-port", "0", "--client-port", &address.port().to_string(), "--data-dir"])
-        .arg(dir.path())
-        .stderr(File::create("/dev/full").expect("there is one"))
-        .spawn()
-        .expect("the binary starts");
-    let mut process = Process { child, address, log: String::new() };
+    let mut command = Command::new(binary());
+    command.args(["--node-id", "1", "--raft-port", "0", "--client-port", &address.port().to_string(), "--data-dir"]);
+    let mut process = Process::spawn(command.arg(dir.path()).stderr(File::create("/dev/full").expect("there is one")));
     eventually("the broker listens", || TcpStream::connect(address).is_ok());
     let mut client = RawClient::connect(address);
     assert_eq!((client.call("REGISTER t"), client.call("PUT t x")), ("OK".to_owned(), "OK".to_owned()));
     process.signal(libc::SIGTERM);
-    assert!(process.child.wait().expect("it ends").success());
+    assert!(process.wait().success());
 }

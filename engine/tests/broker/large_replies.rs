@@ -1,6 +1,9 @@
 //! The total memory of large replies stays within the budget.
 
-use crate::support::{RawClient, TestBroker, eventually, parse_fetched};
+use walrus_testkit::eventually;
+use walrus_testkit::text::{RawClient, parse_fetched};
+
+use crate::support::TestBroker;
 
 const FRAME_BYTES: usize = 8 << 20;
 const RECORD_BYTES: usize = 7 << 20;

@@ -1,6 +1,9 @@
 //! Partially received requests that together exceed the memory budget.
 
-use crate::support::{RawClient, TestBroker, eventually, frame};
+use walrus_testkit::eventually;
+use walrus_testkit::text::{RawClient, frame};
+
+use crate::support::TestBroker;
 
 const FRAME_BYTES: usize = 8 << 20;
 const RECORD_BYTES: usize = 7 << 20;

@@ -4,8 +4,10 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use walrus_engine::node::Node;
+use walrus_testkit::eventually;
+use walrus_testkit::text::frame;
 
-use crate::support::{TestBroker, config, eventually, frame};
+use crate::support::{TestBroker, config};
 
 #[test]
 fn register_is_idempotent_and_rejects_conflicting_settings() {

@@ -1,5 +1,5 @@
-//! Black-box tests of the text protocol and the admin port, over real TCP. Most run the broker in this process; those
-//! that need to kill it run the real binary.
+//! Black-box tests of a single node, over real TCP. Most run the broker in this process; those that need to kill or
+//! measure it run the real binary.
 
 mod support;
 
@@ -14,15 +14,16 @@ mod earlier_version;
 mod fd_limit;
 mod fetch;
 mod groups;
+mod kafka;
 mod killed;
 mod large_replies;
 mod large_requests;
+mod layers;
 mod lifecycle;
 mod many_topics;
 mod partitions;
 mod pipelining;
 mod power_loss;
-mod process;
 mod retention;
 mod revision_d547933;
 mod rollover;

@@ -2,7 +2,9 @@
 
 use std::time::Instant;
 
-use crate::support::{TestBroker, frame};
+use walrus_testkit::text::frame;
+
+use crate::support::TestBroker;
 
 #[test]
 fn a_thousand_topics_recover_quickly_with_few_raft_entries() {

@@ -3,7 +3,9 @@
 
 use std::io::Write;
 
-use crate::support::{TestBroker, append_body, frame};
+use walrus_testkit::text::{append_body, frame};
+
+use crate::support::TestBroker;
 
 #[test]
 fn one_stream_to_three_hundred_topics_keeps_the_order_of_each() {

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use walrus_store::format::FenceEntry;
-
-use crate::process::Process;
-use crate::support::{RawClient, eventually, parse_fetched};
+use walrus_testkit::eventually;
+use walrus_testkit::process::Broker;
+use walrus_testkit::text::{RawClient, parse_fetched};
 
 /// Disables the periodic fsync, so that only a rollover fsyncs a segment.
 const NO_PERIODIC_FSYNC: [&str; 2] = ["--flush-interval-ms", "3600000"];
@@ -38,18 +38,18 @@ fn committed(client: &mut RawClient, topic: &str, group: &str) -> Option<u64> {
 #[test]
 fn a_caught_up_reader_gets_every_new_record_and_the_gap_is_reported() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let process = Process::start_with(dir.path(), &NO_PERIODIC_FSYNC);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
     assert_eq!(client.call("REGISTER t"), "OK");
     put_all(&mut client, "t", 0..300);
     (0..300).for_each(|record| assert_eq!(client.call("GET t g"), format!("OK {record}")));
     eventually("the cursor is checkpointed", || committed(&mut client, "t", "g") == Some(300));
-    drop(process);
+    drop(broker);
     lose_all_segments(dir.path());
     reboot(dir.path());
 
-    let process = Process::start_with(dir.path(), &NO_PERIODIC_FSYNC);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
     put_all(&mut client, "t", 300..400);
     (300..400).for_each(|record| assert_eq!(client.call("GET t g"), format!("OK {record}")));
     assert_eq!(client.call("GET t g"), "EMPTY");
@@ -68,11 +68,11 @@ fn a_caught_up_reader_gets_every_new_record_and_the_gap_is_reported() {
 #[test]
 fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let process = Process::start_with(dir.path(), &NO_PERIODIC_FSYNC);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
     assert_eq!(client.call("REGISTER t segment_entries=50"), "OK");
     put_all(&mut client, "t", 0..120);
-    drop(process);
+    drop(broker);
     for entry in std::fs::read_dir(dir.path().join("segments")).expect("segments") {
         let path = entry.expect("an entry").path();
         if !path.to_string_lossy().ends_with("-0000000001.seg") {
@@ -81,8 +81,8 @@ fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
     }
     reboot(dir.path());
 
-    let process = Process::start_with(dir.path(), &NO_PERIODIC_FSYNC);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
     assert_eq!(client.call("PUT t new"), "OK");
     let mut left = Vec::new();
     eventually("the whole topic can be read", || match client.call("GET t g").as_str() {
@@ -112,27 +112,27 @@ fn all_have_clean_markers(dir: &Path, topics: usize) -> bool {
 #[test]
 fn no_loss_is_reported_for_topics_that_were_idle_or_empty() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let process = Process::start_with(dir.path(), &["--flush-interval-ms", "50"]);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &["--flush-interval-ms", "50"]);
+    let mut client = RawClient::connect(broker.address);
     for topic in ["empty", "idle"] {
         assert_eq!(client.call(format!("REGISTER {topic}")), "OK");
     }
     put_all(&mut client, "idle", 0..10);
     eventually("both replicas have a clean marker", || all_have_clean_markers(dir.path(), 2));
-    drop(process);
+    drop(broker);
     reboot(dir.path());
 
-    let process = Process::start_with(dir.path(), &NO_PERIODIC_FSYNC);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
     for topic in ["empty", "idle"] {
         assert_eq!(client.json(&format!("STATE {topic}"))["possible_loss"], json!([]), "{topic}");
     }
     // A new write invalidates the clean marker.
     put_all(&mut client, "idle", 10..11);
-    drop(process);
+    drop(broker);
     reboot(dir.path());
-    let process = Process::start_with(dir.path(), &NO_PERIODIC_FSYNC);
-    let mut client = RawClient::connect(process.address);
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    let mut client = RawClient::connect(broker.address);
     assert_eq!(client.json("STATE empty")["possible_loss"], json!([]));
     assert_eq!(client.json("STATE idle")["possible_loss"][0]["from"], 11);
 }

@@ -1,6 +1,8 @@
 //! Retention by size and by age, and how readers learn the new log start offset.
 
-use crate::support::{TestBroker, eventually};
+use walrus_testkit::eventually;
+
+use crate::support::TestBroker;
 
 #[test]
 fn retention_by_size_advances_the_log_start_offset() {

@@ -16,10 +16,6 @@
 //! orders      the Kafka group `billing` joined and left, then committed offsets 7, 8 and 9
 //! ```
 
-#[expect(dead_code, reason = "shared with the Kafka tests, which use all of it")]
-#[path = "../kafka/frames.rs"]
-mod frames;
-
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
@@ -33,9 +29,11 @@ use kafka_protocol::protocol::{Decodable, HeaderVersion, Request, StrBytes};
 use kafka_protocol::records::RecordBatchDecoder;
 use serde_json::{Value, json};
 use walrus_common::platform::disk::{Disk, RealDisk};
+use walrus_testkit::eventually;
+use walrus_testkit::frames::{frame, idempotent_batch, name, produce_request};
+use walrus_testkit::text::RawClient;
 
-use self::frames::{frame, idempotent_batch, name, produce_request};
-use crate::support::{RawClient, TestBroker, eventually};
+use crate::support::TestBroker;
 
 const ARCHIVE: &str = "tests/broker/data/written-by-d547933.tar.gz";
 

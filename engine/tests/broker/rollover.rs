@@ -1,6 +1,9 @@
 //! Full segments are sealed immediately, and clients see no errors.
 
-use crate::support::{TestBroker, append_body, eventually, frame};
+use walrus_testkit::eventually;
+use walrus_testkit::text::{append_body, frame};
+
+use crate::support::TestBroker;
 
 #[test]
 fn the_tenth_record_seals_the_segment_and_state_shows_it() {

@@ -3,7 +3,10 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use crate::support::{TestBroker, eventually, frame};
+use walrus_testkit::eventually;
+use walrus_testkit::text::frame;
+
+use crate::support::TestBroker;
 
 #[test]
 fn a_frame_sent_byte_by_byte_times_out() {

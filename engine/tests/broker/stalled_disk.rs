@@ -6,8 +6,9 @@ use std::time::Instant;
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
 use walrus_store::disk::faulty::FaultDisk;
+use walrus_testkit::eventually;
 
-use crate::support::{TestBroker, eventually};
+use crate::support::TestBroker;
 
 /// Starts nodes 1 to 3, each with its own fault-injecting disk.
 fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
@@ -34,7 +35,7 @@ fn partitions_fail_over_from_a_stalled_disk_and_the_node_recovers() {
         // Stall every node in turn, so that the Raft leader is covered too.
         for node_id in 1..=3 {
             let asked = node_id % 3;
-            let leader = |topic: &str, client: &mut crate::support::RawClient| {
+            let leader = |topic: &str, client: &mut walrus_testkit::text::RawClient| {
                 client.json(&format!("STATE {topic}"))["leader_node"].as_u64()
             };
             let topic = (0..100).map(|n| format!("{durability}-{node_id}-{n}")).find(|topic| {

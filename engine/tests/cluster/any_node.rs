@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use walrus_client::protocol::SeekTo;
-
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
 
 #[test]
 fn the_quick_start_works_on_every_node() {

@@ -6,10 +6,9 @@ use std::net::TcpStream;
 use bytes::Bytes;
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, ResponseHeader};
 use kafka_protocol::protocol::Decodable;
-
-use crate::frames::frame;
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+use walrus_testkit::frames::frame;
 
 /// Returns the Metadata response of node `asked` for all topics.
 pub fn metadata(cluster: &Cluster, asked: u64) -> MetadataResponse {

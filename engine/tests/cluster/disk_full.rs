@@ -1,9 +1,9 @@
 //! One node's disk is full. The others continue, and the node catches up once there is space.
 
 use walrus_faults::{SmallDisk, or_skip};
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
 
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
 use crate::support::under_load::UnderLoad;
 
 /// The node with the small disk.

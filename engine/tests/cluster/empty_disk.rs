@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+
 use crate::support::load::Load;
 
 #[test]

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use walrus_client::Client;
 use walrus_client::protocol::ErrorCode;
-
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
 
 const RECORDS: u64 = 1_000;
 /// Forces frequent rollovers.

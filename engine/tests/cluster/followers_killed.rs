@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::Cluster;
-use crate::support::history::{Outcome, now};
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::history::{Outcome, now};
+
 use crate::support::load::Load;
 
 #[test]

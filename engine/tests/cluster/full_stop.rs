@@ -1,8 +1,9 @@
 //! All nodes stop at once and restart. Every acknowledged record survives, and writes resume.
 
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
-use crate::support::history::History;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+use walrus_testkit::history::History;
+
 use crate::support::load::Load;
 
 #[test]

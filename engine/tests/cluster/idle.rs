@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
 
 const TOPICS: u64 = 1_000;
 /// Long enough that one 10 ms clock tick is only 0.05%.

@@ -13,14 +13,13 @@ use kafka_protocol::protocol::Request;
 use serde_json::Value;
 use walrus_client::protocol::ErrorCode;
 use walrus_client::{Client, ClientConfig, Reader, ReaderConfig};
+use walrus_testkit::cluster::{Cluster, Network};
+use walrus_testkit::eventually;
+use walrus_testkit::frames::{idempotent_batch, produce_request};
+use walrus_testkit::history::{History, Id, Outcome, Sent, encode, now};
 
-use crate::frames::{idempotent_batch, produce_request};
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
-use crate::support::history::{History, Id, Outcome, Sent, encode, now};
 use crate::support::kafka_client::{self, KafkaClient};
 use crate::support::load::{Load, PACE};
-use crate::support::network::Network;
 
 /// A producer number that [`Load`] does not use.
 const PRODUCER: u32 = 1_000_000;

@@ -1,6 +1,7 @@
 //! A partition leader is killed under load. No acknowledged record is lost, and writes resume.
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
+
 use crate::support::under_load::UnderLoad;
 
 /// The target is two seconds with a one-second lease. The test allows twice that for busy machines.

@@ -1,22 +1,11 @@
 //! Fault-injection tests on clusters of real `walrus` processes, one scenario per file.
 //!
 //! While faults are injected, producers and readers use all nodes and record every request and response in a
-//! [`support::history`]. Afterwards, [`support::checker`] verifies the guarantees against that history.
+//! [`walrus_testkit::history`]. Afterwards, [`walrus_testkit::checker`] verifies the guarantees against that history.
 //!
 //! `cargo test` ignores the slow scenarios; `make cluster-test` runs them too.
 #![cfg(target_os = "linux")]
 
-#[path = "../kafka/frames.rs"]
-#[allow(dead_code, reason = "the tests of the protocol use more of it")]
-mod frames;
-#[path = "../support/loopback.rs"]
-mod loopback;
-#[path = "../support/serial.rs"]
-mod serial;
-#[path = "../support/signal.rs"]
-mod signal;
-#[path = "../support/skipped.rs"]
-mod skipped;
 mod support;
 
 mod any_node;
@@ -38,6 +27,7 @@ mod power_loss;
 mod raft_entries;
 mod replace_nodes;
 mod replica_health;
+mod replication;
 mod rolling_restart;
 mod rollover_pause;
 mod rotation;

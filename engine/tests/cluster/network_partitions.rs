@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::Cluster;
-use crate::support::network::Network;
+use walrus_testkit::cluster::{Cluster, Network};
+
 use crate::support::under_load::UnderLoad;
 
 /// Much longer than a lease plus an election.

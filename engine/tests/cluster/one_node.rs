@@ -1,6 +1,7 @@
 //! A single node is killed under load, and its history is checked like that of any cluster.
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
+
 use crate::support::load::Load;
 
 #[test]

@@ -3,21 +3,20 @@
 use std::path::Path;
 use std::process::Command;
 
+use walrus_testkit::process::binary;
+use walrus_testkit::{serial, skipped};
+
 /// Runs the Python scenario. It picks free ports, but still takes the serial lock, because the timeouts of the other
 /// scenarios assume an idle machine.
 fn run(arguments: &[&str]) {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
-        crate::skipped::skipped("python3 is not installed");
+        skipped("python3 is not installed");
         return;
     }
-    let _serial_guard = crate::serial::lock();
+    let _serial_guard = serial::lock();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/original_clients.py");
-    let output = Command::new("python3")
-        .arg(script)
-        .args(["--walrus", env!("CARGO_BIN_EXE_walrus")])
-        .args(arguments)
-        .output()
-        .expect("it runs");
+    let output =
+        Command::new("python3").arg(script).arg("--walrus").arg(binary()).args(arguments).output().expect("it runs");
     print!("{}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

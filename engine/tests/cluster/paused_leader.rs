@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
+
 use crate::support::under_load::UnderLoad;
 
 #[test]

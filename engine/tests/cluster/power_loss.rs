@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
+
 use crate::support::load::Load;
 
 /// Simulates a power failure on a stopped node: changes the stored boot id and deletes the two newest segments, one of

@@ -1,6 +1,6 @@
 //! Measures Raft entries per million records, to show that records do not pass through Raft.
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
 
 /// Three rollovers at the default segment size of a million records.
 const RECORDS: u64 = 3_000_000;

@@ -1,6 +1,7 @@
 //! Every node's disk is replaced in turn, trusting only `/readyz`: no acknowledged record is lost.
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
+
 use crate::support::load::Load;
 
 /// The load includes an idempotent Kafka producer.

@@ -1,10 +1,10 @@
 //! Readiness, the ISR, `TOPICS`, the status page and the metrics agree on which replicas hold their data.
 
 use serde_json::{Value, json};
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
 
 use crate::dead_node::metadata;
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
 
 fn append(cluster: &Cluster, topic: &str, count: usize) {
     cluster.client(1).append(topic, vec![b"a record".as_slice(); count]).expect("APPEND");

@@ -1,7 +1,8 @@
 //! A graceful rolling restart fails no request.
 
-use crate::support::cluster::Cluster;
-use crate::support::history::History;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::history::History;
+
 use crate::support::load::Load;
 
 #[test]

@@ -11,8 +11,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use walrus_client::{ClientConfig, Outcome, Pipeline, PipelineConfig};
-
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
 
 /// Records per segment.
 const SEGMENT_RECORDS: u64 = 2_500;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
+
 use crate::support::load::Load;
 
 const RECORDS: u64 = 100;

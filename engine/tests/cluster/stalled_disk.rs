@@ -2,8 +2,8 @@
 //! it recovers once the disk resumes.
 
 use walrus_faults::{DiskSize, DiskStall, Machine, or_skip};
+use walrus_testkit::cluster::Cluster;
 
-use crate::support::cluster::Cluster;
 use crate::support::under_load::UnderLoad;
 
 const DISK: DiskSize = DiskSize::bytes(1 << 30);

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::{eventually, skipped};
 
 /// The exit code of `page.py` if Chromium is not installed.
 const NO_CHROMIUM: i32 = 77;
@@ -17,7 +16,7 @@ fn render(cluster: &Cluster, id: u64) -> Option<Value> {
     let url = format!("http://{}/", cluster.node(id).admin_address());
     let output = Command::new("python3").arg(script).args([&url, "--seconds", "4"]).output();
     let Some(output) = output.ok().filter(|output| output.status.code() != Some(NO_CHROMIUM)) else {
-        crate::skipped::skipped("Chromium or python3 is not installed");
+        skipped("Chromium or python3 is not installed");
         return None;
     };
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

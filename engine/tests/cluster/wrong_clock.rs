@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use walrus_faults::DiskSize;
-
-use crate::support::cluster::Cluster;
-use crate::support::eventually;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
 
 const DISK: DiskSize = DiskSize::bytes(256 << 20);
 /// Longer than the retention of both records and groups.

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use walrus_common::types::SegmentUid;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use crate::support::{MetadataCluster, WAIT_TIMEOUT, create, eventually, propose, voters};
+use crate::support::{MetadataCluster, create, propose, voters};
 
 #[test]
 fn a_topic_created_on_any_node_is_the_same_on_all() {

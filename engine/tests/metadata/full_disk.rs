@@ -4,8 +4,9 @@ use tempfile::TempDir;
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_metadata::Setup;
 use walrus_metadata::state::{Command, State};
+use walrus_testkit::eventually;
 
-use crate::support::{MetadataCluster, create, eventually, voters};
+use crate::support::{MetadataCluster, create, voters};
 
 /// Size of a topic name. Each topic adds about this much to the log and to the snapshot.
 const NAME_BYTES: usize = 40_000;

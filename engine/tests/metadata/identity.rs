@@ -1,8 +1,9 @@
 //! Node identity after disk loss, duplicate node ids, and data directories that must be rejected.
 
 use walrus_metadata::MetadataError;
+use walrus_testkit::eventually;
 
-use crate::support::{MetadataCluster, create, eventually, open, propose, voters};
+use crate::support::{MetadataCluster, create, open, propose, voters};
 
 #[test]
 fn a_wiped_node_rejoins_under_a_new_raft_id_that_replaces_the_old_one() {

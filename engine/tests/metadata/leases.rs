@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use walrus_common::types::SegmentUid;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo};
+use walrus_testkit::eventually;
 
-use crate::support::{MetadataCluster, create, eventually, propose};
+use crate::support::{MetadataCluster, create, propose};
 
 /// Waits until `node` has applied the topic's creation and returns its last segment.
 fn last(node: &Metadata, topic: &str) -> SegmentInfo {

@@ -6,8 +6,9 @@ use std::time::Instant;
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_metadata::state::{Command, Outcome};
 use walrus_metadata::{Metadata, MetadataError, Setup};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
-use crate::support::{MetadataCluster, WAIT_TIMEOUT, create, eventually, propose, voters};
+use crate::support::{MetadataCluster, create, propose, voters};
 
 /// Returns a large, incompressible command that has no effect.
 fn large_noop() -> Command {

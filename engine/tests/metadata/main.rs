@@ -1,7 +1,5 @@
 //! Tests of the metadata layer, with several nodes in one process that use real TCP and real directories.
 
-#[path = "../support/serial.rs"]
-mod serial;
 mod support;
 
 mod consensus;

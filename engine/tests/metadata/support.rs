@@ -4,18 +4,15 @@ use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tempfile::TempDir;
 use walrus_common::types::{AckPolicy, DirectoryStamp, Durability, Rotation};
 use walrus_metadata::state::{Command, Outcome, Placement, State, TopicConfig};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
-
-use crate::serial::{self, SerialGuard};
-
-/// Timeout for every wait. Only a failing test reaches it.
-pub const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use walrus_testkit::serial::{self, SerialGuard};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 /// Metadata nodes by id. Stopped nodes keep their directories.
 pub struct MetadataCluster {
@@ -181,14 +178,5 @@ pub fn propose(node: &Metadata, command: &Command) -> Outcome {
             }
             Err(error) => panic!("{error}"),
         }
-    }
-}
-
-/// Polls until `holds` returns true. Panics after [`WAIT_TIMEOUT`].
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -8,9 +8,9 @@ use kafka_protocol::messages::IncrementalAlterConfigsRequest;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::protocol::StrBytes;
 use walrus_common::types::split_partition;
+use walrus_testkit::frames::frame;
 
 use crate::client::Client;
-use crate::frames::frame;
 use crate::load::{Shared, pause};
 
 /// Kafka's resource type for topics.

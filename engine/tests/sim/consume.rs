@@ -8,10 +8,10 @@ use walrus_client::protocol::error_code::Retry;
 use walrus_client::protocol::reply::Fetched;
 use walrus_client::protocol::{ErrorCode, Reply, Request};
 use walrus_common::sim::trace;
+use walrus_testkit::checker::Log;
+use walrus_testkit::history::{Delivery, Fetch, FetchResult, FinalState, decode};
 
-use crate::checker::Log;
 use crate::client::Client;
-use crate::history::{Delivery, Fetch, FetchResult, FinalState, decode};
 use crate::load::{Shared, Topic, now, pause};
 
 /// Follows all topics with `FETCH` through random nodes, and occasionally rereads older offsets.

@@ -6,16 +6,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use walrus_client::protocol::error_code::Retry;
-use walrus_client::protocol::{ErrorCode, Reply, Request, TopicSettings};
+use walrus_client::protocol::{Reply, Request, TopicSettings};
 use walrus_common::sim;
 use walrus_common::sim::{random, trace};
 use walrus_common::types::{Durability, split_partition};
+use walrus_testkit::checker::Log;
+use walrus_testkit::history::{History, Nanos};
 
-use crate::checker::Log;
 use crate::client::Client;
 use crate::consume::{final_state, read_all, read_by_cursor, read_by_offset};
-use crate::history::{History, Nanos, Outcome};
 use crate::produce::{append, put};
 use crate::{configure, idempotent_producer};
 
@@ -104,14 +103,6 @@ pub fn now() -> Nanos {
 
 pub async fn pause(from_ms: u64, to_ms: u64) {
     sleep(Duration::from_millis(from_ms + random::next() % (to_ms - from_ms))).await;
-}
-
-/// Returns what an error code implies about the write.
-pub fn outcome_of(code: ErrorCode) -> Outcome {
-    match code.retry() {
-        Retry::MayRepeat => Outcome::Unknown,
-        Retry::Safe | Retry::Useless => Outcome::Rejected,
-    }
 }
 
 /// Creates the topics, runs the clients until they are stopped, and then reads all topics.

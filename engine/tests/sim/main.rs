@@ -12,9 +12,6 @@
 //! sim --steps DIR --seeds 20  write the traces that `make trace-check` validates against the specification
 //! ```
 
-#[path = "../cluster/support/checker.rs"]
-#[allow(unused, reason = "its own tests run with the real clusters' tests")]
-mod checker;
 mod client;
 mod clock;
 mod cluster;
@@ -23,12 +20,6 @@ mod consume;
 mod disk;
 mod entropy;
 mod faults;
-#[path = "../kafka/frames.rs"]
-#[allow(dead_code, reason = "the tests of the protocol use more of it")]
-mod frames;
-#[path = "../cluster/support/history.rs"]
-#[allow(dead_code, reason = "the real clusters' tests use more of it")]
-mod history;
 mod idempotent_producer;
 mod load;
 mod produce;

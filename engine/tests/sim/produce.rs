@@ -7,10 +7,10 @@ use walrus_client::protocol::records::put_record;
 use walrus_client::protocol::reply::Appended;
 use walrus_client::protocol::{Records, Reply, Request};
 use walrus_common::sim::{random, trace};
+use walrus_testkit::history::{Id, Outcome, Sent, encode, outcome_of};
 
 use crate::client::Client;
-use crate::history::{Id, Outcome, Sent, encode};
-use crate::load::{Shared, Topic, now, outcome_of, pause};
+use crate::load::{Shared, Topic, now, pause};
 
 /// Records per `APPEND`.
 const APPEND_RECORDS: u64 = 3;

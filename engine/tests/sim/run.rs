@@ -13,9 +13,9 @@ use walrus_common::types::Durability;
 use walrus_common::{injected_bugs, sim};
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::ReplicaSetChange;
+use walrus_testkit::checker::{self, Violation};
 
 use crate::Options;
-use crate::checker::{self, Violation};
 use crate::cluster::{CLIENTS, FOUNDERS, Host, Loss, network};
 use crate::faults::{FaultLimits, Faults, Rng};
 use crate::idempotent_producer::OUT_OF_ORDER_ERROR;

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::history::History;
 
 use super::plan::{Cut, Moment, Plan, Target};
-use crate::support::cluster::Cluster;
-use crate::support::history::History;
 use crate::support::load::Load;
 
 /// Holds a node's two journals (72 MiB), the records of a run, and the 1 MiB that each of a hundred topics

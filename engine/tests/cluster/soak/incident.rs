@@ -3,10 +3,9 @@
 use std::thread::sleep;
 
 use walrus_faults::{DiskStall, FullDisk};
+use walrus_testkit::cluster::{Cluster, Network};
 
 use super::plan::{Fault, Incident, NodeFault};
-use crate::support::cluster::Cluster;
-use crate::support::network::Network;
 
 /// A guard that keeps a disk faulty until it is dropped.
 enum BadDisk<'a> {

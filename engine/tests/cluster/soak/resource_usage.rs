@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::{fmt, fs};
 
-use crate::support::cluster::Cluster;
+use walrus_testkit::cluster::Cluster;
 
 /// Allowed growth after the first set of topics. It covers differences between topic settings, but not a leak.
 const MAX_MORE_MIB: u64 = 64;

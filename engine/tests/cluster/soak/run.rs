@@ -8,18 +8,17 @@ use std::time::{Duration, Instant};
 use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 use walrus_faults::long_runs::LongRun;
+use walrus_testkit::cluster::{Cluster, Network};
+use walrus_testkit::history::{History, now};
+use walrus_testkit::{eventually, poll_until_timeout};
 
 use super::incident;
 use super::plan::Plan;
 use super::resource_usage::ResourceUsage;
 use super::topics::{FaultWindow, Topics, longest_pause};
-use crate::support::cluster::Cluster;
-use crate::support::history::{History, now};
 use crate::support::load::Load;
 use crate::support::long_run::{from_env, panic_message};
-use crate::support::network::Network;
 use crate::support::rng::Rng;
-use crate::support::{eventually, poll_until_timeout};
 
 /// Three initial members and one node that may join.
 const NODES: u64 = 4;

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use walrus_common::types::Durability;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::history::{History, Id, Nanos, Outcome, Sent};
 
-use crate::support::cluster::Cluster;
-use crate::support::history::{History, Id, Nanos, Outcome, Sent};
 use crate::support::load::{Load, ProducerTiming};
 use crate::support::rng::Rng;
 

@@ -16,10 +16,10 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request, StrBytes};
 use kafka_protocol::records::RecordBatchDecoder;
+use walrus_testkit::WAIT_TIMEOUT;
+use walrus_testkit::frames::{frame, name, produce_request};
 
-use super::WAIT_TIMEOUT;
 use super::load::CONNECT_TIMEOUT;
-use crate::frames::{frame, name, produce_request};
 
 /// Connects to a node. Like a real client, the connection waits a long time for a response.
 pub fn connect(address: &str) -> io::Result<TcpStream> {

@@ -9,10 +9,13 @@ use std::time::Duration;
 use walrus_client::protocol::ErrorCode;
 use walrus_client::protocol::error_code::Retry;
 use walrus_client::{Client, ClientConfig, ClientError, Pipeline, PipelineConfig};
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+use walrus_testkit::history::{
+    Delivery, Fetch, FetchResult, History, Id, Outcome, Sent, decode, encode, now, outcome_of,
+};
 
-use super::cluster::Cluster;
-use super::history::{Delivery, Fetch, FetchResult, History, Id, Outcome, Sent, decode, encode, now};
-use super::{eventually, idempotent_producer};
+use super::idempotent_producer;
 
 /// Records per burst of `PUT`s.
 const BURST: u64 = 16;
@@ -184,27 +187,6 @@ impl Shared {
 
     fn id(&self, node: usize) -> u64 {
         self.nodes[node % self.nodes.len()].0
-    }
-}
-
-impl History {
-    fn error(&mut self, error: &ClientError) {
-        let name = match error {
-            ClientError::Rejected { code, text } => format!("{}: {text}", code.name()),
-            ClientError::Refused { .. } | ClientError::Connect { .. } => "(connection refused)".to_owned(),
-            ClientError::TimedOut { .. } => "(no reply)".to_owned(),
-            ClientError::Closed { .. } | ClientError::Io { .. } => "(connection lost)".to_owned(),
-            other => other.to_string(),
-        };
-        *self.errors.entry(name).or_default() += 1;
-    }
-}
-
-/// Returns what an error code implies about the write.
-fn outcome_of(code: ErrorCode) -> Outcome {
-    match code.retry() {
-        Retry::MayRepeat => Outcome::Unknown,
-        Retry::Safe | Retry::Useless => Outcome::Rejected,
     }
 }
 

@@ -1,7 +1,8 @@
 //! A cluster with one topic under load: the common setup and final check of most scenarios.
 
-use super::cluster::Cluster;
-use super::history::History;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::history::History;
+
 use super::load::Load;
 
 /// Number of acknowledged records that counts as progress.

@@ -5,15 +5,12 @@ use std::net::TcpStream;
 
 use bytes::Buf;
 use tempfile::tempdir;
+use walrus_testkit::frames;
 
 use super::*;
 use crate::broker::topics;
 use crate::log::append::Payload;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
-
-#[path = "../../../../tests/kafka/frames.rs"]
-#[expect(dead_code, reason = "other tests use the rest")]
-mod frames;
 
 /// Position of the error code in a `Produce` response for one partition of a topic with a one-letter name.
 const CODE_AT: usize = 19;

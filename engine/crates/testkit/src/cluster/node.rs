@@ -1,0 +1,264 @@
+//! A `walrus` process that can be killed, paused, stopped and restarted.
+
+use std::fs::OpenOptions;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use walrus_client::{Client, ClientConfig};
+use walrus_faults::{DiskSize, Machine, or_skip};
+
+use crate::process::{Process, binary};
+use crate::{eventually, poll_until_timeout};
+
+/// All nodes use the same ports, each on its own address.
+const CLIENT_PORT: u16 = 9091;
+const PEER_PORT: u16 = 6001;
+const ADMIN_PORT: u16 = 8091;
+
+/// Number of log lines per node that are printed when a test fails.
+const LOG_LINES: usize = 40;
+
+/// A node of a test cluster, running or not.
+pub struct Node {
+    pub id: u64,
+    /// The node's IP address.
+    pub host: String,
+    /// The node's network namespace, if it has its own.
+    pub namespace: Option<String>,
+    /// False before the node has joined and after it has been decommissioned.
+    pub is_member: bool,
+    // Declared before `machine`, so that the process is killed before its disk is unmounted.
+    process: Option<Process>,
+    /// The simulated machine, if the node runs on one.
+    machine: Option<Machine>,
+    dir: PathBuf,
+    /// Flags for the next start.
+    pub flags: Vec<String>,
+    /// `RUST_LOG` for the next start.
+    pub log_filter: String,
+}
+
+impl Node {
+    /// Creates a node without starting it. `dir` will hold its data and its log.
+    pub fn new(id: u64, host: String, dir: PathBuf, flags: &[String]) -> Self {
+        std::fs::create_dir_all(&dir).expect("a directory for the node");
+        let log_filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
+        let flags = flags.to_vec();
+        Node { id, host, namespace: None, is_member: true, process: None, machine: None, dir, flags, log_filter }
+    }
+
+    /// Places the node on its own simulated machine. Returns false if the process lacks the required privileges.
+    pub fn put_on_machine(&mut self, size: DiskSize) -> bool {
+        std::fs::create_dir_all(self.data_dir()).expect("the mount point is created");
+        self.machine = or_skip(Machine::start(&self.data_dir(), size));
+        self.machine.is_some()
+    }
+
+    /// Returns the node's machine. Panics unless [`Node::put_on_machine`] succeeded.
+    pub fn machine(&self) -> &Machine {
+        self.machine.as_ref().expect("put_on_machine() was called")
+    }
+
+    /// Like [`Node::machine`], but mutable.
+    pub fn machine_mut(&mut self) -> &mut Machine {
+        self.machine.as_mut().expect("put_on_machine() was called")
+    }
+
+    pub fn client_address(&self) -> String {
+        format!("{}:{CLIENT_PORT}", self.host)
+    }
+
+    pub fn peer_address(&self) -> String {
+        format!("{}:{PEER_PORT}", self.host)
+    }
+
+    pub fn admin_address(&self) -> String {
+        format!("{}:{ADMIN_PORT}", self.host)
+    }
+
+    /// Connects a client with short timeouts, so that a test does not hang on a dead node.
+    pub fn client(&self) -> Client {
+        let config = ClientConfig {
+            connect_timeout: Duration::from_secs(2),
+            request_timeout: Duration::from_secs(20),
+            ..ClientConfig::new(self.client_address())
+        };
+        eventually(&format!("node {} accepts a connection", self.id), || Client::with_config(config.clone()).ok())
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Starts the process without waiting for it to serve.
+    pub fn start(&mut self, join: &[String]) {
+        assert!(self.process.is_none(), "node {} is already running", self.id);
+        let log = OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
+        let mut command = match &self.namespace {
+            None => Command::new(binary()),
+            Some(namespace) => {
+                let mut command = Command::new("ip");
+                command.args(["netns", "exec", namespace]).arg(binary());
+                command
+            }
+        };
+        command.args(["--node-id", &self.id.to_string(), "--data-dir"]).arg(self.data_dir());
+        command.args(["--client-host", &self.host, "--client-port", &CLIENT_PORT.to_string()]);
+        command.args(["--raft-host", &self.host, "--raft-port", &PEER_PORT.to_string()]);
+        command.args(["--admin-host", &self.host, "--admin-port", &ADMIN_PORT.to_string()]);
+        if !join.is_empty() {
+            command.args(["--join", &join.join(",")]);
+        }
+        command.args(&self.flags).env("NO_COLOR", "1").env("RUST_LOG", &self.log_filter).stderr(log);
+        if let Some(machine) = &self.machine {
+            machine.host(&mut command);
+        }
+        self.process = Some(Process::spawn(&mut command));
+    }
+
+    /// Waits until the node responds to `PING`.
+    pub fn wait_until_serving(&mut self) {
+        let id = self.id;
+        eventually(&format!("node {id} serves"), || {
+            self.assert_alive();
+            let config = ClientConfig {
+                connect_timeout: Duration::from_secs(1),
+                request_timeout: Duration::from_secs(2),
+                ..ClientConfig::new(self.client_address())
+            };
+            Client::with_config(config).ok()?.ping().ok()
+        });
+    }
+
+    /// Panics if the process has exited unexpectedly.
+    pub fn assert_alive(&mut self) {
+        let id = self.id;
+        let ended = self.process.as_mut().and_then(Process::try_wait);
+        assert!(ended.is_none(), "node {id} exited unexpectedly: {ended:?}");
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub fn kill(&mut self) {
+        self.begin_kill();
+        self.wait();
+    }
+
+    /// Sends SIGKILL without waiting.
+    pub fn begin_kill(&self) {
+        self.signal(libc::SIGKILL);
+    }
+
+    /// Sends SIGTERM and asserts that the process exits successfully.
+    pub fn stop(&mut self) {
+        self.signal(libc::SIGTERM);
+        let status = self.wait_for_exit();
+        assert!(status.success(), "node {} stopped with {status}", self.id);
+    }
+
+    /// Waits for the process to exit. Panics on timeout.
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        let what = format!("node {} exits", self.id);
+        let process = self.process.as_mut().expect("it runs");
+        let status = eventually(&what, || process.try_wait());
+        self.process = None;
+        status
+    }
+
+    /// Sends SIGTERM without waiting.
+    pub fn ask_to_stop(&self) {
+        self.signal(libc::SIGTERM);
+    }
+
+    /// Waits for the process to exit, without a timeout.
+    pub fn wait(&mut self) -> ExitStatus {
+        self.process.take().expect("it runs").wait()
+    }
+
+    /// Sends SIGSTOP and waits until all threads have stopped.
+    pub fn pause(&self) {
+        self.signal(libc::SIGSTOP);
+    }
+
+    /// Sends SIGCONT.
+    pub fn resume(&self) {
+        self.signal(libc::SIGCONT);
+    }
+
+    /// Deletes the node's data. The node must be stopped.
+    pub fn wipe(&mut self) {
+        assert!(self.process.is_none(), "node {} is still running", self.id);
+        for entry in std::fs::read_dir(self.data_dir()).expect("a directory") {
+            let path = entry.expect("an entry").path();
+            let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+            removed.expect("the data can be removed");
+        }
+    }
+
+    /// Returns `METRICS`, if the node responds within a second.
+    pub fn metrics(&self) -> Option<serde_json::Value> {
+        let limit = Duration::from_secs(1);
+        let config =
+            ClientConfig { connect_timeout: limit, request_timeout: limit, ..ClientConfig::new(self.client_address()) };
+        serde_json::from_str(Client::with_config(config).ok()?.metrics().ok()?).ok()
+    }
+
+    /// Returns the status code and body of a `GET` on the admin port, if the node responds.
+    pub fn admin_get(&self, path: &str) -> Option<(u16, String)> {
+        let mut stream = TcpStream::connect(self.admin_address()).ok()?;
+        stream.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
+        stream
+            .write_all(format!("GET {path} HTTP/1.1\r\nhost: walrus\r\nconnection: close\r\n\r\n").as_bytes())
+            .ok()?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
+        Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    }
+
+    /// Returns once `/readyz` responds with 200.
+    pub fn wait_ready(&self) {
+        let mut last = None;
+        let ready = poll_until_timeout(|| {
+            last = self.admin_get("/readyz");
+            matches!(last, Some((200, _))).then_some(())
+        });
+        assert!(ready.is_some(), "node {} never became ready: {last:?}", self.id);
+    }
+
+    /// Returns the number of under-replicated segments, as this node sees it.
+    pub fn under_replicated(&self) -> Option<u64> {
+        self.metrics()?["walrus"]["under_replicated"].as_u64()
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().expect("it runs").pid()
+    }
+
+    /// Returns the log of all runs of this node.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.log_path()).unwrap_or_default()
+    }
+
+    /// Returns the last lines of the node's log.
+    pub fn log_tail(&self) -> String {
+        let log = self.log();
+        let lines: Vec<&str> = log.lines().collect();
+        let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        format!("--- node {} ({}):\n{tail}\n", self.id, self.log_path().display())
+    }
+
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    fn log_path(&self) -> PathBuf {
+        self.dir.join("log")
+    }
+
+    fn signal(&self, signal: i32) {
+        self.process.as_ref().expect("it runs").signal(signal);
+    }
+}

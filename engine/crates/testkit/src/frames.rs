@@ -1,0 +1,84 @@
+//! Encoders for Kafka requests and record batches.
+
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::indexmap::IndexMap;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{ProduceRequest, RequestHeader, TopicName};
+use kafka_protocol::protocol::{Encodable, Request, StrBytes};
+use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
+
+pub fn name(name: &str) -> TopicName {
+    TopicName(StrBytes::from_string(name.to_owned()))
+}
+
+/// Encodes a request with its length prefix and the correlation id `number`.
+pub fn frame<R: Request>(request: &R, version: i16, number: i32) -> Vec<u8> {
+    let header = RequestHeader::default()
+        .with_request_api_key(R::KEY)
+        .with_request_api_version(version)
+        .with_correlation_id(number)
+        .with_client_id(Some(StrBytes::from_static_str("test")));
+    let mut frame = BytesMut::from(&[0; 4][..]);
+    header.encode(&mut frame, R::header_version(version)).expect("the value can be encoded");
+    request.encode(&mut frame, version).expect("the value can be encoded");
+    let length = (frame.len() - 4) as u32;
+    frame[..4].copy_from_slice(&length.to_be_bytes());
+    frame.to_vec()
+}
+
+pub fn produce_request(topic: &str, batch: Bytes, acks: i16) -> ProduceRequest {
+    produce_to(topic, 0, batch, acks)
+}
+
+pub fn produce_to(topic: &str, partition: i32, batch: Bytes, acks: i16) -> ProduceRequest {
+    let partition = PartitionProduceData::default().with_index(partition).with_records(Some(batch));
+    let topic = TopicProduceData::default().with_name(name(topic)).with_partition_data(vec![partition]);
+    ProduceRequest::default().with_acks(acks).with_timeout_ms(10_000).with_topic_data(vec![topic])
+}
+
+/// Encodes a batch. Each record's key and timestamp are derived from its index.
+pub fn batch(values: &[impl AsRef<[u8]>], compression: Compression) -> Bytes {
+    encode(values, compression, (-1, -1, 0))
+}
+
+/// Encodes an idempotent batch. `producer` is the producer id, the epoch and the base sequence number.
+pub fn idempotent_batch(values: &[impl AsRef<[u8]>], producer: (i64, i16, i32)) -> Bytes {
+    encode(values, Compression::None, producer)
+}
+
+/// Returns `batch` with its maximum timestamp set to `ms`.
+pub fn with_max_timestamp(batch: &[u8], ms: i64) -> Bytes {
+    let mut batch = batch.to_vec();
+    batch[35..43].copy_from_slice(&ms.to_be_bytes());
+    let crc = crc_fast::crc32_iscsi(&batch[21..]);
+    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    batch.into()
+}
+
+fn encode(
+    values: &[impl AsRef<[u8]>],
+    compression: Compression,
+    (producer_id, producer_epoch, first): (i64, i16, i32),
+) -> Bytes {
+    let record = |at: usize, value: &[u8]| Record {
+        transactional: false,
+        delete_horizon: false,
+        control: false,
+        partition_leader_epoch: -1,
+        producer_id,
+        producer_epoch,
+        timestamp_type: TimestampType::Creation,
+        offset: at as i64,
+        // Sequence numbers must be consecutive, or the encoder starts a new batch for each record.
+        sequence: first + at as i32,
+        timestamp: 1000 + at as i64,
+        key: Some(Bytes::from(format!("key {at}"))),
+        value: Some(Bytes::copy_from_slice(value)),
+        headers: IndexMap::from([(StrBytes::from_static_str("h"), Some(Bytes::from_static(b"1")))]),
+    };
+    let records: Vec<Record> = values.iter().enumerate().map(|(at, value)| record(at, value.as_ref())).collect();
+    let mut out = BytesMut::new();
+    let options = RecordEncodeOptions { version: 2, compression };
+    RecordBatchEncoder::encode(&mut out, &records, &options).expect("the value can be encoded");
+    out.freeze()
+}

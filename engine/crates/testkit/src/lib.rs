@@ -1,0 +1,18 @@
+//! Helpers that the engine's test programs share. They report failures by panicking.
+//!
+//! The engine's unit tests use this crate too, so it must not depend on `walrus-engine`.
+
+pub mod checker;
+#[cfg(target_os = "linux")]
+pub mod cluster;
+pub mod frames;
+pub mod history;
+pub mod idempotent;
+pub mod process;
+pub mod serial;
+mod skipped;
+pub mod text;
+mod wait;
+
+pub use skipped::skipped;
+pub use wait::{Attempt, WAIT_TIMEOUT, eventually, poll_until_timeout};

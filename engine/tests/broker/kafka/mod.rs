@@ -1,0 +1,18 @@
+//! Black-box tests of the Kafka protocol. They use `kafka-protocol`, which is generated from Kafka's message
+//! definitions.
+
+mod admin;
+mod bad_requests;
+mod client;
+mod compression;
+mod fetch;
+mod fuzz;
+mod groups;
+mod limits;
+mod offsets;
+mod produce;
+mod producers;
+mod slow_clients;
+mod topics;
+mod unavailable;
+mod versions;

@@ -1,0 +1,102 @@
+//! `CreateTopics` and `DeleteTopics`, and requests that span several partitions.
+
+use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::fetch_request::FetchPartition;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::produce_request::PartitionProduceData;
+use kafka_protocol::messages::{CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, MetadataRequest};
+use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::records::Compression;
+use walrus_testkit::frames::{batch, name, produce_request};
+
+use super::client::{Client, fetch_request, records};
+use crate::support::TestBroker;
+
+fn creation(topic: &str, partitions: i32) -> CreateTopicsRequest {
+    let retention = CreatableTopicConfig::default()
+        .with_name(StrBytes::from_static_str("retention.ms"))
+        .with_value(Some(StrBytes::from_static_str("60000")));
+    let topic = CreatableTopic::default()
+        .with_name(name(topic))
+        .with_num_partitions(partitions)
+        .with_replication_factor(-1)
+        .with_configs(vec![retention]);
+    CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(1000)
+}
+
+fn create(client: &mut Client, topic: &str, partitions: i32) -> i16 {
+    client.call(&creation(topic, partitions), 4).topics[0].error_code
+}
+
+#[test]
+fn a_partitioned_topic_is_created_written_read_and_deleted() {
+    let broker = TestBroker::start();
+    let mut client = Client::connect(&broker);
+    assert_eq!(create(&mut client, "t", 3), 0);
+    assert_eq!(create(&mut client, "t", 3), 36, "TOPIC_ALREADY_EXISTS");
+    assert_eq!(create(&mut client, "u", 0), 37, "INVALID_PARTITIONS");
+    assert_eq!(create(&mut client, "t/1", 1), 17, "INVALID_TOPIC_EXCEPTION");
+    assert_eq!(broker.client().json("STATE t")["settings"]["retention_ms"], 60000);
+    let topic = MetadataRequestTopic::default().with_name(Some(name("t")));
+    let found = client.call(&MetadataRequest::default().with_topics(Some(vec![topic])), 8);
+    assert_eq!(
+        found.topics[0].partitions.iter().map(|partition| partition.partition_index).collect::<Vec<_>>(),
+        [0, 1, 2]
+    );
+    // One request covers all three partitions and one that does not exist.
+    let mut produce = produce_request("t", batch(&["0"], Compression::None), -1);
+    for index in 1..4 {
+        let batch = batch(&[index.to_string().as_str()], Compression::None);
+        let partition = PartitionProduceData::default().with_index(index).with_records(Some(batch));
+        produce.topic_data[0].partition_data.push(partition);
+    }
+    let produced = client.call(&produce, 8);
+    let codes: Vec<i16> = produced.responses[0].partition_responses.iter().map(|found| found.error_code).collect();
+    assert_eq!(codes, [0, 0, 0, 3]);
+    let mut fetch = fetch_request("t", 0, 0);
+    for index in 1..4 {
+        let partition = FetchPartition::default().with_partition(index).with_partition_max_bytes(1 << 20);
+        fetch.topics[0].partitions.push(partition);
+    }
+    let fetched = client.call(&fetch, 11);
+    for (index, partition) in fetched.responses[0].partitions[..3].iter().enumerate() {
+        assert_eq!(records(partition)[0].value.as_deref(), Some(index.to_string().as_bytes()));
+    }
+    assert_eq!(fetched.responses[0].partitions[3].error_code, 3);
+    let delete = DeleteTopicsRequest::default().with_topic_names(vec![name("t"), name("u")]);
+    let codes: Vec<i16> = client.call(&delete, 3).responses.iter().map(|deleted| deleted.error_code).collect();
+    assert_eq!(codes, [0, 3]);
+    assert_eq!(client.fetch("t", 0, 0).error_code, 3);
+}
+
+#[test]
+fn create_topics_v5_and_later_returns_the_topic_configs() {
+    let broker = TestBroker::start();
+    let mut client = Client::connect(&broker);
+    for version in 5..=7 {
+        let topic = format!("t{version}");
+        let creation = creation(&topic, 2);
+        let checked = client.call(&creation.clone().with_validate_only(true), version);
+        let created = client.call(&creation, version);
+        assert_eq!(checked, created, "version {version}");
+        let created = &created.topics[0];
+        let made = (created.error_code, created.num_partitions, created.replication_factor);
+        assert_eq!(made, (0, 2, 1), "there is one node");
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(2)
+            .with_resource_name(StrBytes::from_string(topic))
+            .with_configuration_keys(None);
+        let described = client.call(&DescribeConfigsRequest::default().with_resources(vec![resource]), 2);
+        let described = described.results[0].configs.iter();
+        let described: Vec<_> =
+            described.map(|it| (it.name.as_str(), it.value.as_deref(), it.read_only, it.config_source)).collect();
+        let reported = created.configs.iter().flatten();
+        let reported: Vec<_> =
+            reported.map(|it| (it.name.as_str(), it.value.as_deref(), it.read_only, it.config_source)).collect();
+        assert_eq!(reported, described, "version {version}");
+        assert!(reported.contains(&("retention.ms", Some("60000"), false, 1)), "{reported:?}");
+        let again = &client.call(&creation, version).topics[0];
+        assert_eq!((again.error_code, again.num_partitions), (36, -1), "TOPIC_ALREADY_EXISTS");
+    }
+}

@@ -1,0 +1,5 @@
+//! Runs client programs against a real broker.
+
+#[cfg(feature = "cli")]
+mod cli;
+mod examples;

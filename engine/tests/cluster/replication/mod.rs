@@ -1,0 +1,18 @@
+//! Scripted replication scenarios without background load. Every acknowledged record must be readable through every
+//! node.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod decommission;
+mod deposed_leader;
+mod failover;
+mod followers;
+mod forwarded;
+mod handover;
+mod no_quorum;
+mod paused_node;
+mod peer;
+mod repair;
+mod rotation;
+mod support;
+mod suspect_replicas;
+mod transient_errors;

@@ -1,0 +1,114 @@
+//! A fake peer that lets tests send late or stale messages of the node-to-node protocol.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use bytes::{Buf, BufMut, BytesMut};
+use serde_json::Value;
+use walrus_common::types::SegmentUid;
+use walrus_engine::broker::forward::messages::put_group;
+use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
+use walrus_metadata::state::SegmentAt;
+use walrus_store::SplitPolicy;
+use walrus_testkit::WAIT_TIMEOUT;
+use walrus_testkit::cluster::Cluster;
+
+/// The fake peer's node id, which no test cluster uses.
+const NODE: u64 = 99;
+const DATA: u32 = 2;
+const WRITE: u8 = 1;
+/// Status codes in the reply to a write.
+const NOTHING_LEFT: u8 = 0;
+const MOVED: u8 = 1;
+
+/// A data connection to a node.
+pub struct Peer {
+    stream: TcpStream,
+    input: BytesMut,
+}
+
+/// The outcome of a forwarded write.
+#[derive(Debug, PartialEq, Eq)]
+pub enum WriteOutcome {
+    Stored,
+    Moved,
+}
+
+impl Peer {
+    /// Connects to `node` as the given incarnation of the fake peer.
+    pub fn connect(cluster: &Cluster, node: u64, incarnation: u64, purpose: Purpose) -> Self {
+        let address = cluster.node(node).peer_address();
+        // The first handshake only discovers the cluster id.
+        let (_, cluster_id) = handshake(&address, 1, incarnation);
+        let (stream, _) = handshake(&address, cluster_id, incarnation);
+        let mut peer = Peer { stream, input: BytesMut::new() };
+        peer.stream.write_all(&[purpose as u8]).unwrap();
+        peer
+    }
+
+    /// Forwards one record.
+    pub fn write(&mut self, generation: u64, topic: &str, at: SegmentAt, record: &[u8]) -> WriteOutcome {
+        let mut body = vec![WRITE];
+        // No metadata index to wait for.
+        body.put_u64_le(0);
+        body.put_u64_le(generation);
+        put_group(&mut body, topic, at, SplitPolicy::UpToLimit, &[record]);
+        self.stream.write_all(&(body.len() as u32).to_le_bytes()).unwrap();
+        self.stream.write_all(&body).unwrap();
+        let mut length = [0; 4];
+        self.stream.read_exact(&mut length).unwrap();
+        let mut reply = vec![0; u32::from_le_bytes(length) as usize];
+        self.stream.read_exact(&mut reply).unwrap();
+        let mut reply = &reply[1 + 8..];
+        match (reply.get_u32_le(), reply.get_u8()) {
+            (1, NOTHING_LEFT) => WriteOutcome::Stored,
+            (0, MOVED) => WriteOutcome::Moved,
+            other => panic!("unexpected outcome: {other:?}"),
+        }
+    }
+
+    /// Sends a replication message.
+    pub fn send(&mut self, message: &Message) {
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        self.stream.write_all(&bytes).unwrap();
+    }
+
+    /// Reads the next replication message.
+    pub fn receive(&mut self) -> Message {
+        loop {
+            if let Some(message) = next_message(&mut self.input).unwrap() {
+                return message;
+            }
+            let mut piece = [0; 4096];
+            let bytes = self.stream.read(&mut piece).unwrap();
+            assert!(bytes > 0, "the node has closed the stream");
+            self.input.extend_from_slice(&piece[..bytes]);
+        }
+    }
+}
+
+/// Connects and performs the handshake. Returns the stream and the node's cluster id.
+fn handshake(address: &str, cluster_id: u128, incarnation: u64) -> (TcpStream, u128) {
+    let mut hello = b"WALRPEER".to_vec();
+    hello.put_u32_le(9);
+    hello.put_u32_le(DATA);
+    hello.put_u128_le(cluster_id);
+    // Generation 0, no particular recipient, and an empty sender address.
+    [0, NODE, incarnation, 0].into_iter().for_each(|number| hello.put_u64_le(number));
+    hello.put_u32_le(0);
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.write_all(&hello).unwrap();
+    let mut answer = [0; 56];
+    stream.read_exact(&mut answer).unwrap();
+    (stream, (&answer[16..]).get_u128_le())
+}
+
+/// Returns the last segment of `topic` and its epoch, as `node` sees them.
+pub fn last_at(cluster: &Cluster, node: u64, topic: &str) -> SegmentAt {
+    let state: Value = cluster.state(node, topic);
+    let number = |name: &str| state[name].as_u64().unwrap();
+    let uid = SegmentUid { partition_id: number("topic_id"), number: number("current_segment") };
+    SegmentAt { uid, epoch: number("epoch") }
+}

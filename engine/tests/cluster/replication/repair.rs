@@ -1,0 +1,109 @@
+//! Missing and corrupt replicas of sealed segments are repaired from other nodes.
+
+use std::os::unix::fs::FileExt;
+
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+
+use super::support::{AckLog, read_all, spawn, start};
+
+fn segment_files(cluster: &Cluster, node: u64) -> Vec<std::path::PathBuf> {
+    let mut files: Vec<_> = std::fs::read_dir(cluster.node(node).data_dir().join("segments"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
+    files.sort();
+    files
+}
+
+#[test]
+fn a_restarted_node_fetches_the_segments_that_were_sealed_while_it_was_down() {
+    let mut cluster = start(3, &["--max-segment-entries", "10"]);
+    cluster.register("t", &[]);
+    let away = 3;
+    cluster.node_mut(away).kill();
+    let mut ack_log = AckLog::default();
+    let mut client = cluster.client(1);
+    while ack_log.acknowledged.len() < 50 {
+        let record =
+            format!("record {}", ack_log.acknowledged.len() + ack_log.unknown.len() + ack_log.rejected as usize);
+        ack_log.put(&mut client, "t", record.as_bytes());
+    }
+    spawn(&mut cluster, away);
+    eventually("the node has a file for each segment", || segment_files(&cluster, away).len() >= 5);
+    eventually("the node knows all sealed segments", || {
+        let state = cluster.state(away, "t");
+        let sealed: u64 = state["sealed_segments"].as_object().unwrap().values().map(|n| n.as_u64().unwrap()).sum();
+        sealed >= 50
+    });
+    ack_log.check(&read_all(&cluster, away, "t"));
+}
+
+#[test]
+fn a_corrupt_replica_is_repaired_without_errors_for_readers() {
+    let cluster = start(3, &["--max-segment-entries", "10"]);
+    cluster.register("t", &[]);
+    let mut ack_log = AckLog::default();
+    let mut client = cluster.client(1);
+    for index in 0..30 {
+        assert!(ack_log.put(&mut client, "t", format!("record {index}").as_bytes()));
+    }
+    let path = segment_files(&cluster, 2).remove(0);
+    let original = std::fs::read(&path).unwrap();
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    // Corrupt the header of the first batch and one record.
+    file.write_all_at(&[0xff; 8], 4096).unwrap();
+    file.write_all_at(&[0xff; 8], 4096 + 70).unwrap();
+    assert_eq!(read_all(&cluster, 2, "t"), ack_log.acknowledged);
+    eventually("the file is repaired", || std::fs::read(&path).unwrap()[..4096 + 200] == original[..4096 + 200]);
+}
+
+#[test]
+fn records_whose_only_replica_was_lost_become_a_reported_gap() {
+    let mut cluster = start(3, &["--max-segment-entries", "10"]);
+    cluster.register("t", &["replicas=1"]);
+    let mut client = cluster.client(1);
+    (0..30).for_each(|index| client.put("t", format!("record {index}").as_bytes()).unwrap());
+    let holder = (1..=3).find(|node| cluster.state(1, "t")["segment_leaders"]["1"] == *node).unwrap();
+    cluster.node_mut(holder).kill();
+    std::fs::remove_dir_all(cluster.node(holder).data_dir()).unwrap();
+    spawn(&mut cluster, holder);
+    let asked = holder % 3 + 1;
+    eventually("the loss is reported", || cluster.state(asked, "t")["possible_loss"][0]["from"] == 0);
+    cluster.client(asked).put("t", b"goes on").unwrap();
+    eventually("readers get past the gap", || {
+        read_all(&cluster, asked, "t").last().is_some_and(|last| last == b"goes on")
+    });
+}
+
+/// Both files lack a footer, as after a crash, and their corrupt range is larger than one repair fetch. The range is in
+/// the middle of one file and at the end of the other.
+#[test]
+fn a_large_corrupt_range_is_repaired_completely() {
+    const RECORD_BYTES: usize = 100_000;
+    let mut cluster = start(3, &["--max-segment-entries", "40"]);
+    cluster.register("t", &[]);
+    let mut ack_log = AckLog::default();
+    let mut client = cluster.client(1);
+    while ack_log.acknowledged.len() < 81 {
+        let record = format!("{} {}", ack_log.acknowledged.len() + ack_log.unknown.len(), "x".repeat(RECORD_BYTES));
+        ack_log.put(&mut client, "t", record.as_bytes());
+    }
+    eventually("node 2 has all segment files", || segment_files(&cluster, 2).len() >= 3);
+    cluster.node_mut(2).stop();
+    let corrupt = |path: &std::path::Path, range: std::ops::Range<usize>| {
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        file.write_all_at(&vec![0xff; range.len()], range.start as u64).unwrap();
+        file.set_len(file.metadata().unwrap().len() - 1).unwrap();
+    };
+    let paths = segment_files(&cluster, 2);
+    let data_bytes = 40 * RECORD_BYTES;
+    let original = [0, 1].map(|at| std::fs::read(&paths[at]).unwrap());
+    corrupt(&paths[0], 1 << 20..data_bytes - 200_000);
+    corrupt(&paths[1], 1 << 20..original[1].len());
+    spawn(&mut cluster, 2);
+    for (path, original) in paths.iter().zip(&original) {
+        eventually("the file is repaired", || std::fs::read(path).unwrap()[..data_bytes] == original[..data_bytes]);
+    }
+    ack_log.check(&read_all(&cluster, 2, "t"));
+}
