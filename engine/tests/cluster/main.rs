@@ -8,30 +8,12 @@
 
 mod support;
 
-mod any_node;
-mod dead_node;
-mod disk_full;
-mod empty_disk;
-mod fetch;
-mod followers_killed;
-mod full_stop;
-mod idle;
-mod isolated_node;
-mod leader_killed;
-mod network_partitions;
-mod one_node;
-mod original_clients;
-mod paused_leader;
+mod clients;
+mod disks;
+mod measurements;
+mod network;
+mod nodes;
 mod power_cuts;
-mod power_loss;
-mod raft_entries;
-mod replace_nodes;
-mod replica_health;
 mod replication;
-mod rolling_restart;
-mod rollover_pause;
-mod rotation;
 mod soak;
-mod stalled_disk;
-mod status_page;
-mod wrong_clock;
+mod status;

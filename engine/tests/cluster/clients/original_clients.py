@@ -20,7 +20,7 @@ import tempfile
 import time
 from pathlib import Path
 
-SCRIPT = Path(__file__).resolve().parents[3] / "scripts/cluster.py"
+SCRIPT = Path(__file__).resolve().parents[4] / "scripts/cluster.py"
 SEGMENT_RECORDS = 10
 NODES = [1, 2, 3]
 WAIT_TIMEOUT_S = 60

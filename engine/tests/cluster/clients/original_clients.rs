@@ -14,7 +14,7 @@ fn run(arguments: &[&str]) {
         return;
     }
     let _serial_guard = serial::lock();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/original_clients.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/clients/original_clients.py");
     let output =
         Command::new("python3").arg(script).arg("--walrus").arg(binary()).args(arguments).output().expect("it runs");
     print!("{}", String::from_utf8_lossy(&output.stdout));

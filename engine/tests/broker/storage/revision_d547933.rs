@@ -35,7 +35,7 @@ use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
 
-const ARCHIVE: &str = "tests/broker/data/written-by-d547933.tar.gz";
+const ARCHIVE: &str = "tests/broker/storage/data/written-by-d547933.tar.gz";
 
 #[test]
 fn opens_with_records_settings_and_offsets_intact() {

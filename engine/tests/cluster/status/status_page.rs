@@ -12,7 +12,7 @@ const NO_CHROMIUM: i32 = 77;
 
 /// Returns the rendered contents of a node's status page, or `None` if no browser is available.
 fn render(cluster: &Cluster, id: u64) -> Option<Value> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/page.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/status/page.py");
     let url = format!("http://{}/", cluster.node(id).admin_address());
     let output = Command::new("python3").arg(script).args([&url, "--seconds", "4"]).output();
     let Some(output) = output.ok().filter(|output| output.status.code() != Some(NO_CHROMIUM)) else {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 
-use crate::dead_node::metadata;
+use super::dead_node::metadata;
 
 fn append(cluster: &Cluster, topic: &str, count: usize) {
     cluster.client(1).append(topic, vec![b"a record".as_slice(); count]).expect("APPEND");

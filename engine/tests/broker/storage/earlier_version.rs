@@ -19,7 +19,7 @@ use walrus_testkit::text::RawClient;
 
 use crate::support::config;
 
-const ARCHIVE: &str = "tests/broker/data/written-before-partitions.tar.gz";
+const ARCHIVE: &str = "tests/broker/storage/data/written-before-partitions.tar.gz";
 /// The boot id recorded in the archive.
 const BOOT_ID: &str = "025624cc-2e8a-4648-b43a-5c622600d294";
 

@@ -12,7 +12,7 @@ import pathlib
 import sys
 import time
 
-sys.path.insert(0, str(pathlib.Path(__file__).parents[3] / "scripts"))
+sys.path.insert(0, str(pathlib.Path(__file__).parents[4] / "scripts"))
 from browser import chromium  # noqa: E402
 
 READ_PAGE = """JSON.stringify({

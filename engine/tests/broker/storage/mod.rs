@@ -1,0 +1,12 @@
+//! Segments and data directories: retention, crashes, disk faults and earlier versions.
+
+mod corruption;
+mod data_directory;
+mod disk_full;
+mod earlier_version;
+mod killed;
+mod power_loss;
+mod retention;
+mod revision_d547933;
+mod rollover;
+mod stalled_disk;

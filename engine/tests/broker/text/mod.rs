@@ -1,0 +1,9 @@
+//! The verbs of the text protocol, pipelining and malformed input.
+
+mod bad_frames;
+mod bad_requests;
+mod cursors;
+mod fetch;
+mod groups;
+mod partitions;
+mod pipelining;

@@ -1,0 +1,6 @@
+//! Clients that use any node while leadership rotates.
+
+mod any_node;
+mod fetch;
+mod original_clients;
+mod rotation;

@@ -1,0 +1,7 @@
+//! Disks that are full, stalled or replaced, or that lose power.
+
+mod disk_full;
+mod empty_disk;
+mod power_loss;
+mod replace_nodes;
+mod stalled_disk;

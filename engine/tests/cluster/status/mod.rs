@@ -1,0 +1,5 @@
+//! What the cluster reports about its nodes and replicas.
+
+mod dead_node;
+mod replica_health;
+mod status_page;
