@@ -229,10 +229,7 @@ impl<S: StateMachine> StateLog<S> {
 
     async fn unblock(&self, blocked: &Blocked) -> Result<(), NotLeader> {
         match blocked {
-            Blocked::Pool => {
-                // A stalled disk never frees buffers, and the caller must check its deadline and the leader again.
-                let _ = tokio::time::timeout(RETRY_DELAY, self.log.store.pool_available()).await;
-            }
+            Blocked::Pool => self.log.wait_for_write_buffer().await,
             Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers => {
                 tokio::time::sleep(RETRY_DELAY).await;
                 self.wait_writable().await?;

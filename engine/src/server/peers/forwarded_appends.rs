@@ -17,7 +17,7 @@ use crate::broker::forward::generations::Sender;
 use crate::broker::forward::messages::{
     BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, take_group,
 };
-use crate::broker::{Broker, Origin, RequestContext, WRITE_BUFFER_TIMEOUT};
+use crate::broker::{Broker, Origin, RequestContext};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
@@ -133,10 +133,7 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
                 left = &left[accepted.count as usize..];
                 appended.accepted.push((partition, accepted));
             }
-            Err(Blocked::Pool) => {
-                // Retry after the timeout too, because another node may be the leader by now.
-                let _ = tokio::time::timeout(WRITE_BUFFER_TIMEOUT, broker.log.store.pool_available()).await;
-            }
+            Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
             Err(Blocked::Rejected(rejection)) => {
                 appended.rest = Remainder::Rejected(rejection);
                 break;
@@ -194,8 +191,8 @@ mod tests {
         let _stall = disk.hang();
         node.runtime.block_on(async {
             eventually("the write buffers are full", || {
-                matches!(try_append_in(node.log(), &partition, at, &group.records, take), Err(Blocked::Pool))
-                    .then_some(())
+                let payload = Payload::Forwarded { at, records: &group.records, take };
+                matches!(node.log().append(&partition, payload), Err(Blocked::Pool)).then_some(())
             });
             let sender = Sender::default();
             let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group));

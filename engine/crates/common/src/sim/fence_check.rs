@@ -38,10 +38,7 @@ pub fn fenced(disk: usize, uid: SegmentUid, epoch: u64) {
         *fenced = epoch.max(*fenced);
         checker.newest = Some(disk);
     });
-    trace::note(
-        "segment {uid}: fenced at epoch {epoch}",
-        format!("segment {uid}: nothing older than epoch {epoch} is taken"),
-    );
+    trace::note("fence", format!("segment {uid}: fenced at epoch {epoch}"));
 }
 
 /// Checks that a replica was allowed to accept records from `epoch`.

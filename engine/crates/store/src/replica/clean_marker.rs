@@ -216,7 +216,7 @@ fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
                 (state.clean, state.in_flight) = (false, false);
             }
             Err(StoreError::DiskFull) => {
-                segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "removing the clean marker")
+                segment.fail_unwritten(&io::Error::from_raw_os_error(libc::ENOSPC), "removing the clean marker");
             }
             Err(error) => segment.fail_unwritten(&io::Error::other(error.to_string()), "removing the clean marker"),
         }
