@@ -157,7 +157,7 @@ impl Producer for PipelineProducer<'_> {
             }
             RequestStyle::Put => self.pipeline.push_put(&self.topics[topic], record).map_err(failed)?,
             RequestStyle::Append { batch_bytes, .. } => {
-                self.collect(topic, sequence_number, record, batch_bytes).map_err(failed)?
+                self.collect(topic, sequence_number, record, batch_bytes).map_err(failed)?;
             }
         }
         // Fewer bytes than before: a full write went out, and this record starts the next one.

@@ -46,7 +46,7 @@ struct Reply {
     version: i16,
     correlation_id: i32,
     /// True for `acks=0`. The client expects no response, and would match one to the wrong request.
-    skips_reply: bool,
+    is_acks_zero: bool,
     /// The topic names in request order, each with its number of entries in `partitions`.
     topics: Vec<(Box<str>, usize)>,
     partitions: Vec<PartitionAppend>,
@@ -119,7 +119,7 @@ impl Connection {
         self.channel.pending_responses.push(Reply {
             version,
             correlation_id,
-            skips_reply: acks == 0,
+            is_acks_zero: acks == 0,
             topics,
             partitions,
             completed: 0,
@@ -292,7 +292,7 @@ impl PendingResponses for PendingProduces {
                 }
                 reply.completed += 1;
             }
-            if !reply.skips_reply {
+            if !reply.is_acks_zero {
                 reply.put(out);
             }
             self.queue.pop_front();

@@ -177,7 +177,7 @@ impl Connection {
             }
             // The broker returns `NotLeader` only to other nodes, and `TooLarge` has already been retried.
             Ok(BrokerResponse::NotLeader | BrokerResponse::TooLarge { .. }) => {
-                put_error(out, &BrokerError::no_leader())
+                put_error(out, &BrokerError::no_leader());
             }
             Err(rejection) => put_error(out, &rejection),
         }

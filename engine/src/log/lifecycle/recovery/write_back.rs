@@ -35,7 +35,7 @@ pub(super) async fn restore_quorum(
                     break;
                 }
                 Err(error) => {
-                    tracing::warn!(segment = %recovery.spec.uid, node = target, %error, "failed to write records back")
+                    tracing::warn!(segment = %recovery.spec.uid, node = target, %error, "failed to write records back");
                 }
             }
         }
