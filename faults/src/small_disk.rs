@@ -45,6 +45,8 @@ impl SmallDisk {
     /// Frees the space and inodes taken by [`fill`](Self::fill) and [`fill_files`](Self::fill_files).
     pub fn make_space(&self) -> Result<(), Error> {
         if self.filler().exists() {
+            // Unlinking alone frees nothing while a child that another thread forked still holds the descriptor.
+            File::create(self.filler()).map_err(Error::io("truncate the filler file"))?;
             fs::remove_file(self.filler()).map_err(Error::io("remove the filler file"))?;
         }
         if self.empty_files().exists() {
