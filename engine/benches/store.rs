@@ -9,15 +9,15 @@ use std::path::Path;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tempfile::TempDir;
 use walrus_client::protocol::records::put_record;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
 const RECORDS: u64 = 10_000;
 
 fn spec(number: u64, durability: Durability) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { partition_id: 1, number },
-        epoch: number,
+        uid: SegmentUid { partition_id: PartitionId(1), number },
+        epoch: Epoch(number),
         durability,
         segment_entries: 1_000_000,
         segment_bytes: 1 << 30,
@@ -65,7 +65,7 @@ fn appends(criterion: &mut Criterion) {
     let mut number = 0;
     // Setup, which is not measured.
     let mut fresh = |durability| {
-        let last = SegmentUid { partition_id: 1, number };
+        let last = SegmentUid { partition_id: PartitionId(1), number };
         store.remove(last).expect("the previous segment is removed");
         number += 1;
         store.create(spec(number, durability))

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Parser;
-use walrus_common::types::{Durability, PARTITIONS_MAX};
+use walrus_common::types::{Durability, NodeId, PARTITIONS_MAX};
 use walrus_store::StoreConfig;
 
 /// Upper limit for `--max-frame-bytes`.
@@ -39,7 +39,7 @@ const LIMITS: &str = "Request limits and timeouts";
 pub struct Config {
     /// This node's id, unique in the cluster, from 1 to 65535.
     #[arg(long, value_name = "ID", default_value_t = Config::default().node_id, help_heading = NODE)]
-    pub node_id: u64,
+    pub node_id: NodeId,
     /// Directory for all data of this node. It is created if it does not exist.
     #[arg(long, default_value = "./data", value_name = "DIR", help_heading = NODE)]
     pub data_dir: PathBuf,
@@ -185,7 +185,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Config {
-            node_id: 1,
+            node_id: NodeId(1),
             data_dir: PathBuf::from("./data"),
             log_filter: "info,openraft=off".into(),
             client_host: "127.0.0.1".into(),
@@ -243,8 +243,8 @@ impl Config {
         let require = |holds: bool, flag: &'static str, problem: &str| {
             if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
         };
-        require(self.node_id >= 1, "--node-id", "node ids start at 1")?;
-        require(self.node_id < 65_536, "--node-id", "node ids must be below 65536")?;
+        require(self.node_id != NodeId::NONE, "--node-id", "node ids start at 1")?;
+        require(self.node_id < NodeId(65_536), "--node-id", "node ids must be below 65536")?;
         let partitions = 1..=PARTITIONS_MAX;
         require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
         require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;

@@ -7,7 +7,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig, StoreError};
 use walrus_testkit::skipped;
 
@@ -41,8 +41,8 @@ fn a_broken_ring_poisons_only_the_segments_with_writes_in_flight() {
 
 fn spec(number: u64) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { partition_id: 1, number },
-        epoch: 1,
+        uid: SegmentUid { partition_id: PartitionId(1), number },
+        epoch: Epoch(1),
         durability: Durability::Synced,
         segment_entries: 10,
         segment_bytes: 1 << 30,

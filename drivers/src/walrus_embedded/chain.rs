@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, Store};
 
 use super::failed;
@@ -19,7 +19,7 @@ pub(super) struct Limits {
 /// One partition. Only its last segment accepts records.
 pub(super) struct Chain {
     store: Store,
-    partition_id: u64,
+    partition_id: PartitionId,
     limits: Limits,
     segments: Mutex<Vec<Segment>>,
 }
@@ -27,10 +27,15 @@ pub(super) struct Chain {
 /// Recovers the segments of an earlier session, and opens a new segment for each topic.
 pub(super) fn open(store: &Store, limits: Limits, topics: usize) -> Result<Vec<Chain>, DriverError> {
     let mut chains: Vec<Chain> = (0..topics as u64)
-        .map(|topic| Chain { store: store.clone(), partition_id: topic + 1, limits, segments: Mutex::default() })
+        .map(|topic| Chain {
+            store: store.clone(),
+            partition_id: PartitionId(topic + 1),
+            limits,
+            segments: Mutex::default(),
+        })
         .collect();
     for uid in store.list().map_err(failed)? {
-        let Some(chain) = chains.get_mut(uid.partition_id as usize - 1) else {
+        let Some(chain) = chains.get_mut(uid.partition_id.0 as usize - 1) else {
             continue;
         };
         let (segment, recovered) = store.recover(chain.spec(uid)).map_err(failed)?;
@@ -49,7 +54,7 @@ impl Chain {
     fn spec(&self, uid: SegmentUid) -> SegmentSpec {
         SegmentSpec {
             uid,
-            epoch: uid.number,
+            epoch: Epoch(uid.number),
             durability: self.limits.durability,
             segment_entries: self.limits.segment_entries,
             segment_bytes: self.limits.segment_bytes,

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use walrus_client::{Client, ClientConfig};
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::split_partition;
+use walrus_common::types::{NodeId, split_partition};
 use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
 use walrus_metadata::{RaftMetrics, node_of};
 
@@ -75,7 +75,7 @@ impl ClusterView {
             responses.extend(response.ok().flatten());
         }
         let all = || std::iter::once(&own).chain(&responses);
-        let response_of = |node_id: u64| all().find(|response| node_of(response.raft.id) == node_id);
+        let response_of = |node_id: NodeId| all().find(|response| node_of(response.raft.id) == node_id);
         let not_ready = status::not_ready(&self.broker);
         self.broker.log.metadata.view(|state| {
             let nodes: Vec<Value> = known
@@ -157,7 +157,7 @@ fn node_row(
     state: &State,
     states: &ReplicaStates,
     own: &RaftMetrics,
-    id: u64,
+    id: NodeId,
     info: &NodeInfo,
     response: Option<&NodeStatus>,
 ) -> Value {
@@ -193,7 +193,7 @@ fn node_row(
 }
 
 /// Returns `voter` or `learner`, or `None` if the node is not in the Raft membership.
-fn role(own: &RaftMetrics, id: u64) -> Option<&'static str> {
+fn role(own: &RaftMetrics, id: NodeId) -> Option<&'static str> {
     if own.membership_config.voter_ids().any(|raft_id| node_of(raft_id) == id) {
         return Some("voter");
     }
@@ -220,9 +220,9 @@ mod tests {
         response["membership_config"]["membership"] =
             json!({ "configs": [[1, 65536 + 2]], "nodes": { "1": node, "65538": node, "3": node } });
         let own = NodeStatus::from_json(&response.to_string()).expect("a valid response").raft;
-        assert_eq!(role(&own, 1), Some("voter"));
-        assert_eq!(role(&own, 2), Some("voter"));
-        assert_eq!(role(&own, 3), Some("learner"));
-        assert_eq!(role(&own, 4), None);
+        assert_eq!(role(&own, NodeId(1)), Some("voter"));
+        assert_eq!(role(&own, NodeId(2)), Some("voter"));
+        assert_eq!(role(&own, NodeId(3)), Some("learner"));
+        assert_eq!(role(&own, NodeId(4)), None);
     }
 }

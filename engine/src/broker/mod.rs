@@ -30,7 +30,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
-use walrus_common::types::{Offset, split_partition};
+use walrus_common::types::{NodeId, Offset, split_partition};
 
 use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
@@ -299,7 +299,7 @@ impl Broker {
         &self,
         request: &BrokerRequest<'_>,
         partition: &Partition,
-        node_id: u64,
+        node_id: NodeId,
         reply_bytes_max: usize,
         wait: Duration,
     ) -> Result<ForwardOutcome, BrokerError> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use walrus_common::types::Offset;
+use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::SegmentAt;
 use walrus_store::SplitPolicy;
 
@@ -62,7 +62,7 @@ pub enum Part {
 enum Step {
     Done,
     Wait,
-    Send(u64),
+    Send(NodeId),
 }
 
 impl<'a> AppendRouter<'a> {
@@ -97,7 +97,7 @@ impl<'a> AppendRouter<'a> {
     /// Appends or forwards all records until each has an outcome. Local appends may not be committed yet on return.
     pub async fn store(&mut self, broker: &Arc<Broker>) {
         loop {
-            let mut by_node: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+            let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
             let mut waiting = false;
             for (index, group) in self.groups.iter_mut().enumerate() {
                 match group.step(broker).await {
@@ -122,7 +122,7 @@ impl<'a> AppendRouter<'a> {
     }
 
     /// Forwards each node's groups concurrently. Returns true if some records must be retried.
-    async fn send(&mut self, broker: &Arc<Broker>, by_node: BTreeMap<u64, Vec<usize>>) -> bool {
+    async fn send(&mut self, broker: &Arc<Broker>, by_node: BTreeMap<NodeId, Vec<usize>>) -> bool {
         let mut tasks = JoinSet::new();
         let mut unanswered: Vec<usize> = by_node.values().flatten().copied().collect();
         for (node_id, indices) in by_node {
@@ -283,7 +283,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_leader_change_during_a_request_triggers_an_immediate_retry() {
         let partition = partition_named("t");
-        partition.change(|chain| chain.writing = AppendState::Elsewhere(2));
+        partition.change(|chain| chain.writing = AppendState::Elsewhere(NodeId(2)));
         let records: &[&[u8]] = &[b"record"];
         let mut writes = AppendRouter::new(Duration::from_secs(5));
         writes.add(Ok(Arc::clone(&partition)), records);
@@ -293,7 +293,7 @@ mod tests {
         writes.wait_for_change().await;
         assert_eq!(began.elapsed(), RETRY_INTERVAL, "nothing has changed");
 
-        partition.change(|chain| chain.writing = AppendState::Elsewhere(3));
+        partition.change(|chain| chain.writing = AppendState::Elsewhere(NodeId(3)));
         let began = Instant::now();
         writes.wait_for_change().await;
         assert_eq!(began.elapsed(), Duration::ZERO, "node 3 can be tried at once");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::{Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings};
+use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_metadata::lease;
 use walrus_metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
 
@@ -196,7 +196,7 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
 
 /// Waits until `node_id` has applied everything that this node has applied, or its current lease has expired. A new
 /// lease is just as good, because it counts only once the node has applied the log up to the grant.
-async fn wait_until_applied(broker: &Arc<Broker>, node_id: u64) {
+async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) {
     if node_id == broker.log.config.node_id {
         return;
     }
@@ -231,7 +231,7 @@ impl Broker {
     /// Starts removing a node, which leaves the cluster once other nodes hold its data. `lost` declares its disk lost
     /// too, so that the cluster does not wait for it. Fails if the node rejoins with a new generation during the
     /// request.
-    pub async fn decommission(&self, node_id: u64, lost: bool) -> Result<(), BrokerError> {
+    pub async fn decommission(&self, node_id: NodeId, lost: bool) -> Result<(), BrokerError> {
         let generation = || self.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.generation));
         let initial_generation = generation();
         self.log.metadata.catch_up().await?;
@@ -242,7 +242,7 @@ impl Broker {
         };
         let command = Command::LeaveNode { node_id, generation, lost };
         if initial_generation == Some(generation) {
-            tracing::info!(node = node_id, disk_lost = lost, "decommissioning a node at a client's request");
+            tracing::info!(node = %node_id, disk_lost = lost, "decommissioning a node at a client's request");
         }
         if initial_generation != Some(generation) || self.log.metadata.propose(command).await? == Outcome::Stale {
             let text = "the node has just rejoined with a new generation, or all other nodes are leaving";
@@ -289,7 +289,7 @@ mod tests {
             .client()
             .register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() })
             .expect("is registered");
-        let leader = nodes[0].broker().log.metadata.view(|state| state.partitions["t"].last().leader) as usize - 1;
+        let leader = nodes[0].broker().log.metadata.view(|state| state.partitions["t"].last().leader).0 as usize - 1;
         let (mut deleting, mut writing) = (nodes[(leader + 1) % 3].client(), nodes[leader].client());
         writing.put("t", b"old").expect("is stored");
         let held = nodes[leader].stall_metadata();

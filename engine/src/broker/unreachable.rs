@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use walrus_common::types::NodeId;
 
 use crate::log::Log;
 use crate::log::rpc::call;
@@ -21,13 +22,13 @@ const PING_TIMEOUT: Duration = Duration::from_millis(400);
 /// The cached result of the last check.
 #[derive(Default)]
 pub struct UnreachableNodes {
-    last: Mutex<Option<(Instant, Arc<BTreeSet<u64>>)>>,
+    last: Mutex<Option<(Instant, Arc<BTreeSet<NodeId>>)>>,
 }
 
 impl UnreachableNodes {
     /// Returns the members that do not respond to a ping. Without a lease the set is empty, because this node may be
     /// the one that is cut off.
-    pub async fn check(&self, log: &Arc<Log>) -> Arc<BTreeSet<u64>> {
+    pub async fn check(&self, log: &Arc<Log>) -> Arc<BTreeSet<NodeId>> {
         // The lock is held during the pings, so that concurrent callers share one result.
         let mut last = self.last.lock().await;
         if let Some((at, unreachable)) = &*last
@@ -41,9 +42,9 @@ impl UnreachableNodes {
     }
 }
 
-async fn ping_all(log: &Arc<Log>) -> BTreeSet<u64> {
+async fn ping_all(log: &Arc<Log>) -> BTreeSet<NodeId> {
     let mut requests = JoinSet::new();
-    let others: Vec<u64> = log.metadata.view(|state| state.nodes.keys().copied().collect());
+    let others: Vec<NodeId> = log.metadata.view(|state| state.nodes.keys().copied().collect());
     for node_id in others.into_iter().filter(|node_id| *node_id != log.config.node_id) {
         let log = Arc::clone(log);
         requests.spawn(async move {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::records::Records;
 use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
-use walrus_common::types::Offset;
+use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::SegmentAt;
 use walrus_store::{Segment, SplitPolicy, StoreError};
 
@@ -107,7 +107,7 @@ pub enum Blocked {
     /// The producer state is not loaded: call [`crate::log::lifecycle::producer_replay::load`], then try again.
     UnknownProducers,
     /// The node with this id leads the partition.
-    Elsewhere(u64),
+    Elsewhere(NodeId),
     /// The open segment is not the one that the caller named.
     OtherSegment,
     /// The partition was deleted. A new one with the same name may exist.

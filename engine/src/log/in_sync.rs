@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Replica, SegmentInfo, State};
 
 use super::Log;
@@ -27,19 +27,19 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct ReplicaStates {
     /// Reports by node id. Their `led` entries have been moved to the field below.
-    nodes: BTreeMap<u64, NodeReport>,
+    nodes: BTreeMap<NodeId, NodeReport>,
     /// By partition id.
-    led: HashMap<u64, LedPartition>,
+    led: HashMap<PartitionId, LedPartition>,
     /// By partition id: the smallest number of healthy replicas that one of its sealed segments has.
-    weakest: HashMap<u64, usize>,
+    weakest: HashMap<PartitionId, usize>,
 }
 
 impl ReplicaStates {
     /// Requests the reports of all nodes that are not in `skipped`.
-    pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<u64>) -> Self {
+    pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<NodeId>) -> Self {
         let me = log.config.node_id;
         let mut requests = JoinSet::new();
-        let nodes: Vec<u64> = log.metadata.view(|state| state.nodes.keys().copied().collect());
+        let nodes: Vec<NodeId> = log.metadata.view(|state| state.nodes.keys().copied().collect());
         for node_id in nodes.into_iter().filter(|node_id| *node_id != me && !skipped.contains(node_id)) {
             let log = Arc::clone(log);
             requests.spawn(async move {
@@ -51,12 +51,12 @@ impl ReplicaStates {
                 }
             });
         }
-        let mut reports: BTreeMap<u64, NodeReport> = requests.join_all().await.into_iter().flatten().collect();
+        let mut reports: BTreeMap<NodeId, NodeReport> = requests.join_all().await.into_iter().flatten().collect();
         reports.insert(me, report(log));
         log.metadata.view(|state| Self::new(state, reports))
     }
 
-    fn new(state: &State, mut nodes: BTreeMap<u64, NodeReport>) -> Self {
+    fn new(state: &State, mut nodes: BTreeMap<NodeId, NodeReport>) -> Self {
         let mut led: Vec<LedPartition> = nodes.values_mut().flat_map(|report| report.led.drain(..)).collect();
         // A deposed leader may still report. The report on the newest segment comes last and replaces it.
         led.sort_by_key(|partition| partition.uid);
@@ -82,17 +82,17 @@ impl ReplicaStates {
     }
 
     /// Returns the followers that lag in an open segment, or `None` if its leader has not reported on it.
-    pub fn lagging_followers(&self, uid: SegmentUid) -> Option<&[u64]> {
+    pub fn lagging_followers(&self, uid: SegmentUid) -> Option<&[NodeId]> {
         self.led.get(&uid.partition_id).filter(|led| led.uid == uid).map(|led| led.lagging.as_slice())
     }
 
-    fn lags_in_open_segment(&self, partition: &PartitionInfo, node_id: u64) -> bool {
+    fn lags_in_open_segment(&self, partition: &PartitionInfo, node_id: NodeId) -> bool {
         let uid = SegmentUid { partition_id: partition.id, number: partition.last().number };
         self.lagging_followers(uid).is_some_and(|lagging| lagging.contains(&node_id))
     }
 
     /// Returns the node ids of a partition's in-sync replicas.
-    pub fn in_sync(&self, state: &State, partition: &PartitionInfo) -> Vec<u64> {
+    pub fn in_sync(&self, state: &State, partition: &PartitionInfo) -> Vec<NodeId> {
         let healthy = partition.last().replicas.iter().filter(|replica| self.is_healthy(state, partition, replica));
         let current =
             healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(partition, *node_id));
@@ -105,7 +105,7 @@ impl ReplicaStates {
     }
 
     /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
-    pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: u64) -> Vec<&'a str> {
+    pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: NodeId) -> Vec<&'a str> {
         let reported =
             |partition: &PartitionInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&partition.id));
         // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
@@ -118,7 +118,7 @@ impl ReplicaStates {
     }
 
     /// Returns a partition's high watermark as its leader reported it.
-    pub fn high_watermark(&self, partition_id: u64) -> Option<Offset> {
+    pub fn high_watermark(&self, partition_id: PartitionId) -> Option<Offset> {
         self.led.get(&partition_id).map(|led| led.high_watermark)
     }
 }
@@ -129,12 +129,16 @@ mod tests {
     use crate::log::backlog::tests::{INCARNATION_ID, cluster};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
-    fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<u64, NodeReport>)) -> Vec<u64> {
+    fn in_sync(state: &State, change: impl FnOnce(&mut BTreeMap<NodeId, NodeReport>)) -> Vec<u64> {
         let healthy =
-            |node_id: &u64| (*node_id, NodeReport { incarnation_id: INCARNATION_ID, ..NodeReport::default() });
+            |node_id: &NodeId| (*node_id, NodeReport { incarnation_id: INCARNATION_ID, ..NodeReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();
         change(&mut reports);
-        ReplicaStates::new(state, reports).in_sync(state, &state.partitions["t"])
+        ReplicaStates::new(state, reports)
+            .in_sync(state, &state.partitions["t"])
+            .iter()
+            .map(|node_id| node_id.0)
+            .collect()
     }
 
     #[test]
@@ -142,20 +146,23 @@ mod tests {
         let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
         let partition_id = state.partitions["t"].id;
         assert_eq!(in_sync(&state, |_| {}), [1, 2, 3]);
-        assert_eq!(in_sync(&state, |reports| drop(reports.remove(&2))), [1, 3]);
-        assert_eq!(in_sync(&state, |reports| reports.get_mut(&2).expect("exists").incarnation_id += 1), [1, 3]);
+        assert_eq!(in_sync(&state, |reports| drop(reports.remove(&NodeId(2)))), [1, 3]);
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&NodeId(2)).expect("exists").incarnation_id += 1), [1, 3]);
         assert_eq!(
-            in_sync(&state, |reports| reports.get_mut(&1).expect("exists").lagging.extend([partition_id])),
+            in_sync(&state, |reports| reports.get_mut(&NodeId(1)).expect("exists").lagging.extend([partition_id])),
             [2, 3]
         );
-        let led =
-            LedPartition { uid: SegmentUid { partition_id, number: 2 }, high_watermark: Offset(1), lagging: vec![3] };
-        assert_eq!(in_sync(&state, |reports| reports.get_mut(&1).expect("exists").led.push(led)), [1, 2]);
+        let led = LedPartition {
+            uid: SegmentUid { partition_id, number: 2 },
+            high_watermark: Offset(1),
+            lagging: vec![NodeId(3)],
+        };
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&NodeId(1)).expect("exists").led.push(led)), [1, 2]);
     }
 
     #[test]
     fn an_under_replicated_sealed_segment_on_other_nodes_shrinks_the_isr() {
         assert_eq!(in_sync(&cluster(5, &[4, 5], &[1, 2, 3]), |_| {}), [1, 2]);
-        assert_eq!(in_sync(&cluster(5, &[3, 4, 5], &[1, 2, 3]), |reports| drop(reports.remove(&5))), [1, 2]);
+        assert_eq!(in_sync(&cluster(5, &[3, 4, 5], &[1, 2, 3]), |reports| drop(reports.remove(&NodeId(5)))), [1, 2]);
     }
 }

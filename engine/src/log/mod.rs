@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Semaphore, watch};
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::types::NodeId;
 use walrus_metadata::Metadata;
 use walrus_metadata::lease::Lease;
 use walrus_metadata::state::{Phase, Replica, State};
@@ -73,7 +74,7 @@ pub struct Log {
     /// The segments that this node is recovering.
     pub recoveries: Recoveries,
     /// Outgoing replication queues by node id.
-    pub queues: Mutex<HashMap<u64, Arc<ReplicaQueue>>>,
+    pub queues: Mutex<HashMap<NodeId, Arc<ReplicaQueue>>>,
     /// The connections for [`rpc::call`].
     pub rpc_pool: RpcPool,
     /// Tracks the nodes that do not respond to requests.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
 use walrus_common::records::{RecordFormat, kafka};
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::types::{NodeId, Offset, SegmentUid};
 use walrus_metadata::state::seal_times::Candidate;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, Replica, State};
@@ -244,7 +244,7 @@ async fn read_sealed(
     });
     let index = *log.metadata.applied().borrow();
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index };
-    let mut to_ask: Vec<u64> = replicas.iter().map(|replica| replica.node_id).collect();
+    let mut to_ask: Vec<NodeId> = replicas.iter().map(|replica| replica.node_id).collect();
     to_ask.retain(|node_id| *node_id != log.config.node_id);
     to_ask.sort_by_key(|node_id| log.liveness.failed_recently(*node_id));
     // The second pass retries the slow nodes without the short timeout.

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 
 use crate::broker::Broker;
@@ -23,7 +24,7 @@ impl Probe {
 
     /// Returns the open segments that the node believes it leads under a valid lease, as (partition id, segment
     /// number).
-    pub fn writable(&self) -> Vec<(u64, u64)> {
+    pub fn writable(&self) -> Vec<(PartitionId, u64)> {
         let Some(broker) = self.0.upgrade() else { return Vec::new() };
         let partitions = broker.log.partitions.all();
         let open = partitions.iter().filter(|partition| broker.log.knows_tail(partition)).filter_map(|partition| {
@@ -40,12 +41,12 @@ impl Probe {
     }
 
     /// Returns true if the node's metadata lists `node_id` as a member.
-    pub fn knows(&self, node_id: u64) -> bool {
+    pub fn knows(&self, node_id: NodeId) -> bool {
         self.0.upgrade().is_some_and(|broker| broker.log.metadata.view(|state| state.nodes.contains_key(&node_id)))
     }
 
     /// Returns the latest generation of `node_id` in the node's metadata.
-    pub fn generation(&self, node_id: u64) -> Option<u64> {
+    pub fn generation(&self, node_id: NodeId) -> Option<u64> {
         self.0.upgrade()?.log.metadata.view(|state| state.generation(node_id))
     }
 

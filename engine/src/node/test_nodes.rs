@@ -7,7 +7,7 @@ use std::sync::mpsc::{Sender, channel};
 use tokio::runtime::Runtime;
 use walrus_client::Client;
 use walrus_common::platform::Platform;
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, NodeId};
 pub(crate) use walrus_testkit::eventually;
 
 use super::Node;
@@ -33,7 +33,7 @@ impl Running {
     fn start_on(platform: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let config = Config {
-            node_id,
+            node_id: NodeId(node_id),
             data_dir: dir.to_owned(),
             client_port: 0,
             raft_port: 0,

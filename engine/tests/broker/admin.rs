@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
+use walrus_common::types::NodeId;
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
@@ -42,7 +43,7 @@ fn a_node_waiting_to_join_is_healthy_but_not_ready() {
     let dir = tempfile::tempdir().expect("temp dir");
     let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").port();
     let absent = vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-    let config = Config { node_id: 2, join: absent, admin_port: Some(port), ..config(dir.path()) };
+    let config = Config { node_id: NodeId(2), join: absent, admin_port: Some(port), ..config(dir.path()) };
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let starting = runtime.spawn(Node::start(config));
     let admin = SocketAddr::from(([127, 0, 0, 1], port));

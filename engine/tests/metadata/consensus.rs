@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
@@ -44,7 +44,7 @@ fn a_voter_skips_the_election_timeout_when_the_leader_process_has_died() {
 #[test]
 fn the_cluster_survives_the_loss_of_its_leader_which_then_rejoins() {
     let mut cluster = MetadataCluster::start(3);
-    propose(&cluster.nodes[&1], &create("before"));
+    propose(&cluster.nodes[&NodeId(1)], &create("before"));
     let lost = cluster.leader();
     cluster.stop_node(lost);
     let survivor = cluster.nodes.keys().next().copied().expect("two are left");
@@ -57,16 +57,16 @@ fn the_cluster_survives_the_loss_of_its_leader_which_then_rejoins() {
 #[test]
 fn the_state_survives_a_full_restart_with_new_addresses() {
     let mut cluster = MetadataCluster::start(3);
-    propose(&cluster.nodes[&2], &create("t"));
+    propose(&cluster.nodes[&NodeId(2)], &create("t"));
     let before = cluster.state();
-    for node_id in 1..=3 {
+    for node_id in (1..=3).map(NodeId) {
         cluster.stop_node(node_id);
     }
     // Only `--join` lets the nodes find each other, because all stored addresses are stale.
-    cluster.start_node(1, &[]);
-    cluster.start_node(2, &[1]);
-    cluster.start_node(3, &[1]);
-    propose(&cluster.nodes[&3], &create("u"));
+    cluster.start_node(NodeId(1), &[]);
+    cluster.start_node(NodeId(2), &[NodeId(1)]);
+    cluster.start_node(NodeId(3), &[NodeId(1)]);
+    propose(&cluster.nodes[&NodeId(3)], &create("u"));
     let after = cluster.state();
     assert_eq!(after.partitions["t"].id, before.partitions["t"].id);
     assert!(after.partitions.contains_key("u"));
@@ -80,11 +80,11 @@ fn the_state_survives_a_full_restart_with_new_addresses() {
 #[test]
 fn a_node_that_restarts_with_an_unreachable_address_gets_no_lease() {
     let mut cluster = MetadataCluster::start(3);
-    let lost = if cluster.leader() == 3 { 2 } else { 3 };
+    let lost = if cluster.leader() == NodeId(3) { NodeId(2) } else { NodeId(3) };
     let before = cluster.addresses[&lost].clone();
     cluster.stop_node(lost);
     let elsewhere = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let mut setup = cluster.setup_at(lost, &[1], &before);
+    let mut setup = cluster.setup_at(lost, &[NodeId(1)], &before);
     setup.peer_address = elsewhere.local_addr().expect("the listener is bound").to_string();
     let (called, calls) = std::sync::mpsc::channel();
     // The listener at the advertised address is not a Walrus node.
@@ -96,10 +96,10 @@ fn a_node_that_restarts_with_an_unreachable_address_gets_no_lease() {
     (0..20).for_each(|_| calls.recv_timeout(WAIT_TIMEOUT).expect("the other nodes try to connect"));
     assert!(!node.lease().is_valid());
     let registered =
-        |cluster: &MetadataCluster| cluster.nodes[&1].view(|state| state.nodes[&lost].peer_address.clone());
+        |cluster: &MetadataCluster| cluster.nodes[&NodeId(1)].view(|state| state.nodes[&lost].peer_address.clone());
     assert_eq!(registered(&cluster), before);
     cluster.stop_node(lost);
-    cluster.start_node(lost, &[1]);
+    cluster.start_node(lost, &[NodeId(1)]);
     eventually("the node registers its new address", || registered(&cluster) == cluster.addresses[&lost]);
 }
 
@@ -107,7 +107,7 @@ fn a_node_that_restarts_with_an_unreachable_address_gets_no_lease() {
 fn without_a_majority_nothing_is_committed() {
     let mut cluster = MetadataCluster::start(3);
     let kept = cluster.leader();
-    for node_id in 1..=3 {
+    for node_id in (1..=3).map(NodeId) {
         if node_id != kept {
             cluster.stop_node(node_id);
         }
@@ -120,10 +120,10 @@ fn without_a_majority_nothing_is_committed() {
 #[test]
 fn a_single_node_is_ready_at_once_and_keeps_its_state() {
     let mut cluster = MetadataCluster::start(1);
-    propose(&cluster.nodes[&1], &create("t"));
-    cluster.stop_node(1);
-    cluster.start_node(1, &[]);
-    let node = &cluster.nodes[&1];
+    propose(&cluster.nodes[&NodeId(1)], &create("t"));
+    cluster.stop_node(NodeId(1));
+    cluster.start_node(NodeId(1), &[]);
+    let node = &cluster.nodes[&NodeId(1)];
     eventually("the topic is there", || node.view(|state| state.partitions.contains_key("t")));
     eventually("the node is a voter", || voters(node) == [1]);
 }
@@ -131,13 +131,13 @@ fn a_single_node_is_ready_at_once_and_keeps_its_state() {
 #[test]
 fn a_leaving_node_is_removed_once_it_holds_no_replica() {
     let mut cluster = MetadataCluster::start(3);
-    let node = cluster.nodes[&1].clone();
+    let node = cluster.nodes[&NodeId(1)].clone();
     let Outcome::Created(partition_id) = propose(&node, &create("t")) else { panic!("the name is new") };
-    let leave = Command::LeaveNode { node_id: 3, generation: 0, lost: false };
+    let leave = Command::LeaveNode { node_id: NodeId(3), generation: 0, lost: false };
     assert_eq!(propose(&node, &leave), Outcome::Applied(vec![true]));
-    assert!(node.view(|state| state.nodes.contains_key(&3)), "its replica of the open segment is still needed");
+    assert!(node.view(|state| state.nodes.contains_key(&NodeId(3))), "its replica of the open segment is still needed");
     let closing = Closing {
-        segment: SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 },
+        segment: SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: Epoch(1) },
         count: 10,
         bytes: 100,
         possible_loss: false,
@@ -151,13 +151,15 @@ fn a_leaving_node_is_removed_once_it_holds_no_replica() {
     propose(&node, &Command::SealAndOpen { closings: vec![closing], at_ms: 2 });
     let uid = SegmentUid { partition_id, number: 1 };
     let from = node.view(|state| state.partitions["t"].segments[0].replicas.clone());
-    let to = from.iter().filter(|replica| replica.node_id != 3).cloned().collect();
+    let to = from.iter().filter(|replica| replica.node_id != NodeId(3)).cloned().collect();
     propose(&node, &Command::SetReplicas { incarnation_id: node.incarnation_id(), uid, from, to });
-    eventually("node 3 is removed", || voters(&node) == [1, 2] && node.view(|state| !state.nodes.contains_key(&3)));
-    assert!(node.view(|state| !state.holds_segments(3)));
+    eventually("node 3 is removed", || {
+        voters(&node) == [1, 2] && node.view(|state| !state.nodes.contains_key(&NodeId(3)))
+    });
+    assert!(node.view(|state| !state.holds_segments(NodeId(3))));
     // The node id can be reused with an empty directory. The node then gets a new Raft id.
-    cluster.stop_node(3);
-    cluster.wipe(3);
-    cluster.start_node(3, &[1]);
+    cluster.stop_node(NodeId(3));
+    cluster.wipe(NodeId(3));
+    cluster.start_node(NodeId(3), &[NodeId(1)]);
     eventually("the node is a voter", || voters(&node) == [1, 2, 65_539]);
 }

@@ -1,6 +1,7 @@
 //! One node of three cannot write snapshots because its disk is full. The majority must keep committing.
 
 use tempfile::TempDir;
+use walrus_common::types::{NodeId, PartitionId};
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_metadata::Setup;
 use walrus_metadata::state::{Command, State};
@@ -25,37 +26,38 @@ fn random_name(seed: u64) -> String {
 }
 
 /// Starts three nodes. Node 1 is the Raft leader, and node `small` keeps its metadata on the returned disk.
-fn start(small: u64, mount_point: &TempDir) -> Option<(MetadataCluster, SmallDisk)> {
+fn start(small: NodeId, mount_point: &TempDir) -> Option<(MetadataCluster, SmallDisk)> {
     let disk = or_skip(SmallDisk::mount(mount_point.path(), 48 << 20, 1000))?;
     let dir = mount_point.path().join("metadata");
     let mut cluster = MetadataCluster::start(1);
-    if small == 1 {
-        cluster.stop_node(1);
+    if small == NodeId(1) {
+        cluster.stop_node(NodeId(1));
         std::fs::create_dir(&dir).expect("the disk has space");
-        for file in std::fs::read_dir(cluster.dir(1)).expect("node 1 has a directory") {
+        for file in std::fs::read_dir(cluster.dir(NodeId(1))).expect("node 1 has a directory") {
             let file = file.expect("a directory entry");
             std::fs::copy(file.path(), dir.join(file.file_name())).expect("the disk has space");
         }
-        cluster.start_with(Setup { dir: dir.clone(), ..cluster.setup(1, &[]) });
+        cluster.start_with(Setup { dir: dir.clone(), ..cluster.setup(NodeId(1), &[]) });
     }
-    for node_id in [2, 3] {
-        let setup = cluster.setup(node_id, &[1]);
+    for node_id in [2, 3].map(NodeId) {
+        let setup = cluster.setup(node_id, &[NodeId(1)]);
         cluster.start_with(if node_id == small { Setup { dir: dir.clone(), ..setup } } else { setup });
     }
     eventually("all nodes vote", || cluster.nodes.values().all(|node| voters(node).len() == 3));
     Some((cluster, disk))
 }
 
-fn the_majority_commits_and_the_full_node_catches_up(full: u64) {
+fn the_majority_commits_and_the_full_node_catches_up(full: NodeId) {
     let mount_point = tempfile::tempdir().expect("temp dir");
     let Some((cluster, disk)) = start(full, &mount_point) else { return };
     disk.fill(usize::MAX).expect("the disk is filled");
 
     let commit = |command: Command| {
-        eventually("the majority commits", || cluster.nodes[&2].propose_blocking(command.clone()).is_ok());
+        eventually("the majority commits", || cluster.nodes[&NodeId(2)].propose_blocking(command.clone()).is_ok());
     };
     (0..TOPICS).for_each(|n| commit(create(&random_name(n))));
-    (0..FILLER_ENTRIES).for_each(|n| commit(Command::DeleteTopic { name: random_name(TOPICS + n), id: 0 }));
+    (0..FILLER_ENTRIES)
+        .for_each(|n| commit(Command::DeleteTopic { name: random_name(TOPICS + n), id: PartitionId(0) }));
     commit(create("last"));
     let has_last = |state: &State| state.partitions.contains_key("last");
     assert!(!cluster.nodes[&full].view(has_last), "the scenario must fill the log of node {full}");
@@ -69,10 +71,10 @@ fn the_majority_commits_and_the_full_node_catches_up(full: u64) {
 
 #[test]
 fn a_follower_that_cannot_write_snapshots_does_not_block_the_majority() {
-    the_majority_commits_and_the_full_node_catches_up(3);
+    the_majority_commits_and_the_full_node_catches_up(NodeId(3));
 }
 
 #[test]
 fn a_leader_that_cannot_write_snapshots_does_not_block_the_majority() {
-    the_majority_commits_and_the_full_node_catches_up(1);
+    the_majority_commits_and_the_full_node_catches_up(NodeId(1));
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo};
 use walrus_testkit::eventually;
@@ -21,7 +21,7 @@ fn last(node: &Metadata, topic: &str) -> SegmentInfo {
 }
 
 /// Creates topics until `leader` leads one, and returns that topic's name.
-fn topic_led_by(cluster: &MetadataCluster, leader: u64) -> String {
+fn topic_led_by(cluster: &MetadataCluster, leader: NodeId) -> String {
     let node = &cluster.nodes[&leader];
     for n in 0..100 {
         let name = format!("led by {leader} {n}");
@@ -34,11 +34,11 @@ fn topic_led_by(cluster: &MetadataCluster, leader: u64) -> String {
 }
 
 /// Stops a node and waits until another node starts recovering its segment. Returns the elapsed time.
-fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: u64) -> Duration {
+fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: NodeId) -> Duration {
     let topic = topic_led_by(cluster, lost);
     let lease = cluster.nodes[&lost].lease();
     assert!(lease.is_valid());
-    let watcher = if lost == 1 { 2 } else { 1 };
+    let watcher = if lost == NodeId(1) { NodeId(2) } else { NodeId(1) };
     cluster.stop_node(lost);
     let stopped = Instant::now();
     let node = &cluster.nodes[&watcher];
@@ -55,7 +55,7 @@ fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: u64) -> Durat
 #[test]
 fn the_segments_of_a_failed_node_are_recovered_after_its_lease_expires() {
     let mut cluster = MetadataCluster::start(3);
-    let lost = if cluster.leader() == 3 { 2 } else { 3 };
+    let lost = if cluster.leader() == NodeId(3) { NodeId(2) } else { NodeId(3) };
     let took = stop_and_wait_for_recovery(&mut cluster, lost);
     println!("a node failed: its segment was reassigned after {took:?}");
 }
@@ -71,7 +71,7 @@ fn the_segments_of_a_failed_raft_leader_are_recovered_after_its_lease_expires() 
 #[test]
 fn the_segments_of_a_previous_incarnation_are_recovered_at_once() {
     let mut cluster = MetadataCluster::start(3);
-    let back = if cluster.leader() == 3 { 2 } else { 3 };
+    let back = if cluster.leader() == NodeId(3) { NodeId(2) } else { NodeId(3) };
     let topic = topic_led_by(&cluster, back);
     let old_incarnation = cluster.nodes[&back].incarnation_id();
     cluster.stop_node(back);
@@ -86,14 +86,14 @@ fn the_segments_of_a_previous_incarnation_are_recovered_at_once() {
 #[test]
 fn a_failed_recoverer_is_replaced() {
     let mut cluster = MetadataCluster::start(3);
-    let (leader, lost) = (cluster.leader(), if cluster.leader() == 3 { 2 } else { 3 });
+    let (leader, lost) = (cluster.leader(), if cluster.leader() == NodeId(3) { NodeId(2) } else { NodeId(3) });
     let node = cluster.nodes[&leader].clone();
     // Find a segment whose recoverer is the node that we are going to stop.
     let mut found = None;
     for n in 0..200 {
         let topic = format!("t{n}");
         let Outcome::Created(partition_id) = propose(&node, &create(&topic)) else { panic!("the name is new") };
-        let at = SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 };
+        let at = SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: Epoch(1) };
         propose(&node, &Command::BeginSeal { segments: vec![at], recoverers: Vec::new() });
         if matches!(last(&node, &topic).phase, Phase::Sealing { recoverer, .. } if recoverer == lost) {
             found = Some(topic);
@@ -104,7 +104,7 @@ fn a_failed_recoverer_is_replaced() {
     cluster.stop_node(lost);
     eventually("another node recovers the segment in a newer epoch", || {
         let segment = last(&node, &topic);
-        matches!(segment.phase, Phase::Sealing { recoverer, .. } if recoverer != lost) && segment.epoch == 3
+        matches!(segment.phase, Phase::Sealing { recoverer, .. } if recoverer != lost) && segment.epoch == Epoch(3)
     });
 }
 
@@ -144,7 +144,7 @@ fn no_lease_expires_during_a_raft_leadership_transfer() {
 fn a_live_node_keeps_its_segments_when_the_raft_leader_changes() {
     let mut cluster = MetadataCluster::start(3);
     let lost = cluster.leader();
-    let kept = if lost == 3 { 2 } else { 3 };
+    let kept = if lost == NodeId(3) { NodeId(2) } else { NodeId(3) };
     let topic = topic_led_by(&cluster, kept);
     let lost_topic = topic_led_by(&cluster, lost);
     cluster.stop_node(lost);

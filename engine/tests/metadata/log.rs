@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use walrus_common::types::{NodeId, PartitionId};
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_metadata::state::{Command, Outcome};
 use walrus_metadata::{Metadata, MetadataError, Setup};
@@ -13,48 +14,48 @@ use crate::support::{MetadataCluster, create, propose, voters};
 /// Returns a large, incompressible command that has no effect.
 fn large_noop() -> Command {
     let name = (1..6_250_u64).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
-    Command::DeleteTopic { name, id: 0 }
+    Command::DeleteTopic { name, id: PartitionId(0) }
 }
 
-fn purged(cluster: &MetadataCluster, node_id: u64) -> u64 {
+fn purged(cluster: &MetadataCluster, node_id: NodeId) -> u64 {
     cluster.nodes[&node_id].raft_metrics_json()["purged"]["index"].as_u64().unwrap_or(0)
 }
 
 #[test]
 fn the_log_is_purged_and_a_node_that_missed_it_gets_a_snapshot() {
     let mut cluster = MetadataCluster::start(3);
-    propose(&cluster.nodes[&1], &create("before"));
-    cluster.stop_node(3);
-    let behind = cluster.nodes[&1].applied().borrow().to_owned();
+    propose(&cluster.nodes[&NodeId(1)], &create("before"));
+    cluster.stop_node(NodeId(3));
+    let behind = cluster.nodes[&NodeId(1)].applied().borrow().to_owned();
     for _ in 0..60 {
-        propose(&cluster.nodes[&1], &large_noop());
+        propose(&cluster.nodes[&NodeId(1)], &large_noop());
     }
-    propose(&cluster.nodes[&1], &create("after"));
+    propose(&cluster.nodes[&NodeId(1)], &create("after"));
     eventually("nodes 1 and 2 have purged entries that node 3 lacks", || {
-        purged(&cluster, 1) > behind && purged(&cluster, 2) > behind
+        purged(&cluster, NodeId(1)) > behind && purged(&cluster, NodeId(2)) > behind
     });
-    for node_id in [1, 2] {
+    for node_id in [1, 2].map(NodeId) {
         let length = std::fs::metadata(cluster.dir(node_id).join("log")).expect("the file exists").len();
         assert!(length < 9 << 20, "the file of node {node_id} has {length} bytes");
     }
-    cluster.start_node(3, &[]);
+    cluster.start_node(NodeId(3), &[]);
     let state = cluster.state();
     assert!(state.partitions.contains_key("before") && state.partitions.contains_key("after"));
     // The installed snapshot survives a restart.
-    cluster.stop_node(3);
-    cluster.start_node(3, &[]);
-    assert!(cluster.nodes[&3].view(|state| state.partitions.contains_key("before")));
+    cluster.stop_node(NodeId(3));
+    cluster.start_node(NodeId(3), &[]);
+    assert!(cluster.nodes[&NodeId(3)].view(|state| state.partitions.contains_key("before")));
     // A wiped node also catches up from a snapshot.
-    cluster.stop_node(2);
-    cluster.wipe(2);
-    cluster.start_node(2, &[1]);
-    eventually("the node is a voter again", || voters(&cluster.nodes[&1]) == [1, 3, 65_538]);
+    cluster.stop_node(NodeId(2));
+    cluster.wipe(NodeId(2));
+    cluster.start_node(NodeId(2), &[NodeId(1)]);
+    eventually("the node is a voter again", || voters(&cluster.nodes[&NodeId(1)]) == [1, 3, 65_538]);
     assert_eq!(cluster.state().partitions.len(), 2);
 }
 
 /// Creates a topic, retrying until the outcome is known. On a busy machine leases may expire, or the Raft leader may
 /// change before it responds, in which case the retry finds that the topic exists.
-async fn create_with_retries(node: &Metadata, name: &str) -> Result<u64, MetadataError> {
+async fn create_with_retries(node: &Metadata, name: &str) -> Result<PartitionId, MetadataError> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match node.propose(create(name)).await {
@@ -72,35 +73,37 @@ fn a_node_with_a_full_disk_still_purges_its_log_and_restarts() {
     let mut cluster = MetadataCluster::start(1);
     let mount_point = tempfile::tempdir().expect("temp dir");
     let Some(disk) = or_skip(SmallDisk::mount(mount_point.path(), 48 << 20, 1000)) else { return };
-    let on_it =
-        |cluster: &MetadataCluster, join| Setup { dir: mount_point.path().join("metadata"), ..cluster.setup(2, join) };
-    cluster.start_with(on_it(&cluster, &[1]));
-    eventually("both vote", || voters(&cluster.nodes[&1]) == [1, 2]);
+    let on_it = |cluster: &MetadataCluster, join| Setup {
+        dir: mount_point.path().join("metadata"),
+        ..cluster.setup(NodeId(2), join)
+    };
+    cluster.start_with(on_it(&cluster, &[NodeId(1)]));
+    eventually("both vote", || voters(&cluster.nodes[&NodeId(1)]) == [1, 2]);
     disk.fill(usize::MAX).expect("the disk is filled");
     for _ in 0..60 {
-        propose(&cluster.nodes[&1], &large_noop());
+        propose(&cluster.nodes[&NodeId(1)], &large_noop());
     }
-    let purged_once = purged(&cluster, 2);
+    let purged_once = purged(&cluster, NodeId(2));
     assert!(purged_once > 0, "the log must be purged even on a full disk");
-    cluster.stop_node(2);
+    cluster.stop_node(NodeId(2));
     cluster.start_with(on_it(&cluster, &[]));
-    propose(&cluster.nodes[&2], &create("after"));
+    propose(&cluster.nodes[&NodeId(2)], &create("after"));
     // Stop the node and unmount the disk before the mount point is removed.
-    cluster.stop_node(2);
+    cluster.stop_node(NodeId(2));
     drop(disk);
 }
 
 #[test]
 fn concurrent_proposals_share_log_entries_and_each_gets_its_own_outcome() {
     let cluster = MetadataCluster::start(3);
-    let before = *cluster.nodes[&1].applied().borrow();
+    let before = *cluster.nodes[&NodeId(1)].applied().borrow();
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let (each, nodes) = (200, Arc::new(cluster.nodes.clone()));
     let mut all_leased = true;
     runtime.block_on(async {
         let mut tasks = tokio::task::JoinSet::new();
         for n in 0..each {
-            for node_id in 1..=3 {
+            for node_id in (1..=3).map(NodeId) {
                 let nodes = Arc::clone(&nodes);
                 tasks.spawn(async move {
                     let name = format!("{node_id}.{n}");
@@ -112,12 +115,15 @@ fn concurrent_proposals_share_log_entries_and_each_gets_its_own_outcome() {
         while let Some(task) = tasks.join_next().await {
             all_leased &= nodes.values().all(|node| node.lease().is_valid());
             let (name, id) = task.expect("no panic");
-            assert_eq!(nodes[&1].view(|state| state.partitions.get(&name).map(|topic| topic.id)).unwrap_or(id), id);
+            assert_eq!(
+                nodes[&NodeId(1)].view(|state| state.partitions.get(&name).map(|topic| topic.id)).unwrap_or(id),
+                id
+            );
         }
     });
     let state = cluster.state();
     assert_eq!(state.partitions.len(), 3 * each);
-    let entries = *cluster.nodes[&1].applied().borrow() - before;
+    let entries = *cluster.nodes[&NodeId(1)].applied().borrow() - before;
     assert!(entries < 3 * each as u64 / 2, "{entries} entries for {} commands", 3 * each);
     let mut led = std::collections::BTreeMap::new();
     for topic in state.partitions.values() {
@@ -133,8 +139,8 @@ fn after_catching_up_a_node_sees_every_acknowledged_command() {
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     for n in 0..50 {
         let name = format!("t{n}");
-        propose(&cluster.nodes[&(n % 3 + 1)], &create(&name));
-        let node = &cluster.nodes[&((n + 1) % 3 + 1)];
+        propose(&cluster.nodes[&NodeId(n % 3 + 1)], &create(&name));
+        let node = &cluster.nodes[&NodeId((n + 1) % 3 + 1)];
         runtime.block_on(node.catch_up()).expect("there is a leader");
         assert!(node.view(|state| state.partitions.contains_key(&name)), "{name}");
     }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use tempfile::TempDir;
-use walrus_common::types::{AckPolicy, DirectoryStamp, Durability, Rotation};
+use walrus_common::types::{AckPolicy, DirectoryStamp, Durability, NodeId, Rotation};
 use walrus_metadata::state::{Command, Outcome, Placement, State, TopicConfig};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
@@ -18,11 +18,11 @@ use walrus_testkit::{WAIT_TIMEOUT, eventually};
 pub struct MetadataCluster {
     root: TempDir,
     /// The most recent peer address of each node.
-    pub addresses: BTreeMap<u64, String>,
-    pub nodes: BTreeMap<u64, Metadata>,
-    pub listeners: BTreeMap<u64, PeerListener>,
+    pub addresses: BTreeMap<NodeId, String>,
+    pub nodes: BTreeMap<NodeId, Metadata>,
+    pub listeners: BTreeMap<NodeId, PeerListener>,
     /// How often each node was wiped. Part of its disk id.
-    disks: BTreeMap<u64, u64>,
+    disks: BTreeMap<NodeId, u64>,
     /// The election timeout range for nodes started from now on.
     election_ms: Range<u64>,
     // Declared last, so that it is released after everything else has been dropped.
@@ -47,24 +47,24 @@ impl MetadataCluster {
             election_ms,
             _serial_guard: serial_guard,
         };
-        cluster.start_node(1, &[]);
-        for node_id in 2..=count {
-            cluster.start_node(node_id, &[1]);
+        cluster.start_node(NodeId(1), &[]);
+        for node_id in (2..=count).map(NodeId) {
+            cluster.start_node(node_id, &[NodeId(1)]);
         }
         eventually("all nodes vote", || cluster.nodes.values().all(|node| voters(node).len() == count as usize));
         cluster
     }
 
-    pub fn dir(&self, node_id: u64) -> PathBuf {
+    pub fn dir(&self, node_id: NodeId) -> PathBuf {
         self.root.path().join(node_id.to_string())
     }
 
     /// Returns the setup for a node that listens on a free port and joins through the nodes in `join`.
-    pub fn setup(&self, node_id: u64, join: &[u64]) -> Setup {
+    pub fn setup(&self, node_id: NodeId, join: &[NodeId]) -> Setup {
         self.setup_at(node_id, join, "127.0.0.1:0")
     }
 
-    pub fn setup_at(&self, node_id: u64, join: &[u64], address: &str) -> Setup {
+    pub fn setup_at(&self, node_id: NodeId, join: &[NodeId], address: &str) -> Setup {
         let listener = TcpListener::bind(address).expect("the port is free");
         Setup {
             dir: self.dir(node_id),
@@ -91,26 +91,26 @@ impl MetadataCluster {
         self.listeners.insert(node_id, listener);
     }
 
-    pub fn start_node(&mut self, node_id: u64, join: &[u64]) {
+    pub fn start_node(&mut self, node_id: NodeId, join: &[NodeId]) {
         self.start_with(self.setup(node_id, join));
     }
 
-    pub fn stop_node(&mut self, node_id: u64) {
+    pub fn stop_node(&mut self, node_id: NodeId) {
         self.listeners.remove(&node_id);
         self.nodes.remove(&node_id).expect("it runs").shutdown();
     }
 
     /// Simulates replacing the disk of a stopped node.
-    pub fn wipe(&mut self, node_id: u64) {
+    pub fn wipe(&mut self, node_id: NodeId) {
         std::fs::remove_dir_all(self.dir(node_id)).expect("it has a directory");
         *self.disks.entry(node_id).or_default() += 1;
     }
 
-    pub fn leader(&self) -> u64 {
-        let mut leader = 0;
+    pub fn leader(&self) -> NodeId {
+        let mut leader = NodeId::NONE;
         eventually("the nodes agree on a leader", || {
-            let leaders: Vec<Option<u64>> = self.nodes.values().map(Metadata::leader).collect();
-            leader = leaders[0].unwrap_or(0);
+            let leaders: Vec<Option<NodeId>> = self.nodes.values().map(Metadata::leader).collect();
+            leader = leaders[0].unwrap_or(NodeId::NONE);
             self.nodes.contains_key(&leader) && leaders.iter().all(|it| *it == leaders[0])
         });
         leader

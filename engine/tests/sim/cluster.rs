@@ -13,6 +13,7 @@ use walrus_common::platform::disk::Disk;
 use walrus_common::platform::{Platform, disk};
 use walrus_common::sim::steps::Step;
 use walrus_common::sim::{steps, trace};
+use walrus_common::types::{NodeId, PartitionId};
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_engine::node::probe::Probe;
@@ -43,7 +44,7 @@ pub enum Loss {
 
 /// A simulated machine.
 pub struct Host {
-    pub id: u64,
+    pub id: NodeId,
     root: PathBuf,
     /// Number of crashes so far. Each crash moves the data to a new directory.
     crashes: Cell<u64>,
@@ -63,7 +64,7 @@ pub struct Host {
 impl Host {
     pub fn new(id: u64, root: PathBuf, rate: f64) -> Rc<Self> {
         Rc::new(Host {
-            id,
+            id: NodeId(id),
             root,
             crashes: Cell::new(0),
             disks: RefCell::new(vec![Arc::new(SimDisk::new(id))]),
@@ -87,7 +88,7 @@ impl Host {
     }
 
     /// Returns the partitions of which this machine may have lost acknowledged records in a power failure.
-    pub fn possibly_lost(&self) -> BTreeSet<u64> {
+    pub fn possibly_lost(&self) -> BTreeSet<PartitionId> {
         self.disks.borrow().iter().flat_map(|disk| disk.possibly_lost()).collect()
     }
 
@@ -130,8 +131,8 @@ impl Host {
 
     /// Returns the addresses for `--join`. They are empty on the first start of node 1, which founds the cluster.
     fn others(&self) -> Vec<String> {
-        let begins = self.id == 1 && self.crashes.get() == 0;
-        let founders = (1..=FOUNDERS).filter(|id| *id != self.id && !begins);
+        let begins = self.id == NodeId(1) && self.crashes.get() == 0;
+        let founders = (1..=FOUNDERS).filter(|id| NodeId(*id) != self.id && !begins);
         founders.map(|id| format!("n{id}:6000")).collect()
     }
 
@@ -201,7 +202,7 @@ impl Host {
         let old = self.dir();
         self.crashes.set(self.crashes.get() + 1);
         if loss == Loss::Disk {
-            self.disks.borrow_mut().push(Arc::new(SimDisk::new(self.id)));
+            self.disks.borrow_mut().push(Arc::new(SimDisk::new(self.id.0)));
             std::fs::create_dir_all(self.dir()).expect("a directory in memory can be made");
         } else {
             let carried = self.disk().carry_over(&old, &self.dir(), loss == Loss::Power);

@@ -8,6 +8,7 @@ use walrus_client::protocol::error_code::Retry;
 use walrus_client::protocol::reply::Fetched;
 use walrus_client::protocol::{ErrorCode, Reply, Request};
 use walrus_common::sim::trace;
+use walrus_common::types::PartitionId;
 use walrus_testkit::checker::Log;
 use walrus_testkit::history::{Delivery, Fetch, FetchResult, FinalState, decode};
 
@@ -119,7 +120,7 @@ pub async fn read_all(node: u64, topic: &Topic) -> Log {
 }
 
 /// Returns the partition id and final `STATE` of a topic.
-pub async fn final_state(node: u64, topic: &str) -> (u64, FinalState) {
+pub async fn final_state(node: u64, topic: &str) -> (PartitionId, FinalState) {
     loop {
         if let Ok(mut client) = Client::connect(node).await
             && let Ok(body) = client.call(&Request::State { topic }).await
@@ -133,7 +134,7 @@ pub async fn final_state(node: u64, topic: &str) -> (u64, FinalState) {
                 cursors: cursors.iter().map(|(group, position)| (group.clone(), number(position))).collect(),
                 lost: lost.iter().map(|loss| number(&loss["from"])..number(&loss["next"])).collect(),
             };
-            return (number(&state["topic_id"]), final_state);
+            return (PartitionId(number(&state["topic_id"])), final_state);
         }
         pause(20, 50).await;
     }

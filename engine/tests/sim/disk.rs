@@ -17,6 +17,7 @@ use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::sim;
 use walrus_common::sim::disk_latency::{DiskTime, Pace};
 use walrus_common::sim::{fence_check, random, trace};
+use walrus_common::types::PartitionId;
 use walrus_metadata::sim::replicas;
 use walrus_store::format::DATA_START;
 
@@ -68,7 +69,7 @@ struct State {
     /// The time of the last process start or change of fault.
     stable_since: Duration,
     /// Partitions of which the machine may have lost acknowledged records in a power failure.
-    possibly_lost: BTreeSet<u64>,
+    possibly_lost: BTreeSet<PartitionId>,
     /// The time of the last power failure, until the node has had time to recover from it.
     power_lost: Option<Duration>,
 }
@@ -111,13 +112,13 @@ impl SimDisk {
     }
 
     /// Returns the partitions of which this disk may have lost records in a power failure.
-    pub fn possibly_lost(&self) -> BTreeSet<u64> {
+    pub fn possibly_lost(&self) -> BTreeSet<PartitionId> {
         self.lock().possibly_lost.clone()
     }
 
     /// Records that a segment of the partition now has a leader. Nodes persist the next segment ahead of time. After a
     /// power failure, a node cannot tell that it never had records of that segment until the leader confirms it.
-    pub fn record_led(&self, topic: u64) {
+    pub fn record_led(&self, topic: PartitionId) {
         let mut state = self.lock();
         let is_up = state.power_lost.is_some_and(|lost| state.stable_since > lost);
         if is_up && sim::elapsed().saturating_sub(state.stable_since) >= CLEAN_AFTER {
@@ -206,7 +207,9 @@ impl State {
             .written
             .iter()
             .filter(|(_, written)| end.saturating_sub(self.stable_since.max(**written)) < CLEAN_AFTER);
-        self.possibly_lost.extend(fresh.filter_map(|(name, _)| u64::from_str_radix(name.split('-').next()?, 16).ok()));
+        self.possibly_lost.extend(
+            fresh.filter_map(|(name, _)| u64::from_str_radix(name.split('-').next()?, 16).ok().map(PartitionId)),
+        );
         self.possibly_lost.extend(replicas::not_led_since(end.saturating_sub(CLEAN_AFTER)));
     }
 

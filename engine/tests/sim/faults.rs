@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use turmoil::Sim;
 use walrus_common::sim::{fence_check, trace};
+use walrus_common::types::NodeId;
 use walrus_engine::node::probe::Probe;
 use walrus_metadata::sim::replicas;
 
@@ -80,17 +81,17 @@ pub struct Faults {
     limits: FaultLimits,
     /// The only machine that may lose its disk, have failing writes, or lose power when `limits.power` is not set. One
     /// machine is less than a write quorum.
-    fragile: u64,
+    fragile: NodeId,
     /// The node being decommissioned, until it has been removed.
     leaving: Option<Rc<Host>>,
     /// A node that has just been added to a segment's replica set.
-    new_holder: Option<u64>,
+    new_holder: Option<NodeId>,
 }
 
 impl Faults {
     /// Creates the schedule. `hosts` includes those that have not started yet and may join later.
     pub fn new(mut rng: Rng, hosts: Vec<Rc<Host>>, limits: FaultLimits) -> Self {
-        let fragile = 1 + rng.below(hosts.len() as u64);
+        let fragile = NodeId(1 + rng.below(hosts.len() as u64));
         let ongoing_max = 2 + rng.below(3) as usize;
         let (ongoing, next, second_cut, leaving, new_holder) = Default::default();
         Faults { rng, hosts, ongoing, next, second_cut, ongoing_max, limits, fragile, leaving, new_holder }
@@ -102,7 +103,7 @@ impl Faults {
     }
 
     /// Records that the metadata now relies on a replica on this node, which may not know that yet.
-    pub fn record_new_holder(&mut self, node_id: u64) {
+    pub fn record_new_holder(&mut self, node_id: NodeId) {
         self.new_holder = Some(node_id);
     }
 
@@ -112,7 +113,7 @@ impl Faults {
     }
 
     /// Returns the node to decommission. A client must send the `LEAVE` request.
-    pub fn leaving(&self) -> Option<u64> {
+    pub fn leaving(&self) -> Option<NodeId> {
         self.leaving.as_ref().map(|host| host.id)
     }
 
@@ -336,7 +337,7 @@ impl Faults {
     /// Isolates a node from all others, or from all but one.
     fn isolate(&mut self, sim: &mut Sim<'_>, now: Duration) {
         let victim = self.victim();
-        let spared = self.rng.below(5);
+        let spared = NodeId(self.rng.below(5));
         let (kind, time) = self.kind_and_time();
         for other in self.known() {
             if other.id != victim.id && other.id != spared {

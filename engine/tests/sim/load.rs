@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use walrus_client::protocol::{Reply, Request, TopicSettings};
 use walrus_common::sim;
 use walrus_common::sim::{random, trace};
-use walrus_common::types::{Durability, split_partition};
+use walrus_common::types::{Durability, NodeId, PartitionId, split_partition};
 use walrus_testkit::checker::Log;
 use walrus_testkit::history::{History, Nanos};
 
@@ -32,7 +32,7 @@ pub struct Topic {
     /// True once producers have stopped choosing this topic.
     pub is_idle: Cell<bool>,
     /// The partition id, which is set at the end of the run.
-    pub id: Cell<u64>,
+    pub id: Cell<PartitionId>,
     pub history: RefCell<History>,
     /// The final contents, as read through each node.
     pub logs: RefCell<Vec<Log>>,
@@ -58,7 +58,7 @@ pub struct Shared {
     /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
     /// The node being decommissioned, until it has been removed.
-    pub leaving: Cell<Option<u64>>,
+    pub leaving: Cell<Option<NodeId>>,
     /// Number of clients that are still running.
     pub working: Cell<usize>,
     /// Tells the clients to stop sending requests.

@@ -9,7 +9,7 @@ use tracing_subscriber::EnvFilter;
 use turmoil::Sim;
 use walrus_common::sim::disk_latency::Pace;
 use walrus_common::sim::{fence_check, random, steps, trace};
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, NodeId, PartitionId};
 use walrus_common::{injected_bugs, sim};
 use walrus_metadata::sim::replicas;
 use walrus_metadata::sim::replicas::ReplicaSetChange;
@@ -156,7 +156,7 @@ struct Run {
     shared: Rc<Shared>,
     faults: Faults,
     /// For each host as of the last tick: whether it is the Raft leader, and the segments that it appends to.
-    seen: Vec<(bool, Vec<(u64, u64)>)>,
+    seen: Vec<(bool, Vec<(PartitionId, u64)>)>,
     /// For each running node, when its disk began to stall.
     stalled_since: Vec<Option<Duration>>,
 }
@@ -170,7 +170,7 @@ impl Run {
         let mut sim = network(seed, TICK, plan.slowest);
         let hosts: Vec<Rc<Host>> =
             (1..=NODES).zip(&plan.rates).map(|(id, rate)| Host::new(id, root.to_owned(), *rate)).collect();
-        for host in hosts.iter().filter(|host| host.id <= FOUNDERS) {
+        for host in hosts.iter().filter(|host| host.id <= NodeId(FOUNDERS)) {
             host.add_to(&mut sim);
         }
         let topics =
@@ -324,7 +324,7 @@ impl Run {
             readable && host.probe().and_then(|probe| probe.holds(segment)) == Some(false)
         };
         let named = self.hosts.iter().filter(|host| segment.nodes.contains(&host.id));
-        let short: Vec<u64> = named.filter(is_short).map(|host| host.id).collect();
+        let short: Vec<NodeId> = named.filter(is_short).map(|host| host.id).collect();
         if self.plan.limits.power || segment.nodes.len() - short.len() >= WRITE_QUORUM.min(segment.nodes.len()) {
             return Ok(());
         }

@@ -21,7 +21,7 @@ use std::io::IoSlice;
 use std::time::{Duration, Instant};
 
 use walrus_common::records::{PREFIX_BYTES, Records, put_record};
-use walrus_common::types::{SeekTo, TopicSettings};
+use walrus_common::types::{NodeId, SeekTo, TopicSettings};
 
 pub use self::connection::ClientConfig;
 use self::connection::Connection;
@@ -175,12 +175,12 @@ impl Client {
     }
 
     /// Decommissions a node. It is removed once its replicas have moved to other nodes.
-    pub fn leave(&mut self, node_id: u64) -> Result<(), ClientError> {
+    pub fn leave(&mut self, node_id: NodeId) -> Result<(), ClientError> {
         self.expect_ok(&Request::Leave { node_id, lost: false })
     }
 
     /// Decommissions a node whose disk is lost. Records that no other node holds are reported as lost.
-    pub fn leave_lost(&mut self, node_id: u64) -> Result<(), ClientError> {
+    pub fn leave_lost(&mut self, node_id: NodeId) -> Result<(), ClientError> {
         self.expect_ok(&Request::Leave { node_id, lost: true })
     }
 

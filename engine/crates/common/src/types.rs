@@ -1,6 +1,7 @@
 //! Small types that all layers share: identifiers, offsets and topic settings.
 
 use std::fmt;
+use std::num::ParseIntError;
 use std::ops::{Add, AddAssign, Sub};
 use std::str::FromStr;
 
@@ -204,6 +205,85 @@ pub struct Member {
     pub generation: u64,
 }
 
+/// Defines an identifier that is a plain number in JSON, in logs and in debug output.
+macro_rules! identifier {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+        #[serde(transparent)]
+        pub struct $name(pub u64);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Display::fmt(&self.0, f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Debug::fmt(&self.0, f)
+            }
+        }
+    };
+}
+
+identifier! {
+    /// A node's `--node-id`, from 1 to 65535. Unlike its Raft id, it stays the same when the node's disk is replaced.
+    NodeId
+}
+
+impl NodeId {
+    /// Stands for no node, or for one that has not been chosen yet.
+    pub const NONE: NodeId = NodeId(0);
+}
+
+impl FromStr for NodeId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(NodeId)
+    }
+}
+
+identifier! {
+    /// Orders the writers of a partition: a replica that is fenced at an epoch rejects records from older ones. It
+    /// increases with each new segment and each recovery, and is unrelated to the epoch of a Kafka producer.
+    Epoch
+}
+
+impl Epoch {
+    /// Precedes all real epochs. It is the fence epoch of a replica that was never fenced.
+    pub const NONE: Epoch = Epoch(0);
+    /// The epoch in which a partition's first segment is opened.
+    pub const FIRST: Epoch = Epoch(1);
+    /// Follows all real epochs.
+    pub const MAX: Epoch = Epoch(u64::MAX);
+
+    #[must_use]
+    pub fn next(self) -> Epoch {
+        Epoch(self.0 + 1)
+    }
+}
+
+identifier! {
+    /// The cluster-wide identity of a partition: the number of the metadata command that created it. It is never
+    /// reused, and differs from the partition's number within its topic.
+    PartitionId
+}
+
+impl PartitionId {
+    /// Returns an index below `choices` (0 if there are none), such that partitions spread evenly over the choices.
+    pub fn spread_over(self, choices: usize) -> usize {
+        self.0 as usize % choices.max(1)
+    }
+}
+
+impl fmt::LowerHex for PartitionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::LowerHex::fmt(&self.0, f)
+    }
+}
+
 /// The position of a record in its partition. Within a segment, a record is addressed by its *index*: a plain `u64`
 /// that is relative to the offset of the segment's first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -258,9 +338,8 @@ impl fmt::Display for Offset {
 /// mistaken for this segment's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SegmentUid {
-    /// Number of the metadata command that created the partition. It is never reused.
     #[serde(rename = "topic_id")]
-    pub partition_id: u64,
+    pub partition_id: PartitionId,
     /// Position of the segment in its partition's chain, starting at 1.
     pub number: u64,
 }

@@ -24,7 +24,7 @@ use walrus_common::platform::clock::Clock;
 use walrus_common::platform::net;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
-use walrus_common::types::{DirectoryStamp, Member};
+use walrus_common::types::{DirectoryStamp, Member, NodeId};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
 use walrus_store::Health;
@@ -62,7 +62,7 @@ pub struct Setup {
     pub clock: Arc<dyn Clock>,
     /// Health of the record store. A node whose disk is stalled does not renew its lease.
     pub health: Arc<Health>,
-    pub node_id: u64,
+    pub node_id: NodeId,
     /// Disk id of the data directory, in hexadecimal.
     pub disk_id: String,
     /// Listener for other nodes. `None` for a single node that accepts no peers.
@@ -234,7 +234,7 @@ async fn find_cluster(
             && let Some(hello) = &*hello
         {
             tracing::warn!(
-                node_id = setup.node_id, member = %hello.address,
+                node_id = %setup.node_id, member = %hello.address,
                 "the data directory is empty, but a cluster lists this node; rejoining it instead of founding a new one"
             );
             join.push(hello.address.clone());

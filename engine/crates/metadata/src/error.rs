@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use walrus_common::types::NodeId;
+
 /// An error from the metadata layer.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -35,7 +37,7 @@ pub enum MetadataError {
     TooLarge { bytes: usize },
     /// The data directory belongs to another node id.
     #[error("{path} belongs to node {node_id}; use another --data-dir, or --node-id {node_id}")]
-    OtherNode { path: PathBuf, node_id: u64 },
+    OtherNode { path: PathBuf, node_id: NodeId },
     /// A Raft file is missing, outdated or from another node, so this node may have lost its vote and log.
     #[error(
         "{path} {found}: this node may have lost its Raft vote, so it cannot resume as the same member. Restore the \
@@ -69,7 +71,7 @@ pub enum MetadataError {
     OutOfReach(String),
     /// A running node already has this node id.
     #[error("node id {0} belongs to a node that is running; choose another --node-id")]
-    NodeIdInUse(u64),
+    NodeIdInUse(NodeId),
     /// The node belongs to a multi-node cluster but has no peer listener.
     #[error("this node is a member of a cluster, but cannot listen on {0}; choose another --raft-host or --raft-port")]
     NoListener(String),

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::atomic_file;
-use walrus_common::types::Member;
+use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Membership;
 
 use crate::MetadataError;
@@ -44,7 +44,7 @@ pub(crate) struct Identity {
     format_version: u32,
     /// 32 hex digits.
     cluster_id: String,
-    pub(crate) node_id: u64,
+    pub(crate) node_id: NodeId,
     pub(crate) generation: u64,
     pub(crate) origin: Origin,
     /// Address of a member of another cluster that has claimed this node. If set, the directory founded its cluster by
@@ -54,7 +54,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    pub(crate) fn new(cluster_id: u128, node_id: u64, generation: u64, origin: Origin) -> Self {
+    pub(crate) fn new(cluster_id: u128, node_id: NodeId, generation: u64, origin: Origin) -> Self {
         let cluster_id = format!("{cluster_id:032x}");
         Identity { format_version: VERSION, cluster_id, node_id, generation, origin, claimed_by: None }
     }

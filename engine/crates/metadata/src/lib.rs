@@ -35,7 +35,7 @@ pub mod state;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::lock::lock;
-use walrus_common::types::Member;
+use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{PeerListener, Peers};
 
@@ -128,7 +128,7 @@ impl Metadata {
     }
 
     /// Returns the node id of the Raft leader, if this node knows one.
-    pub fn leader(&self) -> Option<u64> {
+    pub fn leader(&self) -> Option<NodeId> {
         self.raft_node.leader()
     }
 

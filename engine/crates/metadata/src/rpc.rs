@@ -9,45 +9,46 @@ use openraft::raft::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use walrus_common::types::NodeId;
 use walrus_peer::control::{CallError, Control};
 
 use crate::MetadataError;
-use crate::raft::types::{NodeId, TypeConfig};
+use crate::raft::types::{RaftId, TypeConfig};
 use crate::state::{Command, NodeInfo, Outcome};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Raft entries or a heartbeat. `target` is the recipient's Raft id, which changes if the node rejoins with an
     /// empty directory.
-    Append { target: NodeId, request: AppendEntriesRequest<TypeConfig> },
+    Append { target: RaftId, request: AppendEntriesRequest<TypeConfig> },
     /// A Raft vote request.
-    Vote { target: NodeId, request: VoteRequest<NodeId> },
+    Vote { target: RaftId, request: VoteRequest<RaftId> },
     /// A chunk of a Raft snapshot. Its data follows the JSON.
-    Snapshot { target: NodeId, piece: InstallSnapshotRequest<TypeConfig> },
+    Snapshot { target: RaftId, piece: InstallSnapshotRequest<TypeConfig> },
     /// Asks the Raft leader to commit a command.
     Propose(Command),
     /// Asks the Raft leader for the index that the sender must apply to see every committed entry.
     ReadIndex,
     /// Asks the Raft leader for a lease. `full` is true if the sender's disk cannot accept records.
     Lease {
-        node_id: u64,
+        node_id: NodeId,
         #[serde(rename = "run_id")]
         incarnation_id: u64,
         #[serde(default)]
         full: bool,
     },
     /// Asks a follower to start an election, as part of a leadership transfer.
-    Elect { target: NodeId },
+    Elect { target: RaftId },
     /// Asks any member to admit a node with an empty directory. The member assigns the generation.
-    Join { node_id: u64, info: NodeInfo },
+    Join { node_id: NodeId, info: NodeInfo },
 }
 
 /// The reply to the [`Request`] of the same name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    Append(Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>),
-    Vote(Result<VoteResponse<NodeId>, RaftError<NodeId>>),
-    Snapshot(Result<InstallSnapshotResponse<NodeId>, RaftError<NodeId, InstallSnapshotError>>),
+    Append(Result<AppendEntriesResponse<RaftId>, RaftError<RaftId>>),
+    Vote(Result<VoteResponse<RaftId>, RaftError<RaftId>>),
+    Snapshot(Result<InstallSnapshotResponse<RaftId>, RaftError<RaftId, InstallSnapshotError>>),
     /// The log index of the entry and the outcome of the command.
     Propose(Result<(u64, Outcome), Rejection>),
     ReadIndex(Result<u64, Rejection>),
@@ -79,7 +80,7 @@ pub(crate) enum Rejection {
     #[error("too few live nodes ({live}, need {needed})")]
     TooFewNodes { needed: usize, live: usize },
     #[error("node id {0} belongs to a node that is running; choose another --node-id")]
-    NodeIdInUse(u64),
+    NodeIdInUse(NodeId),
     /// The node is not reachable at its advertised address. Registering it would add a member that cannot take part.
     #[error("{}", MetadataError::OutOfReach(.0.clone()))]
     OutOfReach(String),

@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use walrus_common::platform::net::{OwnedReadHalf, TcpStream};
+use walrus_common::types::NodeId;
 
 use crate::handshake::{Hello, Purpose};
 use crate::{PeerError, Peers};
@@ -55,7 +56,7 @@ pub struct Control {
 
 impl Control {
     /// Spawns the connection task on the current runtime. It runs until all clones are dropped.
-    pub fn spawn(peers: Peers, node_id: u64) -> Self {
+    pub fn spawn(peers: Peers, node_id: NodeId) -> Self {
         let (calls, queue) = mpsc::unbounded_channel();
         let (ends, ended) = watch::channel(0);
         tokio::spawn(run(peers, node_id, queue, ends));
@@ -81,7 +82,7 @@ impl Control {
     }
 }
 
-async fn run(peers: Peers, node_id: u64, mut calls: mpsc::UnboundedReceiver<Call>, ends: watch::Sender<u64>) {
+async fn run(peers: Peers, node_id: NodeId, mut calls: mpsc::UnboundedReceiver<Call>, ends: watch::Sender<u64>) {
     while let Some(call) = calls.recv().await {
         match peers.connect(node_id, Purpose::Control).await {
             Ok(connected) => {

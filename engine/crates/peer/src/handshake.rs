@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_common::platform::net::TcpStream;
+use walrus_common::types::NodeId;
 
 const MAGIC: &[u8; 8] = b"WALRPEER";
 /// Version of the peer protocol. It also covers the meaning of metadata commands, which all nodes must apply
@@ -54,9 +55,9 @@ pub struct Membership {
 pub struct Hello {
     pub purpose: Purpose,
     pub membership: Membership,
-    pub(crate) from: u64,
+    pub(crate) from: NodeId,
     pub(crate) incarnation_id: u64,
-    pub(crate) to: u64,
+    pub(crate) to: NodeId,
     pub address: String,
 }
 
@@ -78,7 +79,7 @@ pub(crate) enum Verdict {
 pub struct HelloReply {
     pub(crate) verdict: Verdict,
     pub membership: Membership,
-    pub node_id: u64,
+    pub node_id: NodeId,
     pub(crate) incarnation_id: u64,
 }
 
@@ -120,7 +121,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 impl Hello {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = begin(self.purpose as u32, self.membership);
-        for number in [self.from, self.incarnation_id, self.to] {
+        for number in [self.from.0, self.incarnation_id, self.to.0] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(&(self.address.len() as u32).to_le_bytes());
@@ -143,7 +144,7 @@ impl Hello {
         let mut address = vec![0; length];
         stream.read_exact(&mut address).await?;
         let address = String::from_utf8(address).map_err(|_| invalid("address is not UTF-8"))?;
-        let (from, incarnation_id, to) = (u64_at(&bytes, 40), u64_at(&bytes, 48), u64_at(&bytes, 56));
+        let (from, incarnation_id, to) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48), NodeId(u64_at(&bytes, 56)));
         Ok(Hello { purpose, membership, from, incarnation_id, to, address })
     }
 }
@@ -151,7 +152,7 @@ impl Hello {
 impl HelloReply {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = begin(self.verdict as u32, self.membership);
-        bytes.extend_from_slice(&self.node_id.to_le_bytes());
+        bytes.extend_from_slice(&self.node_id.0.to_le_bytes());
         bytes.extend_from_slice(&self.incarnation_id.to_le_bytes());
         bytes
     }
@@ -164,7 +165,7 @@ impl HelloReply {
             .into_iter()
             .find(|known| *known as u32 == verdict)
             .ok_or_else(|| invalid("unknown verdict"))?;
-        Ok(HelloReply { verdict, membership, node_id: u64_at(&bytes, 40), incarnation_id: u64_at(&bytes, 48) })
+        Ok(HelloReply { verdict, membership, node_id: NodeId(u64_at(&bytes, 40)), incarnation_id: u64_at(&bytes, 48) })
     }
 }
 

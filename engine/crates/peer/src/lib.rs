@@ -19,6 +19,7 @@ pub mod rpc;
 use walrus_common::platform::lock::lock;
 use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
+use walrus_common::types::NodeId;
 
 use self::control::Incoming;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
@@ -39,20 +40,20 @@ const DATA_BACKLOG: usize = 64;
 pub enum PeerError {
     /// No address is known for this node id.
     #[error("there is no node {0}")]
-    UnknownNode(u64),
+    UnknownNode(NodeId),
     /// The connection failed or was closed during the handshake.
     #[error("node {node_id} at {address} cannot be reached: {reason}")]
-    Unreachable { node_id: u64, address: String, reason: String },
+    Unreachable { node_id: NodeId, address: String, reason: String },
     /// The handshake showed a wrong cluster, a wrong node or a replaced data directory.
     #[error("handshake with node {node_id} at {address} failed: {reason}")]
-    Rejected { node_id: u64, address: String, reason: &'static str },
+    Rejected { node_id: NodeId, address: String, reason: &'static str },
 }
 
 /// A data connection whose handshake is complete. The owner defines the protocol spoken on it.
 #[derive(Debug)]
 pub struct DataConnection {
     /// The node at the other end.
-    pub node_id: u64,
+    pub node_id: NodeId,
     /// The incarnation of that node.
     pub incarnation_id: u64,
     /// The generation of that node's data directory.
@@ -62,7 +63,7 @@ pub struct DataConnection {
 
 /// A data connection in transit from the runtime that accepted it to the runtime that will use it.
 struct Accepted {
-    node_id: u64,
+    node_id: NodeId,
     incarnation_id: u64,
     generation: u64,
     stream: DetachedStream,
@@ -80,7 +81,7 @@ impl PeerListener {
             let Accepted { node_id, incarnation_id, generation, stream } = self.accepted.recv().await?;
             match net::attach(stream) {
                 Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, stream }),
-                Err(error) => tracing::warn!(node_id, %error, "failed to register a peer connection with the runtime"),
+                Err(error) => tracing::warn!(%node_id, %error, "failed to register a peer connection with the runtime"),
             }
         }
     }
@@ -89,7 +90,7 @@ impl PeerListener {
 /// The identity that this node presents in handshakes.
 #[derive(Debug)]
 pub struct Local {
-    pub node_id: u64,
+    pub node_id: NodeId,
     pub incarnation_id: u64,
     /// The address advertised to other nodes.
     pub address: String,
@@ -112,7 +113,7 @@ pub struct NodeRecord {
     pub generation: u64,
 }
 
-type NodeLookup = dyn Fn(u64) -> NodeRecord + Send + Sync;
+type NodeLookup = dyn Fn(NodeId) -> NodeRecord + Send + Sync;
 
 /// Opens connections to other nodes. Cheap to clone.
 #[derive(Clone)]
@@ -120,7 +121,7 @@ pub struct Peers {
     local: Arc<Local>,
     lookup: Arc<NodeLookup>,
     /// Addresses learned from handshakes, which may be newer than those in the metadata.
-    learned: Arc<Mutex<HashMap<u64, String>>>,
+    learned: Arc<Mutex<HashMap<NodeId, String>>>,
     /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
     /// repeatedly.
     replaced: Arc<AtomicBool>,
@@ -132,17 +133,17 @@ impl Peers {
     }
 
     /// Returns the current generation of a node id. A peer that presents an older one has been replaced.
-    pub fn generation(&self, node_id: u64) -> u64 {
+    pub fn generation(&self, node_id: NodeId) -> u64 {
         (self.lookup)(node_id).generation
     }
 
     /// Opens a data connection to a node on the caller's runtime. Does not retry.
-    pub async fn connect_data(&self, node_id: u64) -> Result<DataConnection, PeerError> {
+    pub async fn connect_data(&self, node_id: NodeId) -> Result<DataConnection, PeerError> {
         self.connect(node_id, Purpose::Data).await
     }
 
     /// Connects to a node, trying each of its known addresses.
-    pub(crate) async fn connect(&self, node_id: u64, purpose: Purpose) -> Result<DataConnection, PeerError> {
+    pub(crate) async fn connect(&self, node_id: NodeId, purpose: Purpose) -> Result<DataConnection, PeerError> {
         let mut last = PeerError::UnknownNode(node_id);
         for address in self.addresses(node_id) {
             match self.connect_to(&address, node_id, purpose).await {
@@ -158,7 +159,7 @@ impl Peers {
 
     /// Returns true if every known address of the node refuses connections, which means that its process is gone. A
     /// timeout does not count.
-    pub async fn is_gone(&self, node_id: u64) -> bool {
+    pub async fn is_gone(&self, node_id: NodeId) -> bool {
         let addresses = self.addresses(node_id);
         for address in &addresses {
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, net::connect(address)).await;
@@ -170,7 +171,7 @@ impl Peers {
     }
 
     /// Returns the known addresses of a node, newest first.
-    fn addresses(&self, node_id: u64) -> Vec<String> {
+    fn addresses(&self, node_id: NodeId) -> Vec<String> {
         let learned = lock(&self.learned).get(&node_id).cloned();
         let known = (self.lookup)(node_id).address.filter(|address| learned.as_ref() != Some(address));
         learned.into_iter().chain(known).collect()
@@ -180,7 +181,7 @@ impl Peers {
     pub async fn connect_to(
         &self,
         address: &str,
-        node_id: u64,
+        node_id: NodeId,
         purpose: Purpose,
     ) -> Result<(TcpStream, HelloReply), PeerError> {
         let (stream, answer) = self.greet(address, node_id, purpose).await?;
@@ -202,23 +203,28 @@ impl Peers {
     }
 
     /// Returns true if this incarnation listens at `address` and has not joined a cluster yet.
-    pub async fn is_waiting_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> bool {
+    pub async fn is_waiting_at(&self, address: &str, node_id: NodeId, incarnation_id: u64) -> bool {
         self.found_at(address, node_id, incarnation_id).await.is_some_and(|membership| membership.cluster_id == 0)
     }
 
     /// Returns true if this incarnation is reachable at `address`.
-    pub async fn is_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> bool {
+    pub async fn is_at(&self, address: &str, node_id: NodeId, incarnation_id: u64) -> bool {
         self.found_at(address, node_id, incarnation_id).await.is_some()
     }
 
-    async fn found_at(&self, address: &str, node_id: u64, incarnation_id: u64) -> Option<Membership> {
+    async fn found_at(&self, address: &str, node_id: NodeId, incarnation_id: u64) -> Option<Membership> {
         // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
-        let (_, answer) = self.greet(address, 0, Purpose::Control).await.ok()?;
+        let (_, answer) = self.greet(address, NodeId::NONE, Purpose::Control).await.ok()?;
         ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
     }
 
     /// Connects and exchanges the handshake, without checking the verdict.
-    async fn greet(&self, address: &str, node_id: u64, purpose: Purpose) -> Result<(TcpStream, HelloReply), PeerError> {
+    async fn greet(
+        &self,
+        address: &str,
+        node_id: NodeId,
+        purpose: Purpose,
+    ) -> Result<(TcpStream, HelloReply), PeerError> {
         let unreachable = |reason: String| PeerError::Unreachable { node_id, address: address.to_owned(), reason };
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, net::connect(address)).await;
         let mut stream = connected
@@ -237,7 +243,7 @@ impl Peers {
     }
 
     /// Records the address that a node has advertised.
-    pub fn learn(&self, node_id: u64, address: &str) {
+    pub fn learn(&self, node_id: NodeId, address: &str) {
         if !address.is_empty() {
             lock(&self.learned).insert(node_id, address.to_owned());
         }
@@ -325,12 +331,12 @@ impl Acceptor {
     }
 }
 
-fn verdict(hello: &Hello, node_id: u64, cluster_id: u128) -> Verdict {
+fn verdict(hello: &Hello, node_id: NodeId, cluster_id: u128) -> Verdict {
     let theirs = hello.membership.cluster_id;
     let joins = hello.purpose == Purpose::Join && theirs == 0 && cluster_id != 0;
     if !joins && (theirs != cluster_id || cluster_id == 0) {
         Verdict::OtherCluster
-    } else if hello.to != 0 && hello.to != node_id {
+    } else if hello.to != NodeId::NONE && hello.to != node_id {
         Verdict::OtherNode
     } else {
         Verdict::Welcome
@@ -342,17 +348,19 @@ mod tests {
     use super::*;
     use crate::control::Control;
 
-    fn peers(node_id: u64, address: &str, of_others: &str) -> Peers {
+    fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
         of_generations(node_id, address, of_others, 0, 0)
     }
 
     /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
-    fn of_generations(node_id: u64, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
+    fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
         let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
         let local = Local { node_id, incarnation_id: 1, address: address.into(), membership };
         let of_others = of_others.to_owned();
-        let known =
-            move |node_id| NodeRecord { address: (node_id == 1).then(|| of_others.clone()), generation: newest };
+        let known = move |node_id| NodeRecord {
+            address: (node_id == NodeId(1)).then(|| of_others.clone()),
+            generation: newest,
+        };
         Peers::new(Arc::new(local), Arc::new(known))
     }
 
@@ -361,32 +369,32 @@ mod tests {
     async fn a_replaced_data_directory_is_rejected_in_both_directions() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (acceptor, ..) = Acceptor::new(of_generations(1, &address, "", 1, 1));
+        let (acceptor, ..) = Acceptor::new(of_generations(NodeId(1), &address, "", 1, 1));
         let here = acceptor.peers.clone();
         tokio::spawn(acceptor.run(listener));
         let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
-        let old = of_generations(2, "127.0.0.1:1", &address, 0, 0);
-        assert!(reason(old.connect_data(1).await).contains("has replaced this one"));
-        assert_eq!(here.addresses(2), Vec::<String>::new(), "the replaced node's address is not recorded");
-        let ahead = of_generations(2, "", &address, 2, 2);
-        assert!(reason(ahead.connect_data(1).await).contains("was replaced"));
-        let same = of_generations(2, "127.0.0.1:2", &address, 1, 1);
-        assert_eq!(same.connect_data(1).await.unwrap().generation, 1);
+        let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
+        assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
+        assert_eq!(here.addresses(NodeId(2)), Vec::<String>::new(), "the replaced node's address is not recorded");
+        let ahead = of_generations(NodeId(2), "", &address, 2, 2);
+        assert!(reason(ahead.connect_data(NodeId(1)).await).contains("was replaced"));
+        let same = of_generations(NodeId(2), "127.0.0.1:2", &address, 1, 1);
+        assert_eq!(same.connect_data(NodeId(1)).await.unwrap().generation, 1);
     }
 
     #[tokio::test]
     async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (acceptor, mut requests, ..) = Acceptor::new(peers(1, &address, ""));
+        let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
         let node = tokio::spawn(acceptor.run(listener));
-        let client = peers(2, "", &address);
-        let control = Control::spawn(client.clone(), 1);
+        let client = peers(NodeId(2), "", &address);
+        let control = Control::spawn(client.clone(), NodeId(1));
         let calling = control.clone();
         let call = tokio::spawn(async move { calling.call(Vec::new()).await });
         let asked = requests.recv().await.unwrap();
-        assert!(!client.is_gone(1).await, "it listens");
-        assert!(!client.is_gone(3).await, "its address is unknown");
+        assert!(!client.is_gone(NodeId(1)).await, "it listens");
+        assert!(!client.is_gone(NodeId(3)).await, "its address is unknown");
         let lost = control.lost();
         tokio::pin!(lost);
         assert!(is_pending(&mut lost).await, "the connection is open");
@@ -397,7 +405,7 @@ mod tests {
         call.abort();
         let _ = control.call(Vec::new()).await;
         lost.await;
-        assert!(client.is_gone(1).await);
+        assert!(client.is_gone(NodeId(1)).await);
     }
 
     /// Polls once.

@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use bytes::{Bytes, BytesMut};
 use tokio::io::AsyncWriteExt;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::NodeId;
 
 use crate::frame::read_frame;
 use crate::{DataConnection, Peers};
@@ -45,7 +46,7 @@ pub struct RpcPool {
     protocol: u8,
     /// Maximum number of idle connections per node.
     kept_max: usize,
-    by_node: Mutex<HashMap<u64, Vec<DataConnection>>>,
+    by_node: Mutex<HashMap<NodeId, Vec<DataConnection>>>,
 }
 
 impl RpcPool {
@@ -55,7 +56,7 @@ impl RpcPool {
     }
 
     /// Opens a new connection to a node.
-    pub async fn connect(&self, node_id: u64) -> io::Result<DataConnection> {
+    pub async fn connect(&self, node_id: NodeId) -> io::Result<DataConnection> {
         let mut connection = self.peers.connect_data(node_id).await.map_err(io::Error::other)?;
         connection.stream.set_nodelay(true)?;
         connection.stream.write_u8(self.protocol).await?;
@@ -64,7 +65,7 @@ impl RpcPool {
 
     /// Takes an open connection to a node, if there is one. Connections with unsolicited bytes are dropped, because
     /// those would be mistaken for the next reply.
-    pub fn take(&self, node_id: u64) -> Option<DataConnection> {
+    pub fn take(&self, node_id: NodeId) -> Option<DataConnection> {
         loop {
             let connection = lock(&self.by_node).get_mut(&node_id)?.pop()?;
             if connection.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {

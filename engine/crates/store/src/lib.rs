@@ -37,7 +37,7 @@ use bytes::Bytes;
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::platform::lock::lock;
 use walrus_common::records::RecordFormat;
-use walrus_common::types::{DirectoryStamp, Durability, Member, SegmentUid};
+use walrus_common::types::{DirectoryStamp, Durability, Epoch, Member, SegmentUid};
 
 use self::backend::threads::Threads;
 pub use self::disk::health::Health;
@@ -90,7 +90,7 @@ impl StoreConfig {
 pub struct SegmentSpec {
     pub uid: SegmentUid,
     /// The writer's epoch. It is stored in each batch and used for fencing.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// When a record counts as stored on a replica.
     pub durability: Durability,
     /// Number of records at which the segment is full.
@@ -149,7 +149,7 @@ pub struct Recovered {
     /// Number of records in the segment.
     pub count: u64,
     /// Epoch of the last batch, or 0 if there is none.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Acknowledged records past `count` may have been lost, to a power failure or a corrupt file header.
     pub possible_loss: bool,
     /// Index ranges that are corrupt. Reading them fails with [`StoreError::Corrupt`].
@@ -308,7 +308,7 @@ impl Store {
     /// Returns the state of a new segment. It inherits any fence epoch, because a recovery may have fenced it already.
     fn fresh_state(&self, spec: SegmentSpec) -> State {
         let entry = self.running.shared.fences.get(spec.uid);
-        let fence_epoch = entry.map_or(0, |entry| entry.fence_epoch);
+        let fence_epoch = entry.map_or(Epoch::NONE, |entry| entry.fence_epoch);
         let clean = entry.is_some_and(|entry| entry.clean_length.is_some());
         State { loaded: true, fence_epoch, clean, ..State::default() }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgAction, Parser, Subcommand, ValueEnum};
 use walrus_client::ClientConfig;
+use walrus_common::types::NodeId;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -185,7 +186,7 @@ pub(crate) enum Command {
     /// Decommission a node: move its replicas to other nodes, then remove it
     Leave {
         /// Id of the node
-        node_id: u64,
+        node_id: NodeId,
         /// The node's disk is lost: do not wait for records that only it holds
         #[arg(long)]
         lost: bool,

@@ -306,6 +306,8 @@ impl Prompt for ShellPrompt {
 
 #[cfg(test)]
 mod tests {
+    use walrus_common::types::NodeId;
+
     use super::*;
 
     fn command(line: &str) -> Command {
@@ -325,7 +327,7 @@ mod tests {
             command("Fetch logs 5 10 --follow"),
             Command::Fetch { offset, max_records: Some(10), follow: true, .. } if offset == "5"
         ));
-        assert!(matches!(command("LEAVE 3 lost"), Command::Leave { node_id: 3, lost: true }));
+        assert!(matches!(command("LEAVE 3 lost"), Command::Leave { node_id: NodeId(3), lost: true }));
         assert!(matches!(parse("  # a comment"), Ok(Line::Nothing)));
         assert!(matches!(parse("exit"), Ok(Line::Exit)));
         assert!(matches!(parse("help put"), Ok(Line::Help(topic)) if topic == "put"));

@@ -12,17 +12,18 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 
 use walrus_common::platform::lock;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::NodeId;
 
 /// The sender's side: the current generation of the writes to each node.
 #[derive(Default)]
 pub struct Generations {
-    by_node: Mutex<HashMap<u64, u64>>,
+    by_node: Mutex<HashMap<NodeId, u64>>,
 }
 
 /// A write in flight. Dropping it before [`PendingWrite::answered`] abandons the write.
 pub struct PendingWrite<'a> {
     generations: &'a Generations,
-    node_id: u64,
+    node_id: NodeId,
     /// The generation to send with the write.
     pub generation: u64,
     answered: bool,
@@ -30,7 +31,7 @@ pub struct PendingWrite<'a> {
 
 impl Generations {
     /// Begins a write to a node.
-    pub fn begin(&self, node_id: u64) -> PendingWrite<'_> {
+    pub fn begin(&self, node_id: NodeId) -> PendingWrite<'_> {
         let generation = lock(&self.by_node).get(&node_id).copied().unwrap_or(0);
         PendingWrite { generations: self, node_id, generation, answered: false }
     }
@@ -57,7 +58,7 @@ impl Drop for PendingWrite<'_> {
 /// The receiver's side: the newest generation seen from each incarnation of each node.
 #[derive(Default)]
 pub struct Senders {
-    by_incarnation: Mutex<HashMap<(u64, u64), Arc<Sender>>>,
+    by_incarnation: Mutex<HashMap<(NodeId, u64), Arc<Sender>>>,
 }
 
 /// One incarnation of another node.
@@ -68,7 +69,7 @@ pub struct Sender {
 
 impl Senders {
     /// Returns the entry that all connections of this incarnation share.
-    pub fn get(&self, node_id: u64, incarnation_id: u64) -> Arc<Sender> {
+    pub fn get(&self, node_id: NodeId, incarnation_id: u64) -> Arc<Sender> {
         Arc::clone(lock(&self.by_incarnation).entry((node_id, incarnation_id)).or_default())
     }
 }
@@ -96,27 +97,27 @@ mod tests {
     #[test]
     fn an_abandoned_write_ends_the_generation_for_its_node() {
         let generations = Generations::default();
-        generations.begin(1).answered();
-        assert_eq!(generations.begin(1).generation, 0, "the first write got its response");
+        generations.begin(NodeId(1)).answered();
+        assert_eq!(generations.begin(NodeId(1)).generation, 0, "the first write got its response");
         // The write in the assertion above was abandoned.
-        let (one, other) = (generations.begin(1), generations.begin(1));
+        let (one, other) = (generations.begin(NodeId(1)), generations.begin(NodeId(1)));
         assert_eq!((one.generation, other.generation), (1, 1));
         drop(one);
-        let after = generations.begin(1);
+        let after = generations.begin(NodeId(1));
         assert_eq!(after.generation, 2);
         drop(other);
-        assert_eq!(generations.begin(1).generation, 2, "both were of the same generation");
-        assert_eq!(generations.begin(2).generation, 0, "other nodes are unaffected");
+        assert_eq!(generations.begin(NodeId(1)).generation, 2, "both were of the same generation");
+        assert_eq!(generations.begin(NodeId(2)).generation, 0, "other nodes are unaffected");
         after.answered();
     }
 
     #[test]
     fn writes_of_an_older_generation_are_rejected() {
         let senders = Senders::default();
-        assert!(senders.get(1, 7).enter(0).is_some());
-        assert!(senders.get(1, 7).enter(2).is_some());
-        assert!(senders.get(1, 7).enter(1).is_none(), "an older generation must not follow a newer one");
-        assert!(senders.get(1, 7).enter(2).is_some());
-        assert!(senders.get(1, 8).enter(0).is_some(), "a new incarnation starts from 0");
+        assert!(senders.get(NodeId(1), 7).enter(0).is_some());
+        assert!(senders.get(NodeId(1), 7).enter(2).is_some());
+        assert!(senders.get(NodeId(1), 7).enter(1).is_none(), "an older generation must not follow a newer one");
+        assert!(senders.get(NodeId(1), 7).enter(2).is_some());
+        assert!(senders.get(NodeId(1), 8).enter(0).is_some(), "a new incarnation starts from 0");
     }
 }

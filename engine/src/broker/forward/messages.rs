@@ -18,7 +18,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, Records, put_prefix, put_record};
-use walrus_common::types::{Offset, SeekTo};
+use walrus_common::types::{Offset, PartitionId, SeekTo};
 use walrus_metadata::state::SegmentAt;
 use walrus_store::SplitPolicy;
 
@@ -73,7 +73,7 @@ pub enum BrokerRequest<'a> {
         topic: &'a str,
         group: &'a str,
         /// The partition that the offset refers to.
-        partition_id: u64,
+        partition_id: PartitionId,
         /// The offset of the next record to read.
         offset: Offset,
     },

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
+use walrus_common::types::NodeId;
 use walrus_metadata::Metadata;
 use walrus_peer::rpc::{self, RpcError, RpcPool};
 use walrus_peer::{DataConnection, Peers};
@@ -61,7 +62,7 @@ impl Forwards {
     }
 
     /// Sends groups of records, encoded by [`messages::put_group`], to a node. Returns one outcome per group.
-    pub async fn write(&self, node_id: u64, groups: &[u8]) -> Result<Vec<WriteOutcome>, ForwardError> {
+    pub async fn write(&self, node_id: NodeId, groups: &[u8]) -> Result<Vec<WriteOutcome>, ForwardError> {
         let mut connection = self.connect(node_id).await?;
         // The write counts as abandoned unless a response arrives, including when this future is dropped.
         let pending = self.generations.begin(node_id);
@@ -77,7 +78,7 @@ impl Forwards {
     /// records.
     pub async fn send_request(
         &self,
-        node_id: u64,
+        node_id: NodeId,
         broker_request: &BrokerRequest<'_>,
         reply_bytes_max: usize,
         wait: Duration,
@@ -113,13 +114,13 @@ impl Forwards {
         request
     }
 
-    async fn connect(&self, node_id: u64) -> Result<DataConnection, ForwardError> {
+    async fn connect(&self, node_id: NodeId) -> Result<DataConnection, ForwardError> {
         if let Some(connection) = self.pool.take(node_id) {
             return Ok(connection);
         }
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.pool.connect(node_id)).await;
         connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
-            tracing::debug!(node = node_id, %error, "failed to connect to forward a request");
+            tracing::debug!(node = %node_id, %error, "failed to connect to forward a request");
             ForwardError::NotSent
         })
     }
@@ -148,7 +149,7 @@ impl Forwards {
 }
 
 /// Completes `DEPOSED_TIMEOUT` after `node_id` has been replaced as the partition's leader.
-pub async fn deposed(partition: &Partition, node_id: u64) {
+pub async fn deposed(partition: &Partition, node_id: NodeId) {
     let led_elsewhere = |route: Route| !matches!(route, Route::Wait) && route != Route::Node(node_id);
     partition.wait_for(|chain| led_elsewhere(chain.route()).then_some(())).await;
     tokio::time::sleep(DEPOSED_TIMEOUT).await;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use walrus_common::types::{Offset, SeekTo, split_partition};
+use walrus_common::types::{Offset, PartitionId, SeekTo, split_partition};
 use walrus_metadata::state::State;
 
 use super::forward::messages::BrokerRequest;
@@ -182,7 +182,7 @@ impl Broker {
         &self,
         internal: &Arc<Partition>,
         group: &str,
-        partition_id: u64,
+        partition_id: PartitionId,
         offset: Offset,
     ) -> Result<(), CursorError> {
         let committed = Committed { offset: offset.0 as i64, metadata: String::new() };

@@ -23,7 +23,7 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
     nodes[0].client().append("t", [b"a".as_slice(), b"b", b"c"]).expect("is stored");
     let leads = |state: &State| (state.partitions["t"].id, state.partitions["t"].last().leader);
     let (partition_id, leader) = nodes[0].log().metadata.view(leads);
-    drop(nodes.remove(leader as usize - 1));
+    drop(nodes.remove(leader.0 as usize - 1));
 
     let broker = Arc::clone(nodes[0].broker());
     nodes[0].runtime.block_on(async {
@@ -60,7 +60,7 @@ fn leaderless_partitions_do_not_delay_reads_from_the_others() {
 /// One incarnation of a single node that coordinates group `g`, which reads topic `t`.
 struct TestCoordinator {
     node: Running,
-    partition_id: u64,
+    partition_id: PartitionId,
 }
 
 impl TestCoordinator {

@@ -86,8 +86,8 @@ fn phase(phase: &Phase, writing: &AppendState) -> PartitionPhase {
 /// Returns the node id of the partition's leader, or `null` if there is none.
 fn leader(broker: &Broker, chain: &Chain) -> Value {
     match chain.route() {
-        Route::Here => broker.log.config.node_id.into(),
-        Route::Node(node_id) => node_id.into(),
+        Route::Here => json!(broker.log.config.node_id),
+        Route::Node(node_id) => json!(node_id),
         Route::Wait | Route::Deleted => Value::Null,
     }
 }

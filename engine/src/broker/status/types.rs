@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::Offset;
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId};
 use walrus_metadata::RaftMetrics;
 use walrus_metadata::state::{Loss, TopicConfig};
 
@@ -11,21 +11,21 @@ use walrus_metadata::state::{Loss, TopicConfig};
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PartitionStatus {
     pub current_segment: u64,
-    pub leader_node: u64,
+    pub leader_node: NodeId,
     /// The base offset of the last segment.
     pub last_sealed_entry_offset: Offset,
     /// Record counts by segment number.
     pub sealed_segments: BTreeMap<u64, u64>,
     /// Node ids by segment number.
-    pub segment_leaders: BTreeMap<u64, u64>,
+    pub segment_leaders: BTreeMap<u64, NodeId>,
     #[serde(rename = "topic")]
     pub name: String,
     #[serde(rename = "topic_id")]
-    pub partition_id: u64,
-    pub epoch: u64,
+    pub partition_id: PartitionId,
+    pub epoch: Epoch,
     pub phase: PartitionPhase,
     /// Node ids of the last segment's replicas.
-    pub replicas: Vec<u64>,
+    pub replicas: Vec<NodeId>,
     /// Number of segments with too few complete replicas.
     pub under_replicated: usize,
     pub write_quorum: u32,
@@ -43,7 +43,7 @@ pub struct PartitionStatus {
     pub unreadable_replicas: Vec<u64>,
     /// The leader of each partition, if the request names a topic with several partitions.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub partition_leaders: Option<Vec<u64>>,
+    pub partition_leaders: Option<Vec<NodeId>>,
     pub from_leader: bool,
 }
 

@@ -7,6 +7,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::PartitionId;
 use walrus_metadata::state::{Command, CursorCommit, CursorMove, Outcome, SegmentAt};
 
 use super::MOVES_MAX;
@@ -71,7 +72,7 @@ async fn complete_commit(groups: &Groups, partition: &Partition, pending: Vec<Pe
 /// Collects moved cursors and commits them in batches.
 #[derive(Default)]
 pub struct Committer {
-    moved: Mutex<HashMap<u64, Arc<Partition>>>,
+    moved: Mutex<HashMap<PartitionId, Arc<Partition>>>,
     wanted: Notify,
     /// Notified after each commit attempt.
     pub(crate) committed: Notify,
@@ -176,7 +177,7 @@ async fn commit(groups: &Arc<Groups>, list: Vec<(CommitTarget, Vec<PendingMove>)
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_common::types::{Offset, SegmentUid};
+    use walrus_common::types::{Epoch, Offset, SegmentUid};
     use walrus_metadata::state::CursorInfo;
 
     use super::*;
@@ -197,7 +198,8 @@ mod tests {
             group: "g".repeat(249),
             cursor: CursorInfo { offset: Offset(u64::MAX), generation: u64::MAX, used_ms: u64::MAX },
         };
-        let segment = SegmentAt { uid: SegmentUid { partition_id: u64::MAX, number: u64::MAX }, epoch: u64::MAX };
+        let segment =
+            SegmentAt { uid: SegmentUid { partition_id: PartitionId(u64::MAX), number: u64::MAX }, epoch: Epoch::MAX };
         // A metadata command is limited to 1 MiB. In the worst case, each move belongs to a different partition.
         let commits = vec![CursorCommit { segment, moves: vec![long] }; MOVES_MAX];
         let bytes = serde_json::to_vec(&Command::CommitCursors { commits }).unwrap().len();

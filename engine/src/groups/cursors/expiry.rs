@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::types::PartitionId;
 use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove};
 
 use super::MOVES_MAX;
@@ -87,8 +88,8 @@ async fn expire(
     log: &Log,
     partition: &Partition,
     now_ms: u64,
-    before: &HashSet<(u64, String)>,
-    still_unused: &mut HashSet<(u64, String)>,
+    before: &HashSet<(PartitionId, String)>,
+    still_unused: &mut HashSet<(PartitionId, String)>,
 ) {
     let (cursors, segment) = (partition.cursors(), partition.last_at());
     let plan = log.metadata.view(|state| {

@@ -178,7 +178,7 @@ impl Coordinator {
                 // An id above the number of applied commands belongs to a partition that this node has not seen yet.
                 let metadata = &self.log.metadata;
                 metadata.view(|known| {
-                    state.retain_offsets(|id| id > known.commands || known.partition_by_id(id).is_some());
+                    state.retain_offsets(|id| !known.has_assigned(id) || known.partition_by_id(id).is_some());
                 });
                 let all = state.groups.iter_mut();
                 let left = all.filter_map(|(name, group)| {

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::lock::lock;
-use walrus_common::types::{Durability, Rotation, TopicSettings, partition_name, split_partition};
+use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
 
 pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
@@ -105,14 +105,14 @@ pub struct Positions {
     /// Current number of members.
     pub members: usize,
     /// The next offset to read, by partition id.
-    pub offsets: HashMap<u64, i64>,
+    pub offsets: HashMap<PartitionId, i64>,
 }
 
 /// This node's coordinators, one per internal partition, created on first use.
 pub struct Coordinators {
     log: Arc<Log>,
     memory: Arc<MemoryBudget>,
-    by_partition_id: Mutex<HashMap<u64, Arc<Coordinator>>>,
+    by_partition_id: Mutex<HashMap<PartitionId, Arc<Coordinator>>>,
 }
 
 impl Coordinators {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use tokio::time::Instant;
+use walrus_common::types::PartitionId;
 
 use super::coordinator::Coordinator;
 use super::records::{Committed, Event};
@@ -16,7 +17,7 @@ impl Coordinator {
         &self,
         name: &str,
         member: Option<(&str, Option<&str>, i32)>,
-        offsets: &[(u64, Committed)],
+        offsets: &[(PartitionId, Committed)],
     ) -> Result<(), GroupError> {
         self.state
             .change(|state, now| {
@@ -38,7 +39,12 @@ impl Coordinator {
 
     /// Handles `OffsetDelete`. The group must be empty, unless `is_unread` says that no member subscribes to these
     /// partitions.
-    pub async fn delete_offsets(&self, name: &str, partition_ids: &[u64], is_unread: bool) -> Result<(), GroupError> {
+    pub async fn delete_offsets(
+        &self,
+        name: &str,
+        partition_ids: &[PartitionId],
+        is_unread: bool,
+    ) -> Result<(), GroupError> {
         self.state
             .change(|state, now| match state.group(name, now) {
                 Err(_) => Err(GroupError::UnknownGroup),
@@ -53,7 +59,7 @@ impl Coordinator {
     }
 
     /// Handles `OffsetFetch`: returns a group's committed offsets by partition id.
-    pub async fn offsets(&self, name: &str) -> Result<HashMap<u64, Committed>, GroupError> {
+    pub async fn offsets(&self, name: &str) -> Result<HashMap<PartitionId, Committed>, GroupError> {
         let offsets = |state: &State| state.groups.get(name).map(|group| group.offsets.clone()).unwrap_or_default();
         let (found, last) = self.state.read(|state, _| Ok(offsets(state))).await?;
         self.state.confirm(last).await?;

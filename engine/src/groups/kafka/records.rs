@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::types::PartitionId;
 
 /// A durable change to a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,7 +13,7 @@ pub(super) enum Event {
     Committed {
         group: String,
         /// Committed offsets by partition id.
-        offsets: Vec<(u64, Committed)>,
+        offsets: Vec<(PartitionId, Committed)>,
     },
     /// A rebalance has completed, or the group has become empty.
     Assigned { group: String, assignment: Assignment },

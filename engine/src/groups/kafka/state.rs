@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use walrus_common::types::PartitionId;
 
 use super::rebalance::Group;
 use super::records::{Committed, Event};
@@ -42,9 +43,9 @@ impl State {
 
     /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
     /// additional memory is always allowed.
-    pub(super) fn has_capacity(&self, name: &str, offsets: &[(u64, Committed)]) -> bool {
+    pub(super) fn has_capacity(&self, name: &str, offsets: &[(PartitionId, Committed)]) -> bool {
         let group = self.groups.get(name);
-        let growth = |(id, committed): &(u64, Committed)| {
+        let growth = |(id, committed): &(PartitionId, Committed)| {
             let replaced = group.and_then(|group| group.offsets.get(id)).map_or(0, offset_bytes);
             offset_bytes(committed).saturating_sub(replaced)
         };
@@ -61,7 +62,7 @@ impl State {
     }
 
     /// Removes the committed offsets of the partitions for which `exists` returns false.
-    pub(super) fn retain_offsets(&mut self, exists: impl Fn(u64) -> bool) {
+    pub(super) fn retain_offsets(&mut self, exists: impl Fn(PartitionId) -> bool) {
         for group in self.groups.values_mut() {
             let removed = group.offsets.extract_if(|id, _| !exists(*id));
             self.bytes -= removed.map(|(_, committed)| offset_bytes(&committed)).sum::<usize>();

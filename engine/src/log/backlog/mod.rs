@@ -20,7 +20,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Mutex;
 
 use walrus_common::platform::lock::lock;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
 
 /// Segments that this node may have to hold and is not known to hold completely. `None` until the node has current
@@ -65,7 +65,7 @@ impl Backlog {
     }
 
     /// Returns the ids of the partitions in which this node lacks data.
-    pub fn lagging_partitions(&self, state: &State, me: &Replica) -> BTreeSet<u64> {
+    pub fn lagging_partitions(&self, state: &State, me: &Replica) -> BTreeSet<PartitionId> {
         // A single node has no source to catch up from.
         if state.nodes.len() <= 1 {
             return BTreeSet::new();
@@ -128,7 +128,7 @@ fn is_required(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me:
         && has_too_few(state, partition, info, &state.declared_dead)
 }
 
-fn has_too_few(state: &State, partition: &PartitionInfo, info: &SegmentInfo, excluded: &BTreeSet<u64>) -> bool {
+fn has_too_few(state: &State, partition: &PartitionInfo, info: &SegmentInfo, excluded: &BTreeSet<NodeId>) -> bool {
     let counts = |replica: &&Replica| state.exists(replica) && !excluded.contains(&replica.node_id);
     info.replicas.iter().filter(counts).count() < state.target_replicas(&partition.config)
 }

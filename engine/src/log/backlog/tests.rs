@@ -9,7 +9,7 @@ use crate::log::partition::tests::partition_named;
 pub(crate) const INCARNATION_ID: u64 = 7;
 
 pub(crate) fn replica(node_id: u64) -> Replica {
-    Replica { node_id, disk_id: format!("disk {node_id}") }
+    Replica { node_id: NodeId(node_id), disk_id: format!("disk {node_id}") }
 }
 
 /// Returns a cluster with one partition `t` of three replicas, which has a sealed and an open segment.
@@ -19,12 +19,13 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
         let (peer_address, client_address) = Default::default();
         let disk_id = replica(node_id).disk_id;
         state.nodes.insert(
-            node_id,
+            NodeId(node_id),
             NodeInfo { generation: 0, disk_id, incarnation_id: INCARNATION_ID, peer_address, client_address },
         );
     }
     let replicas = open.iter().copied().map(replica).collect();
-    let placement = Placement { leader: open[0], leader_incarnation: INCARNATION_ID, replicas, write_quorum: 2 };
+    let placement =
+        Placement { leader: NodeId(open[0]), leader_incarnation: INCARNATION_ID, replicas, write_quorum: 2 };
     let config = (*partition_named("t").config()).clone();
     state.apply(&Command::CreateTopic { name: "t".into(), config, placement, others: Vec::new(), at_ms: 1 });
     let segments = segments(&mut state);
@@ -78,7 +79,7 @@ fn a_segment_in_recovery_keeps_a_new_disk_lagging() {
     let mut state = cluster(5, &[2, 3, 4], &[1, 2, 3]);
     let last = &mut segments(&mut state)[1];
     last.replicas[0].disk_id = "replaced".into();
-    last.phase = Phase::Sealing { recoverer: 2, recoverer_incarnation: INCARNATION_ID };
+    last.phase = Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: INCARNATION_ID };
     assert!(lags(&started(&state, 1), &state, 1));
 }
 
@@ -87,9 +88,9 @@ fn a_running_node_lags_when_it_has_missed_a_segment() {
     let empty = || Backlog(Mutex::new(Some(HashSet::new())));
     assert!(lags(&empty(), &cluster(3, &[1, 2], &[1, 2, 3]), 3));
     let mut state = cluster(5, &[1, 2, 3], &[1, 2, 4]);
-    segments(&mut state)[0].incomplete = vec![3];
+    segments(&mut state)[0].incomplete = vec![NodeId(3)];
     assert!(lags(&empty(), &state, 3));
     let mut state = cluster(4, &[1, 2, 4], &[1, 2, 3]);
-    state.leaving.insert(4);
+    state.leaving.insert(NodeId(4));
     assert!(!lags(&empty(), &state, 3), "a planned decommission keeps the remaining nodes ready");
 }

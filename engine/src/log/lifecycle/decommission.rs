@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Command, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_store::SegmentSpec;
@@ -39,7 +39,7 @@ pub async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>) {
             continue;
         }
         if let Some(node_id) = first_that_lacks(log, spec, count, &to).await {
-            tracing::debug!(node = node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
+            tracing::debug!(node = %node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
             short.insert(node_id);
             continue;
         }
@@ -84,7 +84,7 @@ fn departure(
 }
 
 /// Returns the first of `nodes` that fails to confirm that it holds the segment's last record.
-async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: &[Replica]) -> Option<u64> {
+async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: &[Replica]) -> Option<NodeId> {
     if injected_bugs::is_on(Bug::DecommissionUnchecked) {
         return None;
     }

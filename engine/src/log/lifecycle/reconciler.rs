@@ -21,7 +21,7 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::platform::lock::lock;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State};
 use walrus_store::{Segment, SegmentSpec};
@@ -46,7 +46,7 @@ const DECLINE_PAUSE: Duration = Duration::from_millis(500);
 /// What changed since the last pass.
 struct Changes {
     partitions: Vec<(String, PartitionInfo)>,
-    gone: Vec<u64>,
+    gone: Vec<PartitionId>,
 }
 
 /// The actions that one pass has collected across all partitions.
@@ -104,7 +104,7 @@ pub async fn run(log: Arc<Log>) {
 
 /// Returns the partitions that changed or disappeared since the last pass. Updates `seen`, the version of each
 /// partition, and `seen_commands`, the number of applied commands.
-fn changes(state: &State, seen: &mut HashMap<u64, u64>, seen_commands: &mut u64) -> Changes {
+fn changes(state: &State, seen: &mut HashMap<PartitionId, u64>, seen_commands: &mut u64) -> Changes {
     let before = std::mem::replace(seen_commands, state.commands);
     let mut partitions = Vec::new();
     for (name, info) in &state.partitions {
@@ -403,7 +403,7 @@ fn prepare(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo) -> O
 }
 
 /// Returns the replication queue for a node, and starts its sender on first use.
-fn queue_for(log: &Arc<Log>, node_id: u64) -> Arc<ReplicaQueue> {
+fn queue_for(log: &Arc<Log>, node_id: NodeId) -> Arc<ReplicaQueue> {
     let mut queues = lock(&log.queues);
     let queue = queues.entry(node_id).or_insert_with(|| {
         let queue = Arc::new(ReplicaQueue::new(node_id, log.config.write_buffer_bytes));

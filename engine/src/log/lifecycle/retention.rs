@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{Command, PartitionInfo, Phase, State};
@@ -49,7 +49,7 @@ async fn check_periodically(log: &Arc<Log>) {
 }
 
 /// Returns the ids of the partitions whose first segment starts before the log start offset.
-fn with_deleted_records(state: &State) -> HashSet<u64> {
+fn with_deleted_records(state: &State) -> HashSet<PartitionId> {
     let has_some =
         |info: &&PartitionInfo| info.segments.first().is_some_and(|first| first.base_offset < info.log_start_offset);
     state.partitions.values().filter(has_some).map(|info| info.id).collect()
@@ -181,7 +181,7 @@ impl WallClock {
 
 #[cfg(test)]
 mod tests {
-    use walrus_common::types::{AckPolicy, Durability, Rotation};
+    use walrus_common::types::{AckPolicy, Durability, Epoch, NodeId, Rotation};
     use walrus_metadata::state::{SegmentInfo, TopicConfig};
     use walrus_store::format::DATA_START;
 
@@ -191,8 +191,8 @@ mod tests {
         SegmentInfo {
             number,
             base_offset: Offset((number - 1) * 10),
-            epoch: number,
-            leader: 1,
+            epoch: Epoch(number),
+            leader: NodeId(1),
             leader_incarnation: 1,
             replicas: Vec::new(),
             write_quorum: 1,
@@ -213,7 +213,7 @@ mod tests {
     fn partition(retention_bytes: Option<u64>, retention_ms: Option<u64>) -> PartitionInfo {
         let sealed = |at_ms| Phase::Sealed { count: 10, bytes: file(100), at_ms };
         PartitionInfo {
-            id: 1,
+            id: PartitionId(1),
             config: TopicConfig {
                 partitions: 1,
                 rotation: Rotation::Always,

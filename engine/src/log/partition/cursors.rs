@@ -9,6 +9,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::PartitionId;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{CursorInfo, CursorMove, PartitionInfo};
 
@@ -95,7 +96,7 @@ impl Position {
 
 /// Returns a group's cursor according to the metadata, and true if the group is not stored there yet. Returns `None` if
 /// the partition was deleted.
-pub fn in_metadata(metadata: &Metadata, partition_id: u64, group: &str) -> Option<(CursorInfo, bool)> {
+pub fn in_metadata(metadata: &Metadata, partition_id: PartitionId, group: &str) -> Option<(CursorInfo, bool)> {
     metadata.view(|state| {
         let (_, info) = state.partition_by_id(partition_id)?;
         Some((info.cursor(group), !info.cursors.contains_key(group)))
@@ -115,7 +116,7 @@ impl Cursors {
     }
 
     /// Returns a group's cursor, creating it at offset 0 if needed. The shared cursor is exempt from [`GROUPS_MAX`].
-    pub fn get(&self, metadata: &Metadata, partition_id: u64, group: &str) -> Result<Arc<Cursor>, BrokerError> {
+    pub fn get(&self, metadata: &Metadata, partition_id: PartitionId, group: &str) -> Result<Arc<Cursor>, BrokerError> {
         if let Some(cursor) = self.find(group) {
             return Ok(cursor);
         }
@@ -133,7 +134,7 @@ impl Cursors {
 
     /// Drops a cursor that is not in the metadata, has not moved and is not in use. This way, a request that finds no
     /// record leaves no state behind.
-    pub fn forget_new(&self, metadata: &Metadata, partition_id: u64, group: &str) {
+    pub fn forget_new(&self, metadata: &Metadata, partition_id: PartitionId, group: &str) {
         if in_metadata(metadata, partition_id, group).is_some_and(|(_, is_new)| !is_new) {
             return;
         }
@@ -148,7 +149,7 @@ impl Cursors {
     }
 
     /// Applies [`Cursors::forget_new`] to every group that is not in the metadata.
-    pub fn forget_unused(&self, metadata: &Metadata, partition_id: u64) {
+    pub fn forget_unused(&self, metadata: &Metadata, partition_id: PartitionId) {
         let groups: Vec<Arc<str>> = lock(&self.groups).keys().map(Arc::clone).collect();
         let is_new = |info: &PartitionInfo, group: &str| !info.cursors.contains_key(group);
         let new = metadata.view(|state| {

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuar
 
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use walrus_common::platform::lock;
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::Segment;
 
@@ -27,7 +27,7 @@ pub struct SegmentEntry {
     /// Sequence number within the partition.
     pub number: u64,
     /// The latest epoch in the local metadata.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Offset of its first record.
     pub base_offset: Offset,
     /// The final number of records, or `None` if the segment is not sealed.
@@ -52,7 +52,7 @@ pub enum AppendState {
     /// A rollover or recovery is in progress. Appends wait.
     RollingOver,
     /// The node with this id is the leader. Appends are forwarded.
-    Elsewhere(u64),
+    Elsewhere(NodeId),
     /// Appends are rejected with this error until its cause, such as a full disk, is resolved.
     Rejecting(BrokerError),
     /// The partition was deleted.
@@ -67,7 +67,7 @@ pub enum Route {
     /// No node at the moment. Wait for the chain to change.
     Wait,
     /// Another node.
-    Node(u64),
+    Node(NodeId),
     /// The partition was deleted.
     Deleted,
 }
@@ -154,7 +154,7 @@ impl Chain {
 /// A partition on this node. An idle one costs its chain plus a few hundred bytes, and has no task or timer.
 pub struct Partition {
     /// Unique id. A partition that is deleted and recreated gets a new one.
-    pub id: u64,
+    pub id: PartitionId,
     pub name: Arc<str>,
     config: RwLock<Arc<TopicConfig>>,
     /// The topic's partition count, cached from `config` so that `GET` can read it without a lock.
@@ -173,7 +173,7 @@ impl Partition {
         let first = &info.segments[0];
         let entry = SegmentEntry {
             number: first.number,
-            epoch: 0,
+            epoch: Epoch::NONE,
             base_offset: first.base_offset,
             sealed_count: None,
             segment: None,
@@ -368,8 +368,8 @@ pub(crate) mod tests {
         let segment = SegmentInfo {
             number: 1,
             base_offset: Offset::default(),
-            epoch: 1,
-            leader: 1,
+            epoch: Epoch(1),
+            leader: NodeId(1),
             leader_incarnation: 1,
             replicas: Vec::new(),
             write_quorum: 2,
@@ -379,7 +379,7 @@ pub(crate) mod tests {
             incomplete: Vec::new(),
         };
         let info = PartitionInfo {
-            id: 1,
+            id: PartitionId(1),
             config,
             segments: vec![segment],
             cursors: BTreeMap::new(),
@@ -403,7 +403,7 @@ pub(crate) mod tests {
         assert_eq!(end(), Offset(0));
         let next = |number, base_offset, sealed_count| SegmentEntry {
             number,
-            epoch: 1,
+            epoch: Epoch(1),
             base_offset: Offset(base_offset),
             sealed_count,
             segment: None,

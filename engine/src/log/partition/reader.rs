@@ -362,7 +362,7 @@ pub async fn wait_past(partition: &Partition, offset: Offset) {
 
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
-    use walrus_common::types::{Durability, SegmentUid};
+    use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
     use walrus_store::{Batch, Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
     use super::*;
@@ -380,10 +380,10 @@ mod tests {
 
     /// Returns a partition that this node leads, and its open segment.
     fn led(store: &Store) -> (Arc<Partition>, Segment) {
-        let (partition, uid) = (partition_named("t"), SegmentUid { partition_id: 1, number: 1 });
+        let (partition, uid) = (partition_named("t"), SegmentUid { partition_id: PartitionId(1), number: 1 });
         let spec = SegmentSpec {
             uid,
-            epoch: 1,
+            epoch: Epoch(1),
             durability: Durability::PageCache,
             segment_entries: 1000,
             segment_bytes: 1 << 20,

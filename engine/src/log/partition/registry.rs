@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
 
 use walrus_common::platform::lock;
-use walrus_common::types::partition_name;
+use walrus_common::types::{PartitionId, partition_name};
 use walrus_store::Segment;
 
 use super::Partition;
@@ -18,7 +18,7 @@ pub struct PartitionRegistry {
 #[derive(Default)]
 struct Index {
     by_name: HashMap<Arc<str>, Arc<Partition>>,
-    by_id: HashMap<u64, Arc<Partition>>,
+    by_id: HashMap<PartitionId, Arc<Partition>>,
 }
 
 impl PartitionRegistry {
@@ -45,7 +45,7 @@ impl PartitionRegistry {
         partitions.find(|partition| partition.is_led_here()).or(next)
     }
 
-    pub fn by_id(&self, id: u64) -> Option<Arc<Partition>> {
+    pub fn by_id(&self, id: PartitionId) -> Option<Arc<Partition>> {
         lock::read(&self.index).by_id.get(&id).cloned()
     }
 

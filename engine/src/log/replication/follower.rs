@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::AsyncWriteExt;
 use walrus_common::platform::net::TcpStream;
 use walrus_common::platform::{exec, net};
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Phase, SegmentAt, State};
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
@@ -41,7 +41,7 @@ struct ReplicaSession<'a> {
     /// Segments that received batches in the current socket read.
     touched: Vec<SegmentUid>,
     /// Replicas whose suspect flag can be cleared, each with its leader's epoch.
-    complete: Vec<(Segment, u64)>,
+    complete: Vec<(Segment, Epoch)>,
     /// Encoded responses that have not been sent yet.
     out: Vec<u8>,
     /// Size of `following` at which sealed segments are pruned from it.
@@ -150,7 +150,7 @@ impl ReplicaSession<'_> {
         let spec = SegmentSpec::from(open.spec);
         let at = SegmentAt { uid: spec.uid, epoch: spec.epoch };
         if !self.replicas.is_named(&open.replicas) || self.metadata.view(|state| is_over(state, at.uid)) {
-            self.reject(at, 0);
+            self.reject(at, Epoch::NONE);
             return;
         }
         let replicas = Arc::clone(self.replicas);
@@ -231,7 +231,7 @@ impl ReplicaSession<'_> {
                 }
                 Err(error) => {
                     tracing::warn!(segment = %at.uid, %error, "failed to append replicated batches");
-                    self.drop_segment(at, 0);
+                    self.drop_segment(at, Epoch::NONE);
                     return Ok(());
                 }
             }
@@ -293,12 +293,12 @@ impl ReplicaSession<'_> {
         Message::Stored { at, stored: segment.local_end() }.encode(&mut self.out);
     }
 
-    fn drop_segment(&mut self, at: SegmentAt, fence_epoch: u64) {
+    fn drop_segment(&mut self, at: SegmentAt, fence_epoch: Epoch) {
         self.following.remove(&at.uid);
         self.reject(at, fence_epoch);
     }
 
-    fn reject(&mut self, at: SegmentAt, fence_epoch: u64) {
+    fn reject(&mut self, at: SegmentAt, fence_epoch: Epoch) {
         Message::Rejected { at, fence_epoch }.encode(&mut self.out);
     }
 
@@ -314,7 +314,7 @@ impl ReplicaSession<'_> {
 fn is_over(state: &State, uid: SegmentUid) -> bool {
     let Some((_, partition)) = state.partition_by_id(uid.partition_id) else {
         // Ids are command numbers, so a larger id belongs to a partition that this node has not seen yet.
-        return uid.partition_id <= state.commands;
+        return state.has_assigned(uid.partition_id);
     };
     if uid.number > partition.last().number {
         return false;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::NodeId;
 
 use super::local_replicas::LOST_AFTER;
 
@@ -26,15 +27,15 @@ struct Span {
 
 /// The nodes whose latest request failed.
 #[derive(Debug, Default)]
-pub struct Liveness(Mutex<BTreeMap<u64, Span>>);
+pub struct Liveness(Mutex<BTreeMap<NodeId, Span>>);
 
 impl Liveness {
     /// Records the outcome of a request that has just ended.
-    pub fn record(&self, node_id: u64, answered: bool) {
+    pub fn record(&self, node_id: NodeId, answered: bool) {
         self.record_at(node_id, answered, Instant::now());
     }
 
-    fn record_at(&self, node_id: u64, answered: bool, now: Instant) {
+    fn record_at(&self, node_id: NodeId, answered: bool, now: Instant) {
         let mut failing = lock(&self.0);
         if answered {
             failing.remove(&node_id);
@@ -49,12 +50,12 @@ impl Liveness {
     }
 
     /// Returns true if the latest request to the node failed within [`RECENT`].
-    pub fn failed_recently(&self, node_id: u64) -> bool {
+    pub fn failed_recently(&self, node_id: NodeId) -> bool {
         lock(&self.0).get(&node_id).is_some_and(|span| span.last.elapsed() < RECENT)
     }
 
     /// Returns the nodes whose requests have failed continuously for [`LOST_AFTER`].
-    pub fn long_unreachable(&self) -> Vec<u64> {
+    pub fn long_unreachable(&self) -> Vec<NodeId> {
         let failing = lock(&self.0);
         failing.iter().filter(|(_, span)| span.last - span.first >= LOST_AFTER).map(|(node_id, _)| *node_id).collect()
     }
@@ -68,14 +69,14 @@ mod tests {
     fn two_failures_far_apart_do_not_count_as_a_long_outage() {
         let (liveness, start) = (Liveness::default(), Instant::now());
         let step = LOST_AFTER / 3;
-        (0..3).for_each(|steps| liveness.record_at(7, false, start + steps * step));
+        (0..3).for_each(|steps| liveness.record_at(NodeId(7), false, start + steps * step));
         assert!(liveness.long_unreachable().is_empty(), "the timeout has not elapsed");
-        liveness.record_at(7, false, start + 3 * step);
-        assert_eq!(liveness.long_unreachable(), [7]);
-        liveness.record_at(7, true, start + 3 * step);
+        liveness.record_at(NodeId(7), false, start + 3 * step);
+        assert_eq!(liveness.long_unreachable(), [NodeId(7)]);
+        liveness.record_at(NodeId(7), true, start + 3 * step);
         assert!(liveness.long_unreachable().is_empty(), "the node has responded");
-        liveness.record_at(7, false, start);
-        liveness.record_at(7, false, start + 10 * LOST_AFTER);
+        liveness.record_at(NodeId(7), false, start);
+        liveness.record_at(NodeId(7), false, start + 10 * LOST_AFTER);
         assert!(liveness.long_unreachable().is_empty());
     }
 }

@@ -289,15 +289,15 @@ impl Outbox {
 #[cfg(all(test, not(feature = "sim")))]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_common::types::Durability;
+    use walrus_common::types::{Durability, Epoch, NodeId, PartitionId};
     use walrus_store::{SplitPolicy, StoreConfig};
 
     use super::*;
 
     fn spec(number: u64) -> SegmentSpec {
         SegmentSpec {
-            uid: SegmentUid { partition_id: 1, number },
-            epoch: 1,
+            uid: SegmentUid { partition_id: PartitionId(1), number },
+            epoch: Epoch(1),
             durability: Durability::PageCache,
             segment_entries: 10,
             segment_bytes: 1 << 20,
@@ -319,12 +319,15 @@ mod tests {
         };
         wait_written(&led);
         let batches = led.read_batches(0, 1 << 20).unwrap();
-        let replicas =
-            LocalReplicas::new(target.clone(), Arc::default(), Replica { node_id: 2, disk_id: "disk 2".into() });
+        let replicas = LocalReplicas::new(
+            target.clone(),
+            Arc::default(),
+            Replica { node_id: NodeId(2), disk_id: "disk 2".into() },
+        );
         let (replica, outbox) = (replicas.open(spec(1)).unwrap(), Arc::default());
-        replica.reports.connect(SegmentAt { uid: spec(1).uid, epoch: 1 }, &outbox, 1);
-        target.fence(&[(replica.segment.clone(), 2)]).unwrap();
-        replica.segment.append_batches(2, &batches.bytes).unwrap();
+        replica.reports.connect(SegmentAt { uid: spec(1).uid, epoch: Epoch(1) }, &outbox, 1);
+        target.fence(&[(replica.segment.clone(), Epoch(2))]).unwrap();
+        replica.segment.append_batches(Epoch(2), &batches.bytes).unwrap();
         replica.segment.start_writing();
         wait_written(&replica.segment);
         assert_eq!(outbox.take().len(), 0);
@@ -336,7 +339,7 @@ mod tests {
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
         let (segment, reports) = (store.create(spec(1)), Reports::default());
         let (abandoned, newest) = (Arc::default(), Arc::default());
-        let at = SegmentAt { uid: spec(1).uid, epoch: 1 };
+        let at = SegmentAt { uid: spec(1).uid, epoch: Epoch(1) };
         reports.connect(at, &newest, 2);
         reports.connect(at, &abandoned, 1);
         reports.progressed(&segment);
@@ -345,7 +348,7 @@ mod tests {
 
     #[test]
     fn acknowledgements_never_move_backwards() {
-        let (outbox, at) = (Outbox::default(), SegmentAt { uid: spec(1).uid, epoch: 1 });
+        let (outbox, at) = (Outbox::default(), SegmentAt { uid: spec(1).uid, epoch: Epoch(1) });
         outbox.stored(at, 10);
         outbox.stored(at, 5);
         assert_eq!(outbox.take(), HashMap::from([(at, 10)]));
@@ -355,12 +358,12 @@ mod tests {
     fn a_fence_either_reaches_the_leader_handle_or_prevents_its_registration() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-        let me = Replica { node_id: 1, disk_id: "disk 1".into() };
+        let me = Replica { node_id: NodeId(1), disk_id: "disk 1".into() };
         let replicas = LocalReplicas::new(store.clone(), Arc::default(), me);
         let led = store.create(spec(1));
         assert!(replicas.insert(&led));
         let met = replicas.open(spec(1)).unwrap().segment;
-        store.fence(&[(met, 2)]).unwrap();
+        store.fence(&[(met, Epoch(2))]).unwrap();
         assert!(matches!(led.try_append(&[b"late"], SplitPolicy::AllOrNone), Err(StoreError::Closed)));
         // This time the recovery opens the replica first.
         replicas.open(spec(2)).unwrap();

@@ -19,7 +19,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_peer::frame::{BadMessage, FRAME_BYTES_MAX, next_frame};
 use walrus_store::SegmentSpec;
@@ -63,7 +63,7 @@ pub struct Open {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
     uid: SegmentUid,
-    epoch: u64,
+    epoch: Epoch,
     #[serde(rename = "tier")]
     durability: Durability,
     segment_entries: u64,
@@ -125,8 +125,8 @@ pub enum Message {
     /// Follower to leader: no further batches of this epoch are accepted.
     Rejected {
         at: SegmentAt,
-        /// The follower's fence epoch, or 0 if the rejection has another cause.
-        fence_epoch: u64,
+        /// The follower's fence epoch, or [`Epoch::NONE`] if the rejection has another cause.
+        fence_epoch: Epoch,
     },
     /// Follower to leader: the replica is temporarily unavailable, so retry later.
     Later { at: SegmentAt },
@@ -165,7 +165,7 @@ impl Message {
             Message::ClearSuspect { at, length, token } => put_numbers(out, CLEAR_SUSPECT, *at, &[*length, *token]),
             Message::Stored { at, stored } => put_numbers(out, STORED, *at, &[*stored]),
             Message::Position { at, next, token } => put_numbers(out, POSITION, *at, &[*next, *token]),
-            Message::Rejected { at, fence_epoch } => put_numbers(out, REJECTED, *at, &[*fence_epoch]),
+            Message::Rejected { at, fence_epoch } => put_numbers(out, REJECTED, *at, &[fence_epoch.0]),
             Message::Later { at } => put_numbers(out, LATER, *at, &[0]),
         }
     }
@@ -185,7 +185,7 @@ impl Message {
             CLEAR_SUSPECT => Message::ClearSuspect { at, length: first, token: number(&mut body)? },
             STORED => Message::Stored { at, stored: first },
             POSITION => Message::Position { at, next: first, token: number(&mut body)? },
-            REJECTED => Message::Rejected { at, fence_epoch: first },
+            REJECTED => Message::Rejected { at, fence_epoch: Epoch(first) },
             LATER => Message::Later { at },
             _ => return Err(BadMessage),
         })
@@ -205,16 +205,16 @@ pub fn append_head(at: SegmentAt, committed: u64, batches_bytes: usize) -> [u8; 
 
 /// Encodes a segment id and epoch.
 pub fn put_at(out: &mut impl BufMut, at: SegmentAt) {
-    out.put_u64_le(at.uid.partition_id);
+    out.put_u64_le(at.uid.partition_id.0);
     out.put_u64_le(at.uid.number);
-    out.put_u64_le(at.epoch);
+    out.put_u64_le(at.epoch.0);
 }
 
 /// Decodes what [`put_at`] wrote.
 pub fn take_at(body: &mut impl Buf) -> Option<SegmentAt> {
     let mut number = || body.try_get_u64_le().ok();
-    let uid = SegmentUid { partition_id: number()?, number: number()? };
-    Some(SegmentAt { uid, epoch: number()? })
+    let uid = SegmentUid { partition_id: PartitionId(number()?), number: number()? };
+    Some(SegmentAt { uid, epoch: Epoch(number()?) })
 }
 
 fn put_numbers(out: &mut Vec<u8>, kind: u8, at: SegmentAt, numbers: &[u64]) {
@@ -239,10 +239,11 @@ pub fn next_message(input: &mut BytesMut) -> Result<Option<Message>, BadMessage>
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use walrus_common::types::NodeId;
 
     use super::*;
 
-    fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
+    fn at(partition_id: PartitionId, number: u64, epoch: Epoch) -> SegmentAt {
         SegmentAt { uid: SegmentUid { partition_id, number }, epoch }
     }
 
@@ -251,9 +252,9 @@ mod tests {
         fn messages_round_trip_however_the_stream_is_split(
             a: u64, b: u64, c: u64, d: u64, e: u64, batches in proptest::collection::vec(any::<u8>(), 0..50), step in 1usize..40,
         ) {
-            let at = at(a, b, c);
-            let spec = Spec { uid: at.uid, epoch: c, durability: Durability::Synced, segment_entries: d, segment_bytes: e };
-            let replicas = vec![Replica { node_id: d, disk_id: "disk".into() }];
+            let at = at(PartitionId(a), b, Epoch(c));
+            let spec = Spec { uid: at.uid, epoch: at.epoch, durability: Durability::Synced, segment_entries: d, segment_bytes: e };
+            let replicas = vec![Replica { node_id: NodeId(d), disk_id: "disk".into() }];
             let messages = [
                 Message::Open(Open { spec, replicas, from: Some(e) }),
                 Message::Append { at, committed: d, batches: batches.into() },
@@ -262,7 +263,7 @@ mod tests {
                 Message::ClearSuspect { at, length: d, token: e },
                 Message::Stored { at, stored: d },
                 Message::Position { at, next: d, token: e },
-                Message::Rejected { at, fence_epoch: d },
+                Message::Rejected { at, fence_epoch: Epoch(d) },
             ];
             let mut bytes = Vec::new();
             messages.iter().for_each(|message| message.encode(&mut bytes));

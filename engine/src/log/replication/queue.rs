@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::platform::lock::lock;
 use walrus_common::platform::net::TcpStream;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
 use walrus_store::{Batch, Segment};
 
@@ -39,7 +39,7 @@ const GATHER_BYTES: usize = 64 << 10;
 /// The outgoing replication queue for one node.
 #[derive(Debug)]
 pub struct ReplicaQueue {
-    node_id: u64,
+    node_id: NodeId,
     waiting_bytes_max: usize,
     pub(super) waiting: Mutex<Waiting>,
     /// The thread that holds this lock sends for all segments. Lock it before `waiting`.
@@ -117,7 +117,7 @@ impl Waiting {
 
 impl ReplicaQueue {
     /// Creates an empty, disconnected queue. `pool_bytes` is the size of this node's write buffers.
-    pub fn new(node_id: u64, pool_bytes: usize) -> Self {
+    pub fn new(node_id: NodeId, pool_bytes: usize) -> Self {
         let waiting_bytes_max = WAITING_BYTES_MAX.min(pool_bytes / WAITING_SHARE);
         ReplicaQueue {
             node_id,
@@ -130,7 +130,7 @@ impl ReplicaQueue {
     }
 
     /// Returns the follower's node id.
-    pub fn node_id(&self) -> u64 {
+    pub fn node_id(&self) -> NodeId {
         self.node_id
     }
 
@@ -274,7 +274,7 @@ impl ReplicaQueue {
 mod tests {
     use tokio::io::AsyncReadExt;
     use walrus_common::platform::net::{bind, connect};
-    use walrus_common::types::Durability;
+    use walrus_common::types::{Durability, Epoch, PartitionId};
     use walrus_store::{Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
     use super::*;
@@ -295,10 +295,10 @@ mod tests {
     fn batch() -> (tempfile::TempDir, Store, Segment, Arc<Batch>) {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let uid = SegmentUid { partition_id: 1, number: 1 };
+        let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
         let spec = SegmentSpec {
             uid,
-            epoch: 1,
+            epoch: Epoch(1),
             durability: Durability::PageCache,
             segment_entries: 9,
             segment_bytes: 1 << 20,
@@ -314,12 +314,12 @@ mod tests {
     #[tokio::test]
     async fn a_delayed_batch_is_sent_with_the_next_urgent_one() {
         let (_dir, _store, segment, batch) = batch();
-        let at = SegmentAt { uid: segment.spec().uid, epoch: 1 };
+        let at = SegmentAt { uid: segment.spec().uid, epoch: Epoch(1) };
         let listener = bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let (stream, accepted) = tokio::join!(connect(&address), listener.accept());
         let mut other_end = accepted.expect("accepts").0;
-        let queue = ReplicaQueue::new(2, 64 << 20);
+        let queue = ReplicaQueue::new(NodeId(2), 64 << 20);
         assert!(!queue.push_batch(&segment, at, &batch, true), "there is no connection");
 
         queue.connect(&Arc::new(stream.expect("connects")));

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use walrus_common::platform::lock::lock;
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpStream;
+use walrus_common::types::Epoch;
 use walrus_metadata::Metadata;
 use walrus_peer::{DataConnection, Peers};
 
@@ -60,11 +61,11 @@ impl Sender {
                 match self.peers.connect_data(node_id).await {
                     Ok(connection) => {
                         let error = self.serve(connection).await.err();
-                        tracing::debug!(node = node_id, ?error, "the replication stream ended");
+                        tracing::debug!(node = %node_id, ?error, "the replication stream ended");
                         RECONNECT_MIN
                     }
                     Err(error) => {
-                        tracing::debug!(node = node_id, %error, "failed to connect to a follower");
+                        tracing::debug!(node = %node_id, %error, "failed to connect to a follower");
                         (2 * pause).min(RECONNECT_MAX)
                     }
                 }
@@ -206,8 +207,8 @@ impl Sender {
             }
             Message::Position { next, token, .. } => leading.position(self.queue.node_id(), next, token),
             Message::Rejected { fence_epoch, .. } => {
-                tracing::info!(segment = %at.uid, node = self.queue.node_id(), fence_epoch, "a follower rejected this leader's batches");
-                if fence_epoch == 0 {
+                tracing::info!(segment = %at.uid, node = %self.queue.node_id(), %fence_epoch, "a follower rejected this leader's batches");
+                if fence_epoch == Epoch::NONE {
                     leading.failed(self.queue.node_id());
                 } else {
                     leading.pause_follower(self.queue.node_id());

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
@@ -45,7 +45,7 @@ pub enum ReplicaRequest {
     /// Reads records of a sealed segment for a node that has no intact replica.
     Records {
         #[serde(rename = "topic_id")]
-        partition_id: u64,
+        partition_id: PartitionId,
         limits: Limits,
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
@@ -68,7 +68,7 @@ pub struct NodeReport {
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
     /// Ids of the partitions in which the node lacks data.
-    pub lagging: BTreeSet<u64>,
+    pub lagging: BTreeSet<PartitionId>,
     /// The partitions that the node leads.
     pub led: Vec<LedPartition>,
 }
@@ -81,19 +81,20 @@ pub struct LedPartition {
     /// The first offset that is not committed.
     pub high_watermark: Offset,
     /// Node ids of the followers that lag in the open segment.
-    pub lagging: Vec<u64>,
+    pub lagging: Vec<NodeId>,
 }
 
 /// Sent instead of a fence epoch while the replica is still being opened. The caller should retry.
-pub const NOT_OPEN_YET: u64 = u64::MAX - 1;
+pub const NOT_OPEN_YET: Epoch = Epoch(u64::MAX - 1);
 
 /// The response to a [`ReplicaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaResponse {
     /// Success, without a result.
     Pong,
-    /// One result per segment. `Err` holds a newer fence epoch, [`NOT_OPEN_YET`], or 0 for any other failure.
-    Fenced(Vec<Result<FenceReply, u64>>),
+    /// One result per segment. `Err` holds a newer fence epoch, [`NOT_OPEN_YET`], or [`Epoch::NONE`] for any other
+    /// failure.
+    Fenced(Vec<Result<FenceReply, Epoch>>),
     /// The requested batches are attached.
     Batches {
         /// Index of the first record.

@@ -14,7 +14,7 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::platform::net::TcpStream;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid};
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::{Phase, State};
 use walrus_peer::frame::read_frame;
@@ -49,7 +49,7 @@ const READ_BYTES_MAX: usize = 4 << 20;
 /// Sends a request to a node and waits for the response. A request to this node is handled directly.
 pub async fn call(
     log: &Arc<Log>,
-    node_id: u64,
+    node_id: NodeId,
     call: ReplicaRequest,
     batches: &Bytes,
 ) -> io::Result<(ReplicaResponse, Bytes)> {
@@ -65,7 +65,7 @@ pub async fn call(
 
 /// Returns the nodes that an operator has declared dead and that have also been unreachable for a long time. Records
 /// that only they hold are lost.
-pub fn declared_dead(log: &Log) -> Vec<u64> {
+pub fn declared_dead(log: &Log) -> Vec<NodeId> {
     let mut unreachable = log.liveness.long_unreachable();
     if !unreachable.is_empty() {
         log.metadata.view(|state| unreachable.retain(|node_id| state.declared_dead.contains(node_id)));
@@ -75,7 +75,7 @@ pub fn declared_dead(log: &Log) -> Vec<u64> {
 
 async fn ask(
     log: &Arc<Log>,
-    node_id: u64,
+    node_id: NodeId,
     call: &ReplicaRequest,
     batches: &[u8],
 ) -> io::Result<(ReplicaResponse, Bytes)> {
@@ -238,28 +238,29 @@ fn is_unopened(log: &Log, uid: SegmentUid) -> bool {
 }
 
 /// Fences the local replicas. Blocks until the fence epochs are fsynced.
-fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply, u64>>, StoreError> {
+fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply, Epoch>>, StoreError> {
+    /// Marks the answers that are filled in once the store has fenced the replicas.
+    const PENDING: Epoch = Epoch::MAX;
     let disk_id = log.disk_id();
     // Obtain the proof first, so that it covers the metadata reads below.
     let caught_up = log.metadata.caught_up();
-    let mut answers: Vec<Result<FenceReply, u64>> = Vec::with_capacity(segments.len());
-    let mut to_fence: Vec<(Segment, u64)> = Vec::new();
+    let mut answers: Vec<Result<FenceReply, Epoch>> = Vec::with_capacity(segments.len());
+    let mut to_fence: Vec<(Segment, Epoch)> = Vec::new();
     for (spec, disk) in segments {
         let spec = SegmentSpec::from(*spec);
         if *disk != disk_id {
-            answers.push(if is_current(log) { Ok(FenceReply::Unknown) } else { Err(0) });
+            answers.push(if is_current(log) { Ok(FenceReply::Unknown) } else { Err(Epoch::NONE) });
         } else if log.metadata.view(|state| is_closed(state, spec.uid)) {
             // The caller acts on outdated metadata.
-            answers.push(Err(0));
+            answers.push(Err(Epoch::NONE));
         } else if is_unopened(log, spec.uid) {
             // An unreadable replica may never open, so the recovery should not wait for it.
-            answers.push(Err(if log.replicas.is_unreadable(spec.uid) { 0 } else { NOT_OPEN_YET }));
+            answers.push(Err(if log.replicas.is_unreadable(spec.uid) { Epoch::NONE } else { NOT_OPEN_YET }));
         } else {
             match log.replicas.open_in_chain(spec) {
                 Ok(replica) => {
                     to_fence.push((replica.segment, spec.epoch));
-                    // Filled in below.
-                    answers.push(Err(u64::MAX));
+                    answers.push(Err(PENDING));
                 }
                 // The contents of a permanently unreadable replica are unknown.
                 Err(error) if log.replicas.is_lost(spec.uid) || injected_bugs::is_on(Bug::TransientErrorIsLoss) => {
@@ -268,7 +269,7 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
                     answers.push(Ok(FenceReply::Unknown));
                 }
                 // The error may be transient, and the caller retries.
-                Err(_) => answers.push(Err(0)),
+                Err(_) => answers.push(Err(Epoch::NONE)),
             }
         }
     }
@@ -276,11 +277,11 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
         withdraw_next(log, &to_fence, caught_up)?;
     }
     let mut fenced = log.store.fence(&to_fence)?.into_iter();
-    for answer in answers.iter_mut().filter(|answer| **answer == Err(u64::MAX)) {
+    for answer in answers.iter_mut().filter(|answer| **answer == Err(PENDING)) {
         *answer = match fenced.next() {
             Some(Ok(standing)) => Ok(FenceResult::Holds(standing).into()),
             Some(Err(BatchError::Fenced { fence_epoch })) => Err(fence_epoch),
-            _ => Err(0),
+            _ => Err(Epoch::NONE),
         };
     }
     #[cfg(feature = "sim")]
@@ -290,14 +291,14 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
 
 /// Withdraws the replica entries that were recorded in advance for the successors of these recovering segments. After a
 /// power failure, such a stale entry would make the successor suspect before it ever held a record.
-fn withdraw_next(log: &Log, last: &[(Segment, u64)], _proof: CaughtUp) -> Result<(), StoreError> {
+fn withdraw_next(log: &Log, last: &[(Segment, Epoch)], _proof: CaughtUp) -> Result<(), StoreError> {
     let last = last.iter().map(|(segment, _)| segment.spec()).filter(|spec| spec.durability == Durability::PageCache);
     log.store.withdraw(&last.map(|spec| spec.uid.next()).collect::<Vec<_>>())
 }
 
 /// Reports the fence responses to the simulation's trace checker.
 #[cfg(feature = "sim")]
-fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceReply, u64>]) {
+fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceReply, Epoch>]) {
     use walrus_common::sim::steps::{Step, segment};
     for ((spec, _), answer) in segments.iter().zip(answers) {
         let SegmentSpec { uid, epoch, .. } = (*spec).into();
@@ -313,7 +314,7 @@ fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceRe
 /// Returns true if the metadata shows the segment as sealed or deleted.
 fn is_closed(state: &State, uid: SegmentUid) -> bool {
     match state.partition_by_id(uid.partition_id) {
-        None => uid.partition_id <= state.commands,
+        None => state.has_assigned(uid.partition_id),
         Some((_, partition)) => uid.number < partition.last().number,
     }
 }
@@ -395,7 +396,7 @@ mod tests {
         assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Ok(FenceReply::Unknown)]));
         log.lease.revoke();
         assert!(matches!(held(), ReplicaResponse::Failed { .. }));
-        assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Err(0)]));
+        assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Err(Epoch::NONE)]));
     }
 
     /// The power fails twice: first while a partition is idle, and again after its next segment was opened but before
@@ -408,9 +409,9 @@ mod tests {
         node.client().register("t", settings).expect("is registered");
         let log = node.log();
         let last = log.partitions.get("t").expect("is there").chain().last().segment.clone().expect("is led here");
-        let spec = SegmentSpec { epoch: last.spec().epoch + 1, ..*last.spec() };
+        let spec = SegmentSpec { epoch: last.spec().epoch.next(), ..*last.spec() };
         let fence = ReplicaRequest::Fence { segments: vec![(spec.into(), log.disk_id())] };
-        let (reply, _) = node.runtime.block_on(call(log, 1, fence, &Bytes::new())).expect("a response");
+        let (reply, _) = node.runtime.block_on(call(log, NodeId(1), fence, &Bytes::new())).expect("a response");
         assert!(matches!(reply, ReplicaResponse::Fenced(answers) if answers[0].is_ok()));
         drop((last, node));
 
@@ -428,7 +429,7 @@ mod tests {
         let (next, _) = store
             .open_replica(next, Arc::<crate::log::replication::local_replicas::Reports>::default())
             .expect("opens");
-        let standing = store.fence(&[(next, 9)]).expect("is fenced").remove(0).expect("is the newest");
+        let standing = store.fence(&[(next, Epoch(9))]).expect("is fenced").remove(0).expect("is the newest");
         assert_eq!(standing.certainty, Certainty::Exact);
     }
 }

@@ -11,7 +11,7 @@ use super::errors::Code;
 use super::init_producer_id::NO_TRANSACTIONS;
 use super::metadata::address_of;
 use super::wire::{
-    Encoding, Malformed, Reader, begin_reply, end_reply, put_bytes, put_count, put_null_string, put_string,
+    Encoding, Malformed, Reader, begin_reply, broker_id, end_reply, put_bytes, put_count, put_null_string, put_string,
 };
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
@@ -352,5 +352,5 @@ async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, Strin
     }
     let address = broker.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.client_address.clone()));
     let (host, port) = address_of(&address.ok_or(Code::CoordinatorNotAvailable)?);
-    Ok((node_id as i32, host, port))
+    Ok((broker_id(node_id), host, port))
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::BufMut;
-use walrus_common::types::{Rotation, TopicSettings, partition_name};
+use walrus_common::types::{NodeId, Rotation, TopicSettings, partition_name};
 use walrus_metadata::state::{PartitionInfo, State};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::topics::check_name;
-use super::wire::{Encoding, begin_reply, end_reply};
+use super::wire::{Encoding, begin_reply, broker_id, end_reply};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
@@ -31,13 +31,13 @@ struct TopicMetadata {
 }
 
 struct PartitionMetadata {
-    /// The leader's node id, or 0 if there is no reachable leader.
-    leader: i32,
-    replicas: Vec<i32>,
+    /// The leader's node id, or [`NodeId::NONE`] if there is no reachable leader.
+    leader: NodeId,
+    replicas: Vec<NodeId>,
     /// The ISR: see [`crate::log::in_sync`].
-    in_sync: Vec<i32>,
+    in_sync: Vec<NodeId>,
     /// The replicas on unreachable nodes.
-    offline: Vec<i32>,
+    offline: Vec<NodeId>,
 }
 
 impl Connection {
@@ -82,7 +82,7 @@ impl Connection {
             encoding.put_string(out, &broker.log.metadata.member().cluster_id);
         }
         if version >= 1 {
-            out.put_i32(broker.log.metadata.leader().map_or(-1, |node_id| node_id as i32));
+            out.put_i32(broker.log.metadata.leader().map_or(-1, broker_id));
         }
         encoding.put_count(out, described.len());
         described.iter().for_each(|topic| put_topic(out, topic, version, encoding));
@@ -102,9 +102,9 @@ pub(super) fn address_of(address: &str) -> (String, i32) {
 }
 
 /// Returns the id, client host and client port of each reachable node.
-fn nodes(state: &State, unreachable: &BTreeSet<u64>) -> Vec<(i32, String, i32)> {
+fn nodes(state: &State, unreachable: &BTreeSet<NodeId>) -> Vec<(i32, String, i32)> {
     let answering = state.nodes.iter().filter(|(node_id, _)| !unreachable.contains(node_id));
-    let nodes = answering.map(|(node_id, node)| (*node_id as i32, address_of(&node.client_address)));
+    let nodes = answering.map(|(node_id, node)| (broker_id(*node_id), address_of(&node.client_address)));
     nodes.map(|(node_id, (host, port))| (node_id, host, port)).collect()
 }
 
@@ -113,7 +113,7 @@ async fn describe_all(
     broker: &Arc<Broker>,
     names: Option<Vec<&str>>,
     may_create: bool,
-    unreachable: &BTreeSet<u64>,
+    unreachable: &BTreeSet<NodeId>,
 ) -> Vec<TopicMetadata> {
     let states = broker.recent_replica_states().await;
     let Some(names) = names else {
@@ -165,33 +165,33 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-fn describe(broker: &Broker, name: &str, unreachable: &BTreeSet<u64>, states: &ReplicaStates) -> TopicMetadata {
+fn describe(broker: &Broker, name: &str, unreachable: &BTreeSet<NodeId>, states: &ReplicaStates) -> TopicMetadata {
     let mut partitions: Vec<PartitionMetadata> = broker.log.metadata.view(|state| {
         let describe = |(_, info): (String, &PartitionInfo)| {
             let last = info.last();
-            let mut replicas: Vec<i32> = last.replicas.iter().map(|replica| replica.node_id as i32).collect();
+            let mut replicas: Vec<NodeId> = last.replicas.iter().map(|replica| replica.node_id).collect();
             // If the segment has too few replicas, pad the list with other nodes, which appear as out of sync.
             let lacking = state.target_replicas(&info.config).saturating_sub(replicas.len());
-            let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).map(|id| *id as i32);
-            let others: Vec<i32> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
+            let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied();
+            let others: Vec<NodeId> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
             replicas.extend(others);
             let reachable = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
-            let in_sync = reachable.map(|id| id as i32).collect();
-            let offline = replicas.iter().copied().filter(|id| unreachable.contains(&(*id as u64))).collect();
-            PartitionMetadata { leader: last.leader as i32, replicas, in_sync, offline }
+            let in_sync = reachable.collect();
+            let offline = replicas.iter().copied().filter(|id| unreachable.contains(id)).collect();
+            PartitionMetadata { leader: last.leader, replicas, in_sync, offline }
         };
         state.partitions_of(name).map(describe).collect()
     });
     for (number, partition) in partitions.iter_mut().enumerate() {
         let route = broker.log.partitions.get(&partition_name(name, number as u32)).map(|topic| topic.chain().route());
         match route {
-            Some(Route::Here) => partition.leader = broker.log.config.node_id as i32,
-            Some(Route::Node(node_id)) => partition.leader = node_id as i32,
+            Some(Route::Here) => partition.leader = broker.log.config.node_id,
+            Some(Route::Node(node_id)) => partition.leader = node_id,
             // Keep the last leader, which will redirect the client once there is a new one.
             Some(Route::Wait | Route::Deleted) | None => {}
         }
-        if unreachable.contains(&(partition.leader as u64)) {
-            partition.leader = 0;
+        if unreachable.contains(&partition.leader) {
+            partition.leader = NodeId::NONE;
         }
     }
     let code = if partitions.is_empty() { Code::UnknownTopicOrPartition } else { Code::None };
@@ -218,16 +218,16 @@ fn put_topic(out: &mut Vec<u8>, topic: &TopicMetadata, version: i16, encoding: E
     encoding.put_end(out);
 }
 
-fn put_nodes(out: &mut Vec<u8>, nodes: &[i32], encoding: Encoding) {
+fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId], encoding: Encoding) {
     encoding.put_count(out, nodes.len());
-    nodes.iter().for_each(|node_id| out.put_i32(*node_id));
+    nodes.iter().for_each(|node_id| out.put_i32(broker_id(*node_id)));
 }
 
 fn put_partition(out: &mut Vec<u8>, index: i32, partition: &PartitionMetadata, version: i16, encoding: Encoding) {
-    let has_leader = partition.leader > 0;
+    let has_leader = partition.leader != NodeId::NONE;
     out.put_i16(if has_leader { Code::None } else { Code::LeaderNotAvailable } as i16);
     out.put_i32(index);
-    out.put_i32(if has_leader { partition.leader } else { -1 });
+    out.put_i32(if has_leader { broker_id(partition.leader) } else { -1 });
     if version >= 7 {
         // Leader epochs are not exposed to clients.
         out.put_i32(-1);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::BufMut;
-use walrus_common::types::split_partition;
+use walrus_common::types::{PartitionId, split_partition};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -35,12 +35,12 @@ impl Connection {
             })?;
             Ok((topic, partitions))
         })?;
-        let ids: Vec<Option<u64>> = sent
+        let ids: Vec<Option<PartitionId>> = sent
             .iter()
             .flat_map(|(topic, all)| all.iter().map(|(index, _)| self.partition_id(topic, *index)))
             .collect();
         let committed = sent.iter().flat_map(|(_, all)| all.iter().map(|(_, committed)| committed));
-        let offsets: Vec<(u64, Committed)> = ids
+        let offsets: Vec<(PartitionId, Committed)> = ids
             .iter()
             .zip(committed)
             .filter(|(_, committed)| committed.metadata.len() <= METADATA_BYTES_MAX)
@@ -145,7 +145,7 @@ impl Connection {
                 let unread = requested.iter().filter(|(topic, _)| !is_subscribed(subscribed.as_ref(), topic));
                 let ids =
                     unread.flat_map(|(topic, all)| all.iter().filter_map(|index| self.partition_id(topic, *index)));
-                let ids: Vec<u64> = ids.collect();
+                let ids: Vec<PartitionId> = ids.collect();
                 self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids, subscribed.is_some()))).await?
             }
             Err(error) => Err(error),
@@ -169,12 +169,12 @@ impl Connection {
     }
 
     /// Returns the internal id of a partition, or `None` if it does not exist.
-    fn partition_id(&self, topic: &str, index: i32) -> Option<u64> {
+    fn partition_id(&self, topic: &str, index: i32) -> Option<PartitionId> {
         self.channel.broker.log.partitions.get(&internal_name(topic, index)?).map(|found| found.id)
     }
 
     /// Returns the partitions that have a committed offset in `offsets`, grouped by topic.
-    fn partitions_in(&self, offsets: &HashMap<u64, Committed>) -> Vec<(String, Vec<i32>)> {
+    fn partitions_in(&self, offsets: &HashMap<PartitionId, Committed>) -> Vec<(String, Vec<i32>)> {
         let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         for id in offsets.keys() {
             if let Some(found) = self.channel.broker.log.partitions.by_id(*id) {

@@ -1,6 +1,12 @@
 //! Encodes and decodes the primitive types of the Kafka protocol. Integers are big-endian.
 
 use bytes::BufMut;
+use walrus_common::types::NodeId;
+
+/// Returns a node id as Kafka encodes it. Node ids are below 65536, so they fit.
+pub(super) fn broker_id(node_id: NodeId) -> i32 {
+    node_id.0 as i32
+}
 
 /// The encoding of strings, arrays and structures, which depends on the API version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -63,7 +63,7 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
         None => Ok(()),
     };
     if let Err(error) = ended {
-        tracing::info!(node, %error, "a peer connection failed");
+        tracing::info!(%node, %error, "a peer connection failed");
     }
 }
 

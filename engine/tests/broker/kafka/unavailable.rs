@@ -8,6 +8,7 @@ use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListO
 use kafka_protocol::records::Compression;
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
+use walrus_common::types::NodeId;
 use walrus_engine::config::Config;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::eventually;
@@ -26,7 +27,8 @@ fn a_partition_in_recovery_fails_at_once_and_the_others_are_served() {
     for node_id in 1..=5 {
         let join = nodes.iter().map(TestBroker::peer_address).collect();
         let change = |config: &mut Config| {
-            (config.node_id, config.join, config.request_timeout_ms) = (node_id, join, WRITE_WAIT.as_millis() as u64);
+            (config.node_id, config.join, config.request_timeout_ms) =
+                (NodeId(node_id), join, WRITE_WAIT.as_millis() as u64);
         };
         let faulty = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
         nodes.push(TestBroker::start_as(change, if node_id >= 4 { faulty } else { Platform::default() }));

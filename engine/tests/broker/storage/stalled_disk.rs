@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
+use walrus_common::types::NodeId;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::eventually;
 
@@ -17,7 +18,8 @@ fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
         let join = nodes.iter().map(|(_, broker)| broker.peer_address()).collect();
         let disk = Arc::new(FaultDisk::default());
         let platform = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
-        let change = |config: &mut walrus_engine::config::Config| (config.node_id, config.join) = (node_id, join);
+        let change =
+            |config: &mut walrus_engine::config::Config| (config.node_id, config.join) = (NodeId(node_id), join);
         nodes.push((disk, TestBroker::start_as(change, platform)));
     }
     let counted = |broker: &TestBroker| {

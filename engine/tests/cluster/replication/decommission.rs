@@ -2,6 +2,7 @@
 
 use walrus_client::protocol::ErrorCode;
 use walrus_client::{Client, ClientError};
+use walrus_common::types::NodeId;
 use walrus_testkit::eventually;
 
 use super::support::{AckLog, read_all, spawn, start};
@@ -23,7 +24,7 @@ fn decommissioning_keeps_writes_available_and_segments_fully_replicated() {
     for index in 0..55 {
         assert!(ack_log.put(&mut client, "t", format!("record {index}").as_bytes()));
     }
-    client.leave(3).unwrap();
+    client.leave(NodeId(3)).unwrap();
     eventually("the node is no longer a member", || {
         assert!(ack_log.put(&mut client, "t", b"meanwhile"), "writes must succeed during decommissioning");
         members_are(&mut client, &[1, 2, 4])
@@ -38,7 +39,7 @@ fn decommissioning_keeps_writes_available_and_segments_fully_replicated() {
     assert_eq!(found, ack_log.acknowledged);
     let mut client = cluster.client(4);
     eventually("writes succeed", || client.put("t", b"after").is_ok());
-    let rejected = client.leave(3).unwrap_err();
+    let rejected = client.leave(NodeId(3)).unwrap_err();
     assert!(matches!(&rejected, ClientError::Rejected { code: ErrorCode::BadRequest, .. }), "{rejected}");
 }
 
@@ -50,7 +51,7 @@ fn a_decommissioned_node_is_no_longer_contacted() {
     let mut client = cluster.client(1);
     // After 35 records, every node has led a segment and replicated it to the others.
     (0..35).for_each(|_| client.put("t", b"x").map(drop).unwrap());
-    client.leave(3).unwrap();
+    client.leave(NodeId(3)).unwrap();
     eventually("the node is no longer a member", || members_are(&mut client, &[1, 2]));
     cluster.node_mut(3).stop();
     std::fs::remove_dir_all(cluster.node(3).data_dir()).unwrap();
@@ -71,7 +72,7 @@ fn decommissioning_waits_until_the_other_replicas_are_complete() {
     cluster.node_mut(short).kill();
     (0..5).for_each(|index| assert!(ack_log.put(&mut client, "t", format!("one lacks {index}").as_bytes())));
     eventually("the segment is sealed", || cluster.state(1, "t")["sealed_segments"]["1"] == 10);
-    client.leave(leaving).unwrap();
+    client.leave(NodeId(leaving)).unwrap();
     let waits = format!("waiting for an incomplete replica node={short}");
     eventually("node 1 has checked the other replicas", || cluster.node(1).log().contains(&waits));
     let has_replica = |node| {

@@ -1,6 +1,6 @@
 //! A long-deposed leader contacts a follower that has just restarted with stale metadata.
 
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, Epoch, NodeId};
 use walrus_engine::log::replication::messages::{Message, Open, Purpose};
 use walrus_metadata::state::Replica;
 use walrus_store::SegmentSpec;
@@ -23,7 +23,7 @@ fn a_follower_accepts_nothing_until_its_metadata_has_caught_up() {
     cluster.register("t", &[]);
     eventually("node 3 has a replica", || cluster.state(3, "t")["phase"] == "open");
     let at = last_at(&cluster, 3, "t");
-    let replicas = vec![Replica { node_id: 3, disk_id: disk_id(&cluster, 3) }];
+    let replicas = vec![Replica { node_id: NodeId(3), disk_id: disk_id(&cluster, 3) }];
     cluster.node_mut(3).kill();
     eventually("the topic is deleted", || cluster.client(1).delete("t").is_ok());
     cluster.node_mut(1).kill();
@@ -44,5 +44,9 @@ fn a_follower_accepts_nothing_until_its_metadata_has_caught_up() {
 
     spawn(&mut cluster, 1);
     spawn(&mut cluster, 2);
-    assert_eq!(leader.receive(), Message::Rejected { at, fence_epoch: 0 }, "the first response must be a rejection");
+    assert_eq!(
+        leader.receive(),
+        Message::Rejected { at, fence_epoch: Epoch::NONE },
+        "the first response must be a rejection"
+    );
 }

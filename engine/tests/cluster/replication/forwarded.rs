@@ -7,7 +7,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_engine::log::replication::messages::Purpose;
 use walrus_metadata::state::SegmentAt;
 use walrus_testkit::eventually;
@@ -26,10 +26,10 @@ fn a_forwarded_write_is_stored_only_in_the_segment_that_it_names() {
     let SegmentAt { uid: SegmentUid { partition_id, number }, epoch } = first;
     let other = |partition_id, number, epoch| SegmentAt { uid: SegmentUid { partition_id, number }, epoch };
     let others = [
-        other(partition_id + 1, number, epoch),
+        other(PartitionId(partition_id.0 + 1), number, epoch),
         other(partition_id, number + 1, epoch),
-        other(partition_id, number, epoch + 1),
-        other(partition_id, number, epoch - 1),
+        other(partition_id, number, epoch.next()),
+        other(partition_id, number, Epoch(epoch.0 - 1)),
     ];
     for at in others {
         assert_eq!(peer.write(0, "t", at, b"elsewhere"), WriteOutcome::Moved, "{at:?}");

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde_json::Value;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_engine::broker::forward::messages::put_group;
 use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
 use walrus_metadata::state::SegmentAt;
@@ -109,6 +109,6 @@ fn handshake(address: &str, cluster_id: u128, incarnation: u64) -> (TcpStream, u
 pub fn last_at(cluster: &Cluster, node: u64, topic: &str) -> SegmentAt {
     let state: Value = cluster.state(node, topic);
     let number = |name: &str| state[name].as_u64().unwrap();
-    let uid = SegmentUid { partition_id: number("topic_id"), number: number("current_segment") };
-    SegmentAt { uid, epoch: number("epoch") }
+    let uid = SegmentUid { partition_id: PartitionId(number("topic_id")), number: number("current_segment") };
+    SegmentAt { uid, epoch: Epoch(number("epoch")) }
 }

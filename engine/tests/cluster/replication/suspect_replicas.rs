@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use walrus_common::types::NodeId;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 
@@ -96,7 +97,7 @@ fn recovery_stops_waiting_for_a_node_that_is_declared_dead() {
     spawn(&mut cluster, 1);
     spawn(&mut cluster, 2);
     let mut client = cluster.client(1);
-    eventually("node 3 is declared dead", || client.leave_lost(3).is_ok());
+    eventually("node 3 is declared dead", || client.leave_lost(NodeId(3)).is_ok());
     let mut after = AckLog::default();
     eventually("writes resume", || after.put(&mut client, "t", b"again"));
     let found = read_all(&cluster, 1, "t");

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use bytes::BufMut;
 use walrus_common::records::{BadRecords, Records, put_prefix};
 use walrus_common::topic_settings::{SettingError, clip, digits};
-use walrus_common::types::{SeekTo, TopicSettings};
+use walrus_common::types::{NodeId, SeekTo, TopicSettings};
 
 use super::frame::put_frame;
 use super::name::{as_name, leading_partition};
@@ -96,7 +96,7 @@ pub enum Request<'a> {
     /// Decommissions a node. It gets no new segments, and is removed once its replicas have moved to other nodes.
     Leave {
         /// The node to remove.
-        node_id: u64,
+        node_id: NodeId,
         /// True if its disk is lost, so that the cluster does not wait for records that only this node holds.
         lost: bool,
     },
@@ -302,7 +302,9 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         Verb::Seek => Request::Seek { topic: args.partition()?, group: args.name("group")?, to: args.seek_to()? },
         Verb::Groups => Request::Groups { topic: args.partition()? },
         Verb::DeleteGroup => Request::DeleteGroup { topic: args.partition()?, group: args.name("group")? },
-        Verb::Leave => Request::Leave { node_id: args.number("the node id")?, lost: args.optional_word("lost")? },
+        Verb::Leave => {
+            Request::Leave { node_id: NodeId(args.number("the node id")?), lost: args.optional_word("lost")? }
+        }
         Verb::Metrics => Request::Metrics,
         Verb::Topics => Request::Topics,
         Verb::Ping => Request::Ping,

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use walrus_common::records::{PREFIX_BYTES, put_record};
-use walrus_common::types::{AckPolicy, Durability, Rotation};
+use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation};
 
 use super::command::{DEFAULT_FETCH_BYTES, put_payload};
 use super::frame::put_frame;
@@ -162,8 +162,8 @@ proptest! {
 fn requests_without_a_topic_round_trip() {
     round_trip(Request::Metrics);
     round_trip(Request::Topics);
-    round_trip(Request::Leave { node_id: 3, lost: false });
-    round_trip(Request::Leave { node_id: 3, lost: true });
+    round_trip(Request::Leave { node_id: NodeId(3), lost: false });
+    round_trip(Request::Leave { node_id: NodeId(3), lost: true });
     assert_eq!(Request::parse(b"LEAVE 3 now"), Err(RequestError::Usage(Verb::Leave)));
     round_trip(Request::Ping);
 }

@@ -9,16 +9,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use super::trace;
-use crate::types::SegmentUid;
+use crate::types::{Epoch, PartitionId, SegmentUid};
 
 #[derive(Default)]
 struct Checker {
     /// The highest fence epoch confirmed to a recovery, by disk and segment.
-    fenced: BTreeMap<(usize, SegmentUid), u64>,
+    fenced: BTreeMap<(usize, SegmentUid), Epoch>,
     /// The disk that was fenced most recently, until [`take_newest`] is called.
     newest: Option<usize>,
     /// The end that each recovery chose, by segment and epoch.
-    ends: BTreeMap<(SegmentUid, u64), u64>,
+    ends: BTreeMap<(SegmentUid, Epoch), u64>,
     broken: Option<String>,
 }
 
@@ -32,7 +32,7 @@ pub fn take_newest() -> Option<usize> {
 }
 
 /// Records that a replica is about to confirm a fence at `epoch`.
-pub fn fenced(disk: usize, uid: SegmentUid, epoch: u64) {
+pub fn fenced(disk: usize, uid: SegmentUid, epoch: Epoch) {
     CHECKER.with_borrow_mut(|checker| {
         let fenced = checker.fenced.entry((disk, uid)).or_default();
         *fenced = epoch.max(*fenced);
@@ -42,7 +42,7 @@ pub fn fenced(disk: usize, uid: SegmentUid, epoch: u64) {
 }
 
 /// Checks that a replica was allowed to accept records from `epoch`.
-pub fn accepted(disk: usize, uid: SegmentUid, epoch: u64) {
+pub fn accepted(disk: usize, uid: SegmentUid, epoch: Epoch) {
     CHECKER.with_borrow_mut(|checker| {
         if let Some(fenced) = checker.fenced.get(&(disk, uid)).filter(|fenced| **fenced > epoch) {
             let broken = format!("S7: segment {uid}: accepted records of epoch {epoch} after a fence at {fenced}");
@@ -52,7 +52,7 @@ pub fn accepted(disk: usize, uid: SegmentUid, epoch: u64) {
 }
 
 /// Checks that the recovery in `epoch` has not previously chosen an end other than `count`.
-pub fn decided(uid: SegmentUid, epoch: u64, count: u64) {
+pub fn decided(uid: SegmentUid, epoch: Epoch, count: u64) {
     CHECKER.with_borrow_mut(|checker| {
         let before = *checker.ends.entry((uid, epoch)).or_insert(count);
         if before != count {
@@ -63,7 +63,7 @@ pub fn decided(uid: SegmentUid, epoch: u64, count: u64) {
 }
 
 /// Returns the partitions for which this disk takes part in an unfinished recovery.
-pub fn in_recovery(disk: usize) -> Vec<u64> {
+pub fn in_recovery(disk: usize) -> Vec<PartitionId> {
     CHECKER.with_borrow(|checker| {
         checker.fenced.keys().filter(|(address, _)| *address == disk).map(|(_, uid)| uid.partition_id).collect()
     })

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::types::SegmentUid;
+use crate::types::{Epoch, NodeId, PartitionId, SegmentUid};
 
 /// A protocol step. Lengths, counts and ranges are in records, relative to the start of the segment.
 #[derive(Debug, Serialize)]
@@ -37,7 +37,7 @@ pub enum Step<'a> {
         /// The leader's incarnation.
         run: u64,
         /// The segment's initial epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// Offset of the segment's first record in the partition.
         base: u64,
         replicas: Vec<Holder<'a>>,
@@ -48,16 +48,16 @@ pub enum Step<'a> {
     },
     /// Metadata: recovery of the segment starts in a new epoch.
     BeginSeal {
-        epoch: u64,
+        epoch: Epoch,
         /// The node that runs the recovery.
-        recoverer: u64,
+        recoverer: NodeId,
         /// That node's incarnation.
         run: u64,
     },
     /// Metadata: the segment is sealed.
     Sealed {
         /// The segment's latest epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// The final number of records.
         count: u64,
         /// Acknowledged records past `count` may have been lost.
@@ -78,7 +78,7 @@ pub enum Step<'a> {
     /// The leader notifies a suspect replica that it is complete again.
     Whole {
         /// The replica's node id.
-        copy: u64,
+        copy: NodeId,
     },
     /// The leader is about to propose sealing the segment.
     Close { count: u64 },
@@ -88,12 +88,12 @@ pub enum Step<'a> {
     Found {
         length: u64,
         /// The replica's fence epoch, or 0 if it was never fenced.
-        epoch: u64,
+        epoch: Epoch,
     },
     /// A replica is fenced and reports its length.
     Fence {
         /// The recovery's epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// `None` if the replica is lost or the node's disk is not the one in the replica set.
         length: Option<u64>,
         /// The replica never acknowledged a record past `length`.
@@ -102,7 +102,7 @@ pub enum Step<'a> {
     /// A replica has received missing records from a recovery.
     Copied {
         /// The recovery's epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// The first record that the replica was missing.
         from: u64,
     },
@@ -120,27 +120,27 @@ pub enum Step<'a> {
     /// The recovering node proposes to seal the segment.
     Propose {
         /// The recovery's epoch.
-        epoch: u64,
+        epoch: Epoch,
         count: u64,
         /// Acknowledged records past `count` may have been lost.
         possible_loss: bool,
         /// The nodes that have a complete replica.
-        holders: Vec<u64>,
+        holders: Vec<NodeId>,
     },
 }
 
 /// A member of a replica set.
 #[derive(Debug, Serialize)]
 pub struct Holder<'a> {
-    pub node_id: u64,
+    pub node_id: NodeId,
     pub disk_id: &'a str,
 }
 
 #[derive(Serialize)]
 struct Line<'a> {
-    node: u64,
+    node: NodeId,
     #[serde(skip_serializing_if = "Option::is_none")]
-    topic: Option<u64>,
+    topic: Option<PartitionId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     segment: Option<u64>,
     #[serde(flatten)]
@@ -151,7 +151,7 @@ struct Line<'a> {
 struct Steps {
     out: Option<BufWriter<File>>,
     /// Node ids by disk address.
-    disks: BTreeMap<usize, u64>,
+    disks: BTreeMap<usize, NodeId>,
     /// The highest number of metadata commands that any node has applied.
     commands: u64,
 }
@@ -173,7 +173,7 @@ pub fn finish() -> io::Result<()> {
 }
 
 /// Associates a disk address with a node.
-pub fn plug_in(disk: usize, node: u64) {
+pub fn plug_in(disk: usize, node: NodeId) {
     STEPS.with_borrow_mut(|steps| steps.disks.insert(disk, node));
 }
 
@@ -187,19 +187,19 @@ pub fn is_first_to_apply(commands: u64) -> bool {
 }
 
 /// Records a step of a node.
-pub fn node(node: u64, step: Step<'_>) {
+pub fn node(node: NodeId, step: Step<'_>) {
     write(&Line { node, topic: None, segment: None, step });
 }
 
 /// Records a step of a node that concerns one segment.
-pub fn segment(node: u64, uid: SegmentUid, step: Step<'_>) {
+pub fn segment(node: NodeId, uid: SegmentUid, step: Step<'_>) {
     write(&Line { node, topic: Some(uid.partition_id), segment: Some(uid.number), step });
 }
 
 /// Records a step of the replica on `disk`.
 pub fn replica(disk: usize, uid: SegmentUid, step: Step<'_>) {
     let node = STEPS.with_borrow(|steps| steps.disks.get(&disk).copied());
-    segment(node.unwrap_or(0), uid, step);
+    segment(node.unwrap_or(NodeId::NONE), uid, step);
 }
 
 fn write(line: &Line<'_>) {

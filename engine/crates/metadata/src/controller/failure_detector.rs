@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, SegmentUid};
 
 use super::placement::LiveNodes;
 use super::{placement, write};
@@ -61,11 +61,11 @@ async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
     let now = raft_node.clock.now();
     let (term, live, lost, full) = {
         let granter = raft_node.granter();
-        let nodes: Vec<u64> = raft_node.view.read(|state| state.nodes.keys().copied().collect());
-        let lost: BTreeSet<u64> = nodes.into_iter().filter(|node_id| granter.is_expired(*node_id, now)).collect();
+        let nodes: Vec<NodeId> = raft_node.view.read(|state| state.nodes.keys().copied().collect());
+        let lost: BTreeSet<NodeId> = nodes.into_iter().filter(|node_id| granter.is_expired(*node_id, now)).collect();
         let Some(term) = granter.term() else { return seen };
         let live = granter.live(now);
-        let full: BTreeSet<u64> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
+        let full: BTreeSet<NodeId> = granter.full().into_iter().filter(|node_id| live.contains_key(node_id)).collect();
         (term, live, lost, full)
     };
     // A node with a full disk may serve its partitions' high watermarks while it has a lease, so let that expire first.
@@ -78,7 +78,7 @@ async fn check(raft_node: &RaftNode, seen: u64) -> u64 {
     if segments.is_empty() {
         return applied;
     }
-    let lost: Vec<u64> = lost.into_iter().collect();
+    let lost: Vec<NodeId> = lost.into_iter().collect();
     tracing::info!(?lost, segments = segments.len(), "sealing the segments of failed or restarted nodes");
     // There is no await between checking the leases and this call, so no grant can intervene.
     raft_node.granter().begin_reassignment(&lost);
@@ -101,7 +101,7 @@ async fn has_quorum(raft_node: &RaftNode) -> bool {
 }
 
 /// Returns the nodes with a full disk that lead a partition which other nodes could take over.
-fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<u64>) -> BTreeSet<u64> {
+fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     if full.is_empty() {
         return BTreeSet::new();
     }
@@ -118,8 +118,8 @@ fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<u64>) -> BTreeS
 }
 
 /// Returns the unsealed segments whose leader or recoverer has failed or restarted, and a new recoverer for each.
-fn orphaned_segments(state: &State, live: &LiveNodes, lost: &BTreeSet<u64>) -> (Vec<SegmentAt>, Vec<Incarnation>) {
-    let gone = |node_id: u64, incarnation_id: u64| {
+fn orphaned_segments(state: &State, live: &LiveNodes, lost: &BTreeSet<NodeId>) -> (Vec<SegmentAt>, Vec<Incarnation>) {
+    let gone = |node_id: NodeId, incarnation_id: u64| {
         lost.contains(&node_id) || state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)
     };
     state

@@ -8,13 +8,13 @@ use std::time::Duration;
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::platform::random::random_u64;
-use walrus_common::types::Member;
+use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Purpose;
 use walrus_peer::{Peers, REPLACED, control};
 
 use crate::MetadataError;
 use crate::raft::RaftNode;
-use crate::raft::types::{NodeId, node_of, raft_id};
+use crate::raft::types::{RaftId, node_of, raft_id};
 use crate::rpc::{Joined, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
 
@@ -34,7 +34,7 @@ const COMPACT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn join(
     peers: &Peers,
     addresses: &[String],
-    node_id: u64,
+    node_id: NodeId,
     info: &NodeInfo,
     last: Option<&Member>,
 ) -> Result<Joined, MetadataError> {
@@ -57,11 +57,12 @@ pub(crate) async fn join(
 async fn ask_to_join(
     peers: &Peers,
     address: &str,
-    node_id: u64,
+    node_id: NodeId,
     info: &NodeInfo,
     last: Option<&Member>,
 ) -> Result<Joined, String> {
-    let (stream, answer) = peers.connect_to(address, 0, Purpose::Join).await.map_err(|error| error.to_string())?;
+    let (stream, answer) =
+        peers.connect_to(address, NodeId::NONE, Purpose::Join).await.map_err(|error| error.to_string())?;
     if last.is_some_and(|last| last.cluster_id != format!("{:032x}", answer.membership.cluster_id)) {
         return Err(
             "it belongs to a different cluster than the local records; use another --data-dir to join it".into()
@@ -82,7 +83,7 @@ async fn ask_to_join(
 pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
     while !raft_node.lease.is_valid() {
         for address in &addresses {
-            if let Ok((_, answer)) = raft_node.peers.connect_to(address, 0, Purpose::Control).await
+            if let Ok((_, answer)) = raft_node.peers.connect_to(address, NodeId::NONE, Purpose::Control).await
                 && answer.node_id != raft_node.node_id
             {
                 raft_node.peers.learn(answer.node_id, address);
@@ -116,18 +117,18 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
             Ok(Outcome::Registered(_)) => {}
             _ if has_left => {
                 tracing::info!(
-                    node_id = raft_node.node_id,
+                    node_id = %raft_node.node_id,
                     "this node has left the cluster and can be stopped; to rejoin, use an empty --data-dir and --join"
                 );
                 sleep(RECONCILE_INTERVAL).await;
             }
             Ok(_) => {
-                tracing::error!(node_id = raft_node.node_id, "{REPLACED}");
+                tracing::error!(node_id = %raft_node.node_id, "{REPLACED}");
                 sleep(RECONCILE_INTERVAL).await;
             }
             Err(error) => {
                 if matches!(error, MetadataError::OutOfReach(_)) && !std::mem::replace(&mut logged, true) {
-                    tracing::error!(node_id = raft_node.node_id, "{error}");
+                    tracing::error!(node_id = %raft_node.node_id, "{error}");
                 }
                 sleep(RETRY).await;
             }
@@ -167,28 +168,28 @@ pub(crate) async fn reconcile(raft_node: Arc<RaftNode>) {
     }
 }
 
-type Change = ChangeMembers<NodeId, BasicNode>;
+type Change = ChangeMembers<RaftId, BasicNode>;
 
 /// Returns the next step from the current Raft membership towards the desired one.
 fn next_change(raft_node: &RaftNode) -> Option<Change> {
     let live = raft_node.granter().live(raft_node.clock.now());
     let metrics = raft_node.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
-    let caught_up = |id: &NodeId| {
+    let caught_up = |id: &RaftId| {
         let replicated = metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten());
         // Promoting a learner that has since died would only make a quorum harder to reach.
         let is_live = live.contains_key(&node_of(*id));
         is_live && replicated.is_some_and(|log_id| log_id.index + LAG_MAX >= metrics.last_log_index.unwrap_or(0))
     };
-    let members: BTreeSet<NodeId> = membership.nodes().map(|(id, _)| *id).collect();
-    let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
+    let members: BTreeSet<RaftId> = membership.nodes().map(|(id, _)| *id).collect();
+    let voters: BTreeSet<RaftId> = membership.voter_ids().collect();
     let (wanted, mut departing, remaining_have_quorum) = raft_node.view.read(|state| {
-        let id = |node_id: &u64, info: &NodeInfo| raft_id(info.generation, *node_id);
+        let id = |node_id: &NodeId, info: &NodeInfo| raft_id(info.generation, *node_id);
         let nodes = state.nodes.iter();
         let wanted = nodes.clone().map(|(it, info)| (id(it, info), BasicNode::new(info.peer_address.clone())));
         let departing = nodes.filter(|(it, _)| state.is_removable(**it)).map(|(it, info)| id(it, info));
         let remaining_have_quorum = state.remaining_have_quorum(&live, |id| voters.contains(&id) || caught_up(&id));
-        (wanted.collect(), departing.collect::<BTreeSet<NodeId>>(), remaining_have_quorum)
+        (wanted.collect(), departing.collect::<BTreeSet<RaftId>>(), remaining_have_quorum)
     });
     if !remaining_have_quorum {
         // Leaving nodes keep their vote. If a remaining node has lost its disk, no quorum could ever form without them.
@@ -201,32 +202,32 @@ fn next_change(raft_node: &RaftNode) -> Option<Change> {
 /// Computes the next membership change. `departing` are the members of `wanted` that are leaving and hold no replicas.
 /// They are demoted before they are removed, because an operator may stop a removed node at once.
 fn plan(
-    wanted: &BTreeMap<NodeId, BasicNode>,
-    departing: &BTreeSet<NodeId>,
-    members: &BTreeSet<NodeId>,
-    voters: &BTreeSet<NodeId>,
+    wanted: &BTreeMap<RaftId, BasicNode>,
+    departing: &BTreeSet<RaftId>,
+    members: &BTreeSet<RaftId>,
+    voters: &BTreeSet<RaftId>,
     is_joint: bool,
-    caught_up: impl Fn(&NodeId) -> bool,
+    caught_up: impl Fn(&RaftId) -> bool,
 ) -> Option<Change> {
-    let new: BTreeMap<NodeId, BasicNode> =
+    let new: BTreeMap<RaftId, BasicNode> =
         wanted.iter().filter(|(id, _)| !members.contains(id)).map(|(id, node)| (*id, node.clone())).collect();
     if !new.is_empty() {
         return Some(ChangeMembers::AddNodes(new));
     }
-    let stays = |id: &&NodeId| !departing.contains(id) && (voters.contains(id) || caught_up(id));
-    let ready: BTreeSet<NodeId> = wanted.keys().filter(stays).copied().collect();
+    let stays = |id: &&RaftId| !departing.contains(id) && (voters.contains(id) || caught_up(id));
+    let ready: BTreeSet<RaftId> = wanted.keys().filter(stays).copied().collect();
     // When a node rejoins with an empty directory, its old Raft id stays a voter until the new one can replace it.
-    let replaced = |old: &NodeId| {
+    let replaced = |old: &RaftId| {
         let successor = wanted.keys().find(|id| node_of(**id) == node_of(*old));
         successor.is_none_or(|id| ready.contains(id))
     };
     let kept = voters.iter().filter(|id| !wanted.contains_key(id) && !replaced(id));
-    let target: BTreeSet<NodeId> = ready.iter().chain(kept).copied().collect();
+    let target: BTreeSet<RaftId> = ready.iter().chain(kept).copied().collect();
     // A leader that failed in the middle of a change leaves a joint configuration, which must be completed.
     if (target != *voters || is_joint) && !target.is_empty() {
         return Some(ChangeMembers::ReplaceAllVoters(target));
     }
-    let gone: BTreeSet<NodeId> =
+    let gone: BTreeSet<RaftId> =
         members.iter().filter(|id| !wanted.contains_key(id) && !voters.contains(id)).copied().collect();
     (!gone.is_empty()).then_some(ChangeMembers::RemoveNodes(gone))
 }
@@ -293,11 +294,11 @@ pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
 mod tests {
     use super::*;
 
-    fn nodes(ids: &[NodeId]) -> BTreeMap<NodeId, BasicNode> {
+    fn nodes(ids: &[RaftId]) -> BTreeMap<RaftId, BasicNode> {
         ids.iter().map(|id| (*id, BasicNode::new("a"))).collect()
     }
 
-    fn set(ids: &[NodeId]) -> BTreeSet<NodeId> {
+    fn set(ids: &[RaftId]) -> BTreeSet<RaftId> {
         ids.iter().copied().collect()
     }
 
@@ -316,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_old_and_new_raft_ids_of_a_rejoined_node_swap_in_one_step() {
-        let new = raft_id(1, 3);
+        let new = raft_id(1, NodeId(3));
         let (wanted, members, voters) = (nodes(&[1, 2, new]), set(&[1, 2, 3, new]), set(&[1, 2, 3]));
         assert_eq!(plan(&wanted, &set(&[]), &members, &voters, false, |_| false), None);
         let swapped = plan(&wanted, &set(&[]), &members, &voters, false, |_| true);

@@ -17,10 +17,11 @@ use openraft::raft::ClientWriteResponse;
 use openraft::{BasicNode, ServerState};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
+use walrus_common::types::NodeId;
 
 use self::placement::LeaderCounts;
 use crate::raft::RaftNode;
-use crate::raft::types::{Batch, NodeId, TypeConfig};
+use crate::raft::types::{Batch, RaftId, TypeConfig};
 use crate::rpc::Rejection;
 use crate::state::{Command, Outcome};
 
@@ -177,7 +178,7 @@ async fn write(
     }
 }
 
-type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<NodeId, ClientWriteError<NodeId, BasicNode>>>;
+type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<RaftId, ClientWriteError<RaftId, BasicNode>>>;
 
 /// Submits an entry and waits for the result. Returns `None` if this node loses leadership and no result arrives in
 /// time: openraft 0.9 never responds for entries that a snapshot from the next leader has covered.
@@ -219,7 +220,7 @@ pub(crate) async fn watch_leadership(raft_node: Arc<RaftNode>) {
 impl RaftNode {
     /// Grants a lease to an incarnation and records whether its disk is `full`. Returns the index that the node must
     /// apply before the lease takes effect.
-    pub(crate) async fn grant(&self, node_id: u64, incarnation_id: u64, full: bool) -> Result<u64, Rejection> {
+    pub(crate) async fn grant(&self, node_id: NodeId, incarnation_id: u64, full: bool) -> Result<u64, Rejection> {
         if self.view.read(|state| state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)) {
             return Err(Rejection::NotRegistered);
         }

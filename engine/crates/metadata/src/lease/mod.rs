@@ -19,6 +19,7 @@ use std::time::Duration;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::{Clock, Instant};
+use walrus_common::types::NodeId;
 
 use crate::controller::placement::LiveNodes;
 
@@ -59,13 +60,13 @@ struct Leading {
     floor: Instant,
     /// True once a quorum has confirmed this leader, which implies that an entry of its term is committed.
     confirmed: bool,
-    nodes: BTreeMap<u64, Granted>,
+    nodes: BTreeMap<NodeId, Granted>,
     /// Nodes that last reported a full disk.
-    full: BTreeSet<u64>,
+    full: BTreeSet<NodeId>,
     /// Nodes whose renewals are rejected, so that their leases expire.
-    withheld: BTreeSet<u64>,
+    withheld: BTreeSet<NodeId>,
     /// By node id: the incarnation that was last admitted, and the deadline for its first lease.
-    admitted: BTreeMap<u64, (u64, Instant)>,
+    admitted: BTreeMap<NodeId, (u64, Instant)>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -105,7 +106,7 @@ impl Granter {
 
     /// Grants a lease, or returns false. Call it only after a `ReadIndex` round that began after the request arrived,
     /// and read the last log index *afterwards*.
-    pub(crate) fn grant(&mut self, node_id: u64, incarnation_id: u64, now: Instant) -> bool {
+    pub(crate) fn grant(&mut self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.confirmed) else { return false };
         let granted = leading.nodes.entry(node_id).or_default();
         if granted.reassigning || leading.withheld.contains(&node_id) {
@@ -116,7 +117,7 @@ impl Granter {
     }
 
     /// Returns true if the node's lease has certainly expired, so that its segments may be reassigned.
-    pub(crate) fn is_expired(&self, node_id: u64, now: Instant) -> bool {
+    pub(crate) fn is_expired(&self, node_id: NodeId, now: Instant) -> bool {
         let Some(leading) = self.leading.as_ref().filter(|leading| leading.confirmed) else { return false };
         let granted = leading.nodes.get(&node_id).copied().unwrap_or_default();
         now >= leading.floor.max(granted.not_before)
@@ -124,7 +125,7 @@ impl Granter {
 
     /// Reserves a node id for a joining incarnation. Returns false if another incarnation was just admitted under that
     /// id and has not had time to get a lease.
-    pub(crate) fn admit(&mut self, node_id: u64, incarnation_id: u64, now: Instant) -> bool {
+    pub(crate) fn admit(&mut self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {
         let Some(leading) = &mut self.leading else { return true };
         if leading.admitted.get(&node_id).is_some_and(|(run, until)| *run != incarnation_id && now < *until) {
             return false;
@@ -135,7 +136,7 @@ impl Granter {
 
     /// Replaces the set of nodes whose renewals are rejected. Once their leases expire, their segments can be
     /// reassigned.
-    pub(crate) fn withhold(&mut self, nodes: BTreeSet<u64>) {
+    pub(crate) fn withhold(&mut self, nodes: BTreeSet<NodeId>) {
         if let Some(leading) = &mut self.leading {
             leading.withheld = nodes;
         }
@@ -143,7 +144,7 @@ impl Granter {
 
     /// Blocks grants to `nodes` until [`Granter::end_reassignment`]. A grant must name the entry that reassigns their
     /// segments, and that entry is not in the log yet.
-    pub(crate) fn begin_reassignment(&mut self, nodes: &[u64]) {
+    pub(crate) fn begin_reassignment(&mut self, nodes: &[NodeId]) {
         for node_id in nodes {
             if let Some(leading) = &mut self.leading {
                 leading.nodes.entry(*node_id).or_default().reassigning = true;
@@ -152,7 +153,7 @@ impl Granter {
     }
 
     /// Allows grants again, once the entry is in the log or can no longer enter this leader's log.
-    pub(crate) fn end_reassignment(&mut self, nodes: &[u64]) {
+    pub(crate) fn end_reassignment(&mut self, nodes: &[NodeId]) {
         for node_id in nodes {
             if let Some(granted) = self.leading.as_mut().and_then(|leading| leading.nodes.get_mut(node_id)) {
                 granted.reassigning = false;
@@ -161,7 +162,7 @@ impl Granter {
     }
 
     /// Records whether a node's disk is full.
-    pub(crate) fn record_disk_state(&mut self, node_id: u64, full: bool) {
+    pub(crate) fn record_disk_state(&mut self, node_id: NodeId, full: bool) {
         let Some(leading) = &mut self.leading else { return };
         if full {
             leading.full.insert(node_id);
@@ -171,7 +172,7 @@ impl Granter {
     }
 
     /// Returns the nodes that last reported a full disk.
-    pub(crate) fn full(&self) -> BTreeSet<u64> {
+    pub(crate) fn full(&self) -> BTreeSet<NodeId> {
         self.leading.as_ref().map(|leading| leading.full.clone()).unwrap_or_default()
     }
 

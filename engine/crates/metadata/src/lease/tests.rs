@@ -17,59 +17,63 @@ fn leading() -> Granter {
 #[test]
 fn a_new_leader_waits_as_if_everyone_held_a_lease() {
     let granter = leading();
-    assert!(!granter.is_expired(7, at(1009)));
-    assert!(granter.is_expired(7, at(1010)));
+    assert!(!granter.is_expired(NodeId(7), at(1009)));
+    assert!(granter.is_expired(NodeId(7), at(1010)));
 }
 
 #[test]
 fn a_grant_postpones_expiry() {
     let mut granter = leading();
-    assert!(granter.grant(7, 70, at(500)));
-    assert_eq!(granter.live(at(600)), LiveNodes::from([(7, 70)]));
-    assert!(!granter.is_expired(7, at(1509)) && granter.is_expired(8, at(1509)));
-    assert!(granter.is_expired(7, at(1510)) && granter.live(at(1510)).is_empty());
+    assert!(granter.grant(NodeId(7), 70, at(500)));
+    assert_eq!(granter.live(at(600)), LiveNodes::from([(NodeId(7), 70)]));
+    assert!(!granter.is_expired(NodeId(7), at(1509)) && granter.is_expired(NodeId(8), at(1509)));
+    assert!(granter.is_expired(NodeId(7), at(1510)) && granter.live(at(1510)).is_empty());
 }
 
 #[test]
 fn an_unconfirmed_leader_neither_grants_nor_expires_leases() {
     let mut granter = Granter::default();
-    assert!(!granter.grant(7, 70, at(0)) && !granter.is_expired(7, at(9999)));
+    assert!(!granter.grant(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
     granter.enter(2, at(0));
     granter.confirm(1);
-    assert!(!granter.grant(7, 70, at(0)) && !granter.is_expired(7, at(9999)));
+    assert!(!granter.grant(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
     granter.confirm(2);
-    assert!(granter.grant(7, 70, at(0)));
+    assert!(granter.grant(NodeId(7), 70, at(0)));
     granter.leave();
-    assert!(!granter.grant(7, 70, at(0)) && !granter.is_expired(7, at(9999)));
+    assert!(!granter.grant(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
 }
 
 #[test]
 fn entering_again_forgets_every_grant_and_waits_again() {
     let mut granter = leading();
-    granter.grant(7, 70, at(0));
+    granter.grant(NodeId(7), 70, at(0));
     granter.enter(1, at(2000));
     granter.confirm(1);
-    assert!(granter.live(at(2000)).is_empty() && !granter.is_expired(7, at(3009)) && granter.is_expired(7, at(3010)));
+    assert!(
+        granter.live(at(2000)).is_empty()
+            && !granter.is_expired(NodeId(7), at(3009))
+            && granter.is_expired(NodeId(7), at(3010))
+    );
 }
 
 #[test]
 fn a_node_whose_segments_are_being_reassigned_gets_no_lease() {
     let mut granter = leading();
-    granter.begin_reassignment(&[7]);
-    assert!(!granter.grant(7, 70, at(1500)) && granter.grant(8, 80, at(1500)));
-    granter.end_reassignment(&[7]);
-    assert!(granter.grant(7, 70, at(1500)));
+    granter.begin_reassignment(&[NodeId(7)]);
+    assert!(!granter.grant(NodeId(7), 70, at(1500)) && granter.grant(NodeId(8), 80, at(1500)));
+    granter.end_reassignment(&[NodeId(7)]);
+    assert!(granter.grant(NodeId(7), 70, at(1500)));
 }
 
 #[test]
 fn a_withheld_lease_expires_on_time_and_not_earlier() {
     let mut granter = leading();
-    assert!(granter.grant(7, 70, at(1000)));
-    granter.withhold(BTreeSet::from([7]));
-    assert!(!granter.grant(7, 70, at(1500)) && granter.grant(8, 80, at(1500)));
-    assert!(!granter.is_expired(7, at(2009)) && granter.is_expired(7, at(2010)));
+    assert!(granter.grant(NodeId(7), 70, at(1000)));
+    granter.withhold(BTreeSet::from([NodeId(7)]));
+    assert!(!granter.grant(NodeId(7), 70, at(1500)) && granter.grant(NodeId(8), 80, at(1500)));
+    assert!(!granter.is_expired(NodeId(7), at(2009)) && granter.is_expired(NodeId(7), at(2010)));
     granter.withhold(BTreeSet::new());
-    assert!(granter.grant(7, 70, at(2010)));
+    assert!(granter.grant(NodeId(7), 70, at(2010)));
 }
 
 #[test]
@@ -173,7 +177,7 @@ impl World {
             }
             Step::Ask(broker) => self.sent[*broker].push(self.now(*broker)),
             Step::Arrive(broker) => {
-                if !self.sent[*broker].is_empty() && self.granter.grant(*broker as u64, 1, self.now(2)) {
+                if !self.sent[*broker].is_empty() && self.granter.grant(NodeId(*broker as u64), 1, self.now(2)) {
                     let sent = self.sent[*broker].remove(0);
                     self.granted[*broker].push((sent, self.log.len()));
                 }
@@ -186,7 +190,7 @@ impl World {
             Step::Apply(broker) => self.applied[*broker] = self.log.len(),
             Step::Check => {
                 let owner = self.log[self.log.len() - 1];
-                if self.granter.is_expired(owner as u64, self.now(2)) {
+                if self.granter.is_expired(NodeId(owner as u64), self.now(2)) {
                     self.log.push(1 - owner);
                 }
             }

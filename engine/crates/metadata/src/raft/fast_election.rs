@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::RaftNode;
-use super::types::{NodeId, node_of};
+use super::types::{RaftId, node_of};
 
 /// Added to the stickiness period to allow for clock drift and tick granularity.
 const MARGIN: Duration = Duration::from_millis(20);
@@ -46,7 +46,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         sleep(raft_node.leader_stickiness + MARGIN + STAGGER * turn).await;
         let is_still_leader = raft_node.raft.server_metrics().borrow().current_leader == Some(leader);
         if is_still_leader && raft_node.peers.is_gone(node_of(leader)).await {
-            tracing::info!(leader = node_of(leader), "the Raft leader's process is gone; starting an election");
+            tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");
             // Fails only if Raft has stopped.
             let _ = raft_node.raft.trigger().elect().await;
         }
@@ -54,10 +54,10 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
 }
 
 /// Returns this node's rank among the voters other than `leader`, or `None` if it is not a voter.
-fn turn(raft_node: &RaftNode, leader: NodeId) -> Option<u32> {
+fn turn(raft_node: &RaftNode, leader: RaftId) -> Option<u32> {
     let metrics = raft_node.raft.server_metrics();
     let metrics = metrics.borrow();
-    let mut voters: Vec<NodeId> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
+    let mut voters: Vec<RaftId> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
     voters.sort_unstable();
     voters.iter().position(|id| *id == raft_node.raft_id).map(|place| place as u32)
 }

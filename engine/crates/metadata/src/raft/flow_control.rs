@@ -13,14 +13,14 @@ use openraft::error::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use super::log::RaftLog;
-use super::types::{NodeId, Raft, TypeConfig};
+use super::types::{Raft, RaftId, TypeConfig};
 
 /// Passes the leader's request to Raft, dropping the entries that do not fit in the log.
 pub(crate) async fn append(
     raft: &Raft,
     log: &RaftLog,
     mut request: AppendEntriesRequest<TypeConfig>,
-) -> Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>> {
+) -> Result<AppendEntriesResponse<RaftId>, RaftError<RaftId>> {
     let count = log.count_that_fit(&request.entries);
     if count == request.entries.len() {
         return raft.append_entries(request).await;

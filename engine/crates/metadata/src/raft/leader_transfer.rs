@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::RaftNode;
-use super::types::{NodeId, node_of};
+use super::types::{RaftId, node_of};
 use crate::rpc;
 use crate::rpc::Request;
 
@@ -31,7 +31,7 @@ impl RaftNode {
             let elected = async {
                 // Ignore the reply; success means that another node becomes leader.
                 let _ = rpc::call(&control, Request::Elect { target: successor }).await;
-                let other = |leader: Option<NodeId>| leader.is_some_and(|leader| leader != self.raft_id);
+                let other = |leader: Option<RaftId>| leader.is_some_and(|leader| leader != self.raft_id);
                 let _ = metrics.wait_for(|metrics| other(metrics.current_leader)).await;
             };
             if timeout(ELECTION_TIMEOUT + self.log.election_timer().time(), elected).await.is_ok() {
@@ -63,7 +63,7 @@ impl RaftNode {
 
     /// Stops acting as leader and waits until the followers are free to vote. Returns the possible successors, best
     /// first. Does nothing if this node is not the leader or has no successor.
-    async fn stop_leading(&self) -> Vec<NodeId> {
+    async fn stop_leading(&self) -> Vec<RaftId> {
         let successors = if self.leads() { self.successors() } else { Vec::new() };
         if !successors.is_empty() {
             // From now on this node accepts no proposals and grants no leases. Callers retry with the successor.
@@ -83,15 +83,15 @@ impl RaftNode {
     }
 
     /// Returns the other live voters: those with disk space first, and among them those with the longest log.
-    fn successors(&self) -> Vec<NodeId> {
+    fn successors(&self) -> Vec<RaftId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let live = self.granter().live(self.clock.now());
-        let replicated = |id: &NodeId| {
+        let replicated = |id: &RaftId| {
             let held = metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten());
             held.map_or(0, |log_id| log_id.index)
         };
-        let mut voters: Vec<NodeId> = metrics
+        let mut voters: Vec<RaftId> = metrics
             .membership_config
             .voter_ids()
             .filter(|id| *id != self.raft_id && live.contains_key(&node_of(*id)))

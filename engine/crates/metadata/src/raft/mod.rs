@@ -24,6 +24,7 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::Clock;
 use walrus_common::platform::lock::lock;
+use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Incoming};
 use walrus_peer::handshake::{Hello, Purpose};
@@ -32,7 +33,7 @@ use self::log::RaftLog;
 use self::network::RaftConnections;
 use self::read_index::ReadIndexBatcher;
 use self::state_machine::View;
-use self::types::{NodeId, Raft, node_of};
+use self::types::{Raft, RaftId, node_of};
 use crate::controller::Proposal;
 use crate::lease::renewal::{Event, Renewal};
 use crate::lease::self_check::SelfCheck;
@@ -60,8 +61,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The state shared by the tasks of the Raft thread.
 pub(crate) struct RaftNode {
     pub(crate) raft: Raft,
-    pub(crate) raft_id: NodeId,
-    pub(crate) node_id: u64,
+    pub(crate) raft_id: RaftId,
+    pub(crate) node_id: NodeId,
     pub(crate) cluster_id: u128,
     /// The registration of this incarnation.
     pub(crate) info: NodeInfo,
@@ -99,7 +100,7 @@ pub(crate) struct RaftNode {
 
 impl RaftNode {
     /// Returns the node id of the Raft leader, if this node knows one.
-    pub(crate) fn leader(&self) -> Option<u64> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         self.raft.server_metrics().borrow().current_leader.map(node_of)
     }
 
@@ -113,7 +114,7 @@ impl RaftNode {
     }
 
     /// Returns true if `raft_id` is a voter, or may be one because a membership change is not yet applied.
-    pub(crate) fn votes(&self, raft_id: NodeId) -> bool {
+    pub(crate) fn votes(&self, raft_id: RaftId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let members = &metrics.membership_config;
@@ -171,8 +172,8 @@ impl RaftNode {
     }
 
     /// Completes once a node other than `leader` is the leader and the grace period for late replies has passed.
-    async fn replaced(&self, leader: u64) {
-        let other = |now: Option<NodeId>| now.is_some_and(|now| node_of(now) != leader);
+    async fn replaced(&self, leader: NodeId) {
+        let other = |now: Option<RaftId>| now.is_some_and(|now| node_of(now) != leader);
         // An error means that Raft has stopped, and the callers with it.
         let mut metrics = self.raft.server_metrics();
         let _ = metrics.wait_for(|metrics| other(metrics.current_leader)).await;
@@ -340,7 +341,7 @@ impl RaftNode {
         if from.purpose == Purpose::Join && !matches!(request, Request::Join { .. }) {
             return Reply::Bad("this connection accepts only join requests".into());
         }
-        let meant = |target: NodeId| target == self.raft_id;
+        let meant = |target: RaftId| target == self.raft_id;
         match request {
             Request::Append { target, request } if meant(target) => {
                 Reply::Append(flow_control::append(&self.raft, &self.log, request).await)
@@ -370,7 +371,7 @@ impl RaftNode {
     }
 
     /// Registers a node with an empty directory under its next generation.
-    async fn admit_node(&self, node_id: u64, info: NodeInfo) -> Result<Joined, Rejection> {
+    async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Joined, Rejection> {
         // Choose the generation before verifying that this incarnation is still waiting to join. A delayed request,
         // arriving after this or another incarnation was admitted, then changes nothing.
         self.catch_up().await.map_err(|_| Rejection::NotLeader)?;

@@ -13,10 +13,11 @@ use openraft::raft::{
 };
 use openraft::{AnyError, BasicNode};
 use walrus_common::platform::lock::lock;
+use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
 
-use super::types::{NodeId, TypeConfig, node_of};
+use super::types::{RaftId, TypeConfig, node_of};
 use crate::rpc;
 use crate::rpc::{Reply, Request};
 
@@ -27,7 +28,7 @@ const BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct RaftConnections {
     peers: Peers,
-    controls: Arc<Mutex<HashMap<u64, Control>>>,
+    controls: Arc<Mutex<HashMap<NodeId, Control>>>,
 }
 
 impl RaftConnections {
@@ -36,7 +37,7 @@ impl RaftConnections {
     }
 
     /// Returns the connection to a node. Must be called on the Raft thread's runtime.
-    pub(crate) fn control(&self, node_id: u64) -> Control {
+    pub(crate) fn control(&self, node_id: NodeId) -> Control {
         let mut controls = lock(&self.controls);
         controls.entry(node_id).or_insert_with(|| Control::spawn(self.peers.clone(), node_id)).clone()
     }
@@ -45,25 +46,25 @@ impl RaftConnections {
 impl RaftNetworkFactory<TypeConfig> for RaftConnections {
     type Network = RaftClient;
 
-    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> RaftClient {
+    async fn new_client(&mut self, target: RaftId, _node: &BasicNode) -> RaftClient {
         RaftClient { target, control: self.control(node_of(target)) }
     }
 }
 
 /// openraft's client for one Raft id.
 pub(crate) struct RaftClient {
-    target: NodeId,
+    target: RaftId,
     control: Control,
 }
 
-type Failed<E> = RPCError<NodeId, BasicNode, RaftError<NodeId, E>>;
+type Failed<E> = RPCError<RaftId, BasicNode, RaftError<RaftId, E>>;
 
 impl RaftClient {
     /// Sends a request and waits for the reply. openraft applies the timeout.
     async fn ask<T, E: std::error::Error>(
         &self,
         request: Request,
-        unpack: impl FnOnce(Reply) -> Option<Result<T, RaftError<NodeId, E>>>,
+        unpack: impl FnOnce(Reply) -> Option<Result<T, RaftError<RaftId, E>>>,
     ) -> Result<T, Failed<E>> {
         let reply = match rpc::call(&self.control, request).await {
             Err(error @ CallError::NotSent(_)) => return Err(Unreachable::new(&error).into()),
@@ -84,7 +85,7 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> impl Future<Output = Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, BasicNode, RaftError<NodeId>>>> + Send
+    ) -> impl Future<Output = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, BasicNode, RaftError<RaftId>>>> + Send
     {
         let (target, prev_log_id) = (self.target, request.prev_log_id);
         async move {
@@ -108,8 +109,8 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         _option: RPCOption,
     ) -> impl Future<
         Output = Result<
-            InstallSnapshotResponse<NodeId>,
-            RPCError<NodeId, BasicNode, RaftError<NodeId, InstallSnapshotError>>,
+            InstallSnapshotResponse<RaftId>,
+            RPCError<RaftId, BasicNode, RaftError<RaftId, InstallSnapshotError>>,
         >,
     > + Send {
         let target = self.target;
@@ -124,9 +125,9 @@ impl RaftNetwork<TypeConfig> for RaftClient {
 
     fn vote(
         &mut self,
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<RaftId>,
         _option: RPCOption,
-    ) -> impl Future<Output = Result<VoteResponse<NodeId>, RPCError<NodeId, BasicNode, RaftError<NodeId>>>> + Send {
+    ) -> impl Future<Output = Result<VoteResponse<RaftId>, RPCError<RaftId, BasicNode, RaftError<RaftId>>>> + Send {
         let target = self.target;
         async move {
             self.ask(Request::Vote { target, request }, |reply| match reply {

@@ -3,6 +3,7 @@
 use std::io::Cursor;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::types::NodeId;
 
 use super::runtime::TolerantRuntime;
 use crate::state::{Command, Outcome};
@@ -12,7 +13,7 @@ openraft::declare_raft_types!(
     pub TypeConfig:
         D = Batch,
         R = Vec<Outcome>,
-        NodeId = u64,
+        NodeId = RaftId,
         Node = openraft::BasicNode,
         SnapshotData = Cursor<Vec<u8>>,
         AsyncRuntime = TolerantRuntime,
@@ -20,24 +21,24 @@ openraft::declare_raft_types!(
 
 /// A Raft id: `generation * 65536 + node id`. A node that rejoins with an empty directory gets a new one, because it
 /// has lost its vote and log.
-pub(crate) type NodeId = u64;
+pub(crate) type RaftId = u64;
 pub(crate) type Entry = openraft::Entry<TypeConfig>;
 pub(crate) type EntryPayload = openraft::EntryPayload<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig>;
 /// openraft's metrics. The ids in them are Raft ids: see [`node_of`].
-pub type RaftMetrics = openraft::RaftMetrics<NodeId, openraft::BasicNode>;
+pub type RaftMetrics = openraft::RaftMetrics<RaftId, openraft::BasicNode>;
 
 /// Exclusive upper bound on node ids.
 const NODE_IDS: u64 = 65_536;
 
 /// Returns the Raft id of a node in the given generation.
-pub(crate) fn raft_id(generation: u64, node_id: u64) -> NodeId {
-    generation * NODE_IDS + node_id
+pub(crate) fn raft_id(generation: u64, node_id: NodeId) -> RaftId {
+    generation * NODE_IDS + node_id.0
 }
 
 /// Returns the node id within a Raft id.
-pub fn node_of(raft_id: NodeId) -> u64 {
-    raft_id % NODE_IDS
+pub fn node_of(raft_id: RaftId) -> NodeId {
+    NodeId(raft_id % NODE_IDS)
 }
 
 /// The payload of one Raft entry: concurrent commands, batched to share one disk write and one round trip.

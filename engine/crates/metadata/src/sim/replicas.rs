@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use walrus_common::sim::{elapsed, trace};
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_store::SegmentSpec;
 
 use crate::state::segment_spec::segment_spec;
@@ -19,9 +19,9 @@ pub struct ReplicaSetChange {
     /// Number of records in the segment.
     pub count: u64,
     /// The new replica set.
-    pub nodes: Vec<u64>,
+    pub nodes: Vec<NodeId>,
     /// The node that was added, if any.
-    pub new: Option<u64>,
+    pub new: Option<NodeId>,
 }
 
 #[derive(Default)]
@@ -31,11 +31,11 @@ struct ReplicaTracker {
     replica_sets: HashMap<SegmentUid, Vec<Replica>>,
     changes: Vec<ReplicaSetChange>,
     /// Ids of the created topics' first partitions.
-    partitions: BTreeSet<u64>,
+    partitions: BTreeSet<PartitionId>,
     /// For each partition with an active leader: its open segment, and since when it has been led without interruption.
-    led: HashMap<u64, (u64, Duration)>,
+    led: HashMap<PartitionId, (u64, Duration)>,
     /// Leader of the most recently sealed segment, until [`take_deposed`] is called.
-    deposed: Option<u64>,
+    deposed: Option<NodeId>,
     broken: Option<String>,
 }
 
@@ -44,7 +44,7 @@ thread_local! {
 }
 
 /// Records the open segments that currently have an active leader, as (partition id, segment number).
-pub fn record_led(open: impl Iterator<Item = (u64, u64)>) {
+pub fn record_led(open: impl Iterator<Item = (PartitionId, u64)>) {
     let now = elapsed();
     TRACKER.with_borrow_mut(|tracker| {
         let since =
@@ -56,9 +56,9 @@ pub fn record_led(open: impl Iterator<Item = (u64, u64)>) {
 
 /// Returns the partitions whose open segment has not been led continuously since `time`. Replicas write clean markers
 /// only while their segment is led, so a power failure makes these replicas suspect.
-pub fn not_led_since(time: Duration) -> Vec<u64> {
+pub fn not_led_since(time: Duration) -> Vec<PartitionId> {
     TRACKER.with_borrow(|tracker| {
-        let is_led = |partition: &u64| tracker.led.get(partition).is_some_and(|(_, since)| *since <= time);
+        let is_led = |partition: &PartitionId| tracker.led.get(partition).is_some_and(|(_, since)| *since <= time);
         tracker.partitions.iter().copied().filter(|partition| !is_led(partition)).collect()
     })
 }
@@ -88,7 +88,7 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
     });
 }
 
-fn leader(state: &State, uid: SegmentUid) -> Option<u64> {
+fn leader(state: &State, uid: SegmentUid) -> Option<NodeId> {
     let (_, partition) = state.partition_by_id(uid.partition_id)?;
     partition.segments.iter().find(|info| info.number == uid.number).map(|info| info.leader)
 }
@@ -129,7 +129,7 @@ pub fn take_replica_set_changes() -> Vec<ReplicaSetChange> {
 }
 
 /// Returns the leader of a segment that was sealed since the last call. That node may not have applied the seal yet.
-pub fn take_deposed() -> Option<u64> {
+pub fn take_deposed() -> Option<NodeId> {
     TRACKER.with_borrow_mut(|tracker| tracker.deposed.take())
 }
 

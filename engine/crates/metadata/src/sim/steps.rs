@@ -1,7 +1,7 @@
 //! Reports the metadata changes that are steps of the replication protocol to [`walrus_common::sim::steps`].
 
 use walrus_common::sim::steps::{Holder, Step, is_first_to_apply, node, segment};
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, NodeId, PartitionId, SegmentUid};
 
 use crate::state::{Command, Outcome, State};
 
@@ -15,27 +15,29 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
             node(*node_id, Step::Registered { disk: &info.disk_id });
         }
         (Command::CreateTopic { config, .. }, Outcome::Created(id)) => {
-            (0..u64::from(config.partitions)).for_each(|number| opened(state, id + number));
+            (0..u64::from(config.partitions)).for_each(|number| opened(state, PartitionId(id.0 + number)));
         }
         (Command::BeginSeal { segments, recoverers }, Outcome::Applied(done)) => {
             for ((at, to), _) in segments.iter().zip(recoverers).zip(done).filter(|(_, done)| **done) {
-                let step = Step::BeginSeal { epoch: at.epoch + 1, recoverer: to.node_id, run: to.incarnation_id };
-                segment(0, at.uid, step);
+                let step = Step::BeginSeal { epoch: at.epoch.next(), recoverer: to.node_id, run: to.incarnation_id };
+                segment(NodeId::NONE, at.uid, step);
             }
         }
         (Command::SealAndOpen { closings, .. }, Outcome::Applied(done)) => {
             for (closing, _) in closings.iter().zip(done).filter(|(_, done)| **done) {
                 let (at, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
-                segment(0, at.uid, Step::Sealed { epoch: at.epoch, count, possible_loss });
+                segment(NodeId::NONE, at.uid, Step::Sealed { epoch: at.epoch, count, possible_loss });
                 opened(state, at.uid.partition_id);
             }
         }
-        (Command::RecordLoss { uid, left, .. }, Outcome::Applied(_)) => segment(0, *uid, Step::Lost { left: *left }),
+        (Command::RecordLoss { uid, left, .. }, Outcome::Applied(_)) => {
+            segment(NodeId::NONE, *uid, Step::Lost { left: *left })
+        }
         _ => {}
     }
 }
 
-fn opened(state: &State, partition_id: u64) {
+fn opened(state: &State, partition_id: PartitionId) {
     let Some((_, partition)) = state.partition_by_id(partition_id) else { return };
     let last = partition.last();
     let holders = last.replicas.iter().map(|replica| Holder { node_id: replica.node_id, disk_id: &replica.disk_id });

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{Offset, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 
 use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
@@ -12,7 +12,7 @@ use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 pub struct SegmentAt {
     pub uid: SegmentUid,
     /// The segment's epoch as the proposer last saw it.
-    pub epoch: u64,
+    pub epoch: Epoch,
 }
 
 /// The leader and replica set of a new segment. Proposers pass `Placement::default()`; the Raft leader, which knows the
@@ -20,7 +20,7 @@ pub struct SegmentAt {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Placement {
     /// The node that appends.
-    pub leader: u64,
+    pub leader: NodeId,
     /// The only incarnation of the leader that may append.
     #[serde(rename = "leader_run")]
     pub leader_incarnation: u64,
@@ -57,7 +57,7 @@ pub struct Closing {
     /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::short).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "short")]
-    pub incomplete: Vec<u64>,
+    pub incomplete: Vec<NodeId>,
 }
 
 /// The cursor of one consumer group.
@@ -94,17 +94,17 @@ pub enum ConfigChange {
 pub enum Command {
     /// Registers a node. A restarted node presents its current generation and disk id. A new node, or one with an empty
     /// data directory, must present the next generation.
-    RegisterNode { node_id: u64, info: NodeInfo },
+    RegisterNode { node_id: NodeId, info: NodeInfo },
     /// Starts decommissioning a node, which then gets no new segments. Stale if `generation` is outdated.
     LeaveNode {
-        node_id: u64,
+        node_id: NodeId,
         generation: u64,
         /// True if the node's disk is lost. See [`State::declared_dead`](crate::state::State::declared_dead).
         #[serde(default)]
         lost: bool,
     },
     /// Removes a leaving node that is no longer in any replica set. Proposed by the Raft leader.
-    RemoveNode { node_id: u64, generation: u64 },
+    RemoveNode { node_id: NodeId, generation: u64 },
     /// Creates a topic and opens segment 1 of each partition, unless the name is in use.
     CreateTopic {
         name: String,
@@ -120,7 +120,7 @@ pub enum Command {
     /// Adds partitions to a topic. Stale if the topic's id is no longer `id`.
     AddPartitions {
         name: String,
-        id: u64,
+        id: PartitionId,
         /// The new total. Stale unless it exceeds the current number.
         partitions: u32,
         /// Placements of the new partitions, assigned round-robin. Filled in by the Raft leader.
@@ -132,7 +132,7 @@ pub enum Command {
     /// one, because retention deletes records according to these settings.
     ConfigureTopic {
         name: String,
-        id: u64,
+        id: PartitionId,
         /// The expected [`PartitionInfo::configured`](crate::state::PartitionInfo::configured). Absent in entries
         /// written by older versions.
         #[serde(default)]
@@ -142,12 +142,12 @@ pub enum Command {
     /// Advances a partition's log start offset. The partition's leader has validated `upto`.
     DeleteRecords {
         #[serde(rename = "topic_id")]
-        partition_id: u64,
+        partition_id: PartitionId,
         /// First offset to keep.
         upto: Offset,
     },
     /// Deletes a topic. Stale if the topic's id is no longer `id`.
-    DeleteTopic { name: String, id: u64 },
+    DeleteTopic { name: String, id: PartitionId },
     /// Fences segments and starts their recovery: `Open(e)` or `Sealing(e)` → `Sealing(e+1)`.
     BeginSeal {
         segments: Vec<SegmentAt>,
@@ -185,7 +185,7 @@ pub enum Command {
     /// Removes the sealed segments that end at or below an offset.
     Trim {
         #[serde(rename = "topic_id")]
-        partition_id: u64,
+        partition_id: PartitionId,
         /// First offset to keep (rounded down to a segment's start).
         upto: Offset,
         /// Version of the settings on which the decision was based. The command is stale if they have changed since,
@@ -221,13 +221,13 @@ pub enum Outcome {
     /// The node is registered with this generation.
     Registered(u64),
     /// The topic was created with this id.
-    Created(u64),
+    Created(PartitionId),
     /// A topic with this name exists and has this id. Nothing changed.
-    Exists(u64),
+    Exists(PartitionId),
     /// The topic was deleted.
     Deleted {
         /// The nodes that led its partitions. They may not have applied the deletion yet.
-        leaders: BTreeSet<u64>,
+        leaders: BTreeSet<NodeId>,
     },
     /// The command was based on outdated state. Nothing changed.
     Stale,

@@ -20,7 +20,7 @@ mod topics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{AckPolicy, Durability, Offset, Rotation, SegmentUid};
+use walrus_common::types::{AckPolicy, Durability, Epoch, NodeId, Offset, PartitionId, Rotation, SegmentUid};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
@@ -63,8 +63,8 @@ fn one() -> u32 {
 /// segments that its predecessor led or was recovering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// 0 until a node has been chosen.
-    pub node_id: u64,
+    /// [`NodeId::NONE`] until a node has been chosen.
+    pub node_id: NodeId,
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
 }
@@ -90,7 +90,7 @@ pub struct NodeInfo {
 /// data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    pub node_id: u64,
+    pub node_id: NodeId,
     /// Disk id, in hexadecimal.
     pub disk_id: String,
 }
@@ -102,7 +102,7 @@ pub enum Phase {
     Open,
     /// The segment is fenced, and `recoverer` is determining where it ends.
     Sealing {
-        recoverer: u64,
+        recoverer: NodeId,
         /// The only incarnation of `recoverer` that may complete the recovery.
         #[serde(rename = "recoverer_run")]
         recoverer_incarnation: u64,
@@ -126,9 +126,9 @@ pub struct SegmentInfo {
     /// Offset of the first record.
     pub base_offset: Offset,
     /// Fences stale writers. Increases with each new segment and with every `BeginSeal`.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The only node that may append.
-    pub leader: u64,
+    pub leader: NodeId,
     /// The only incarnation of the leader that may append.
     #[serde(rename = "leader_run")]
     pub leader_incarnation: u64,
@@ -147,7 +147,7 @@ pub struct SegmentInfo {
     /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "short")]
-    pub incomplete: Vec<u64>,
+    pub incomplete: Vec<NodeId>,
 }
 
 /// The committed position of a consumer group in one partition.
@@ -167,7 +167,7 @@ pub struct CursorInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionInfo {
     /// Number of the command that created the partition. Never reused.
-    pub id: u64,
+    pub id: PartitionId,
     pub config: TopicConfig,
     /// Version of `config`: the number of the command that last changed it, or 0.
     #[serde(default)]
@@ -215,22 +215,22 @@ pub struct State {
     /// partition, which becomes the partition's id.
     pub commands: u64,
     /// Nodes by id.
-    pub nodes: BTreeMap<u64, NodeInfo>,
+    pub nodes: BTreeMap<NodeId, NodeInfo>,
     /// Nodes that are being decommissioned.
     #[serde(default)]
-    pub leaving: BTreeSet<u64>,
+    pub leaving: BTreeSet<NodeId>,
     /// Leaving nodes whose disks an operator has declared lost. Recovery and repair do not wait for them while they are
     /// unreachable.
     #[serde(default)]
     #[serde(rename = "given_up")]
-    pub declared_dead: BTreeSet<u64>,
+    pub declared_dead: BTreeSet<NodeId>,
     /// Latest generation of every node id ever registered, including removed nodes.
-    pub(crate) generations: BTreeMap<u64, u64>,
+    pub(crate) generations: BTreeMap<NodeId, u64>,
     /// Partitions by name. See [`walrus_common::types::partition_name`].
     #[serde(rename = "topics")]
     pub partitions: BTreeMap<String, PartitionInfo>,
     /// Partition names by partition id.
-    pub(crate) names: BTreeMap<u64, String>,
+    pub(crate) names: BTreeMap<PartitionId, String>,
 }
 
 impl State {
@@ -297,12 +297,12 @@ impl State {
     }
 
     /// Returns the name and state of the partition with this id.
-    pub fn partition_by_id(&self, id: u64) -> Option<(&str, &PartitionInfo)> {
+    pub fn partition_by_id(&self, id: PartitionId) -> Option<(&str, &PartitionInfo)> {
         let name = self.names.get(&id)?;
         self.partitions.get(name).map(|partition| (name.as_str(), partition))
     }
 
-    pub(crate) fn partition_by_id_mut(&mut self, id: u64) -> Option<&mut PartitionInfo> {
+    pub(crate) fn partition_by_id_mut(&mut self, id: PartitionId) -> Option<&mut PartitionInfo> {
         self.partitions.get_mut(self.names.get(&id)?)
     }
 
@@ -318,7 +318,7 @@ impl State {
         let Some(partition) = self.last_at(at) else { return false };
         partition.changed = changed;
         let Some(last) = partition.segments.last_mut() else { return false };
-        last.epoch += 1;
+        last.epoch = last.epoch.next();
         last.phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_incarnation: recoverer.incarnation_id };
         true
     }
@@ -331,7 +331,7 @@ impl State {
         // Only the leader knows the cursors; a recoverer does not.
         let by_leader = last.phase == Phase::Open;
         let tail = partition.end_segment(last.base_offset, closing.count, closing.possible_loss);
-        let next = open_segment(last.number + 1, tail, last.epoch + 1, &closing.next, at_ms);
+        let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, at_ms);
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
             last.ahead_ms = closing.ahead_ms;
@@ -349,7 +349,7 @@ impl State {
     }
 
     /// Replaces the replica set. If `proposer` is in the new set, its replica is known to be complete.
-    fn set_replicas(&mut self, proposer: u64, uid: SegmentUid, from: &[Replica], to: &[Replica]) -> Outcome {
+    fn set_replicas(&mut self, proposer: NodeId, uid: SegmentUid, from: &[Replica], to: &[Replica]) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
         let segment = partition.segments.iter_mut().find(|segment| segment.number == uid.number);
@@ -380,7 +380,7 @@ impl State {
         Outcome::Applied(vec![true])
     }
 
-    pub(crate) fn trim(&mut self, partition_id: u64, upto: Offset) -> Outcome {
+    pub(crate) fn trim(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
         let expired = partition
@@ -439,7 +439,7 @@ impl State {
 pub(crate) fn open_segment(
     number: u64,
     base_offset: Offset,
-    epoch: u64,
+    epoch: Epoch,
     placement: &Placement,
     at_ms: u64,
 ) -> SegmentInfo {

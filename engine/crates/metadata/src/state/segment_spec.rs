@@ -1,6 +1,6 @@
 //! Translates a segment's metadata into the [`SegmentSpec`] that the store needs.
 
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{PartitionId, SegmentUid};
 use walrus_store::SegmentSpec;
 use walrus_store::format::DATA_START;
 
@@ -16,7 +16,7 @@ pub fn record_bytes(file_bytes: u64) -> u64 {
 }
 
 /// Builds the store's description of a segment, capping its size at a fraction of `retention_bytes`.
-pub fn segment_spec(partition_id: u64, config: &TopicConfig, segment: &SegmentInfo) -> SegmentSpec {
+pub fn segment_spec(partition_id: PartitionId, config: &TopicConfig, segment: &SegmentInfo) -> SegmentSpec {
     let share_of_kept = config.retention_bytes.map_or(u64::MAX, |kept| DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1));
     SegmentSpec {
         uid: SegmentUid { partition_id, number: segment.number },

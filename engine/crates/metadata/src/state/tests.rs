@@ -20,9 +20,9 @@ fn config() -> TopicConfig {
 
 fn placement() -> Placement {
     Placement {
-        leader: 1,
+        leader: NodeId(1),
         leader_incarnation: 7,
-        replicas: vec![Replica { node_id: 1, disk_id: "d".into() }],
+        replicas: vec![Replica { node_id: NodeId(1), disk_id: "d".into() }],
         write_quorum: 1,
     }
 }
@@ -32,7 +32,7 @@ pub(crate) fn create(name: &str) -> Command {
 }
 
 fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
-    SegmentAt { uid: SegmentUid { partition_id, number }, epoch }
+    SegmentAt { uid: SegmentUid { partition_id: PartitionId(partition_id), number }, epoch: Epoch(epoch) }
 }
 
 fn seal(segment: SegmentAt, count: u64) -> Command {
@@ -61,7 +61,7 @@ fn seal_with_loss(segment: SegmentAt, count: u64) -> Command {
 }
 
 fn record_loss(number: u64, count: u64, left: u64) -> Command {
-    let uid = SegmentUid { partition_id: 1, number };
+    let uid = SegmentUid { partition_id: PartitionId(1), number };
     Command::RecordLoss { uid, replicas: placement().replicas, count, left }
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command 
         peer_address: "p".into(),
         client_address: "c".into(),
     };
-    Command::RegisterNode { node_id, info }
+    Command::RegisterNode { node_id: NodeId(node_id), info }
 }
 
 pub(crate) fn run(commands: &[Command]) -> (State, Vec<Outcome>) {
@@ -92,7 +92,7 @@ pub(crate) fn run(commands: &[Command]) -> (State, Vec<Outcome>) {
 fn a_chain_grows_and_its_offsets_follow_the_sealed_counts() {
     let (state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 7)]);
     let partition = &state.partitions["t"];
-    let bases: Vec<_> = partition.segments.iter().map(|s| (s.number, s.base_offset.0, s.epoch)).collect();
+    let bases: Vec<_> = partition.segments.iter().map(|s| (s.number, s.base_offset.0, s.epoch.0)).collect();
     assert_eq!(bases, [(1, 0, 1), (2, 10, 2), (3, 17, 3)]);
     assert_eq!(partition.last().phase, Phase::Open);
 }
@@ -128,17 +128,17 @@ fn a_search_by_time_skips_segments_sealed_long_before() {
 
 #[test]
 fn partitions_have_distinct_ids_and_are_deleted_with_their_topic() {
-    let other = Placement { leader: 2, ..placement() };
+    let other = Placement { leader: NodeId(2), ..placement() };
     let config = TopicConfig { partitions: 5, ..config() };
     let several =
         Command::CreateTopic { name: "t".into(), config, placement: placement(), others: vec![other], at_ms: 5 };
     let (mut state, _) = run(&[create("a"), several, create("b")]);
     let found: Vec<_> = state.partitions_of("t").map(|(name, info)| (name, info.id, info.last().leader)).collect();
     let expected = [("t", 2, 1), ("t/1", 3, 2), ("t/2", 4, 1), ("t/3", 5, 2), ("t/4", 6, 1)];
-    assert_eq!(found, expected.map(|(name, id, leader)| (name.to_owned(), id, leader)));
-    assert_eq!(state.partitions["b"].id, 7, "ids are not reused");
-    let gone = state.apply(&Command::DeleteTopic { name: "t".into(), id: 2 });
-    assert_eq!(gone, Outcome::Deleted { leaders: BTreeSet::from([1, 2]) });
+    assert_eq!(found, expected.map(|(name, id, leader)| (name.to_owned(), PartitionId(id), NodeId(leader))));
+    assert_eq!(state.partitions["b"].id, PartitionId(7), "ids are not reused");
+    let gone = state.apply(&Command::DeleteTopic { name: "t".into(), id: PartitionId(2) });
+    assert_eq!(gone, Outcome::Deleted { leaders: BTreeSet::from([NodeId(1), NodeId(2)]) });
     assert_eq!(state.partitions.keys().collect::<Vec<_>>(), ["a", "b"]);
 }
 
@@ -203,27 +203,27 @@ fn records_lost_from_a_sealed_segment_become_a_gap_and_shift_no_offsets() {
     assert_eq!(partition.lost, [Loss { from: Offset(6), next: Offset(20), exact: true }]);
     assert_eq!(partition.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 3]);
     assert_eq!(partition.last(), &before);
-    state.apply(&Command::Trim { partition_id: 1, upto: Offset(6), configured: None });
+    state.apply(&Command::Trim { partition_id: PartitionId(1), upto: Offset(6), configured: None });
     assert_eq!(
         (state.partitions["t"].first_offset(), state.partitions["t"].lost.len()),
         (Offset(6), 1),
         "a consumer may be positioned at the gap"
     );
     state.apply(&seal(at(1, 3, 3), 10));
-    state.apply(&Command::Trim { partition_id: 1, upto: Offset(30), configured: None });
+    state.apply(&Command::Trim { partition_id: PartitionId(1), upto: Offset(30), configured: None });
     assert_eq!((state.partitions["t"].first_offset(), state.partitions["t"].lost.len()), (Offset(30), 0));
 }
 
 #[test]
 fn topic_names_can_be_reused_but_ids_cannot() {
-    let delete = |id| Command::DeleteTopic { name: "t".into(), id };
+    let delete = |id| Command::DeleteTopic { name: "t".into(), id: PartitionId(id) };
     let (state, outcomes) = run(&[create("t"), create("t"), delete(9), delete(1), create("t"), delete(1)]);
-    assert_eq!(outcomes[1], Outcome::Exists(1));
+    assert_eq!(outcomes[1], Outcome::Exists(PartitionId(1)));
     assert_eq!(outcomes[2], Outcome::Stale);
-    assert_eq!(outcomes[4], Outcome::Created(5));
+    assert_eq!(outcomes[4], Outcome::Created(PartitionId(5)));
     assert_eq!(outcomes[5], Outcome::Stale);
-    assert_eq!(state.partition_by_id(5).map(|(name, _)| name), Some("t"));
-    assert!(state.partition_by_id(1).is_none());
+    assert_eq!(state.partition_by_id(PartitionId(5)).map(|(name, _)| name), Some("t"));
+    assert!(state.partition_by_id(PartitionId(1)).is_none());
 }
 
 #[test]
@@ -321,19 +321,19 @@ fn an_unchanged_offset_refreshes_a_group_but_does_not_create_one() {
 
 #[test]
 fn segments_record_the_incarnations_of_leader_and_recoverer() {
-    let recoverer = Incarnation { node_id: 2, incarnation_id: 9 };
+    let recoverer = Incarnation { node_id: NodeId(2), incarnation_id: 9 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: vec![recoverer] };
     let (state, _) = run(&[create("t"), fence]);
     assert_eq!(state.partitions["t"].last().leader_incarnation, 7);
-    assert_eq!(state.partitions["t"].last().phase, Phase::Sealing { recoverer: 2, recoverer_incarnation: 9 });
+    assert_eq!(state.partitions["t"].last().phase, Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: 9 });
 }
 
 #[test]
 fn set_replicas_needs_a_sealed_segment_and_the_current_replica_set() {
-    let (from, to) = (placement().replicas, vec![Replica { node_id: 2, disk_id: "e".into() }]);
+    let (from, to) = (placement().replicas, vec![Replica { node_id: NodeId(2), disk_id: "e".into() }]);
     let change_by = |incarnation_id, number, from: &[Replica]| Command::SetReplicas {
         incarnation_id,
-        uid: SegmentUid { partition_id: 1, number },
+        uid: SegmentUid { partition_id: PartitionId(1), number },
         from: from.to_vec(),
         to: to.clone(),
     };
@@ -359,19 +359,19 @@ fn a_replica_is_incomplete_until_its_node_reports_it_complete() {
     let Command::SealAndOpen { mut closings, at_ms } = seal(at(1, 1, 1), 10) else {
         unreachable!("`seal` returns `SealAndOpen`")
     };
-    closings[0].incomplete = vec![1, 2];
+    closings[0].incomplete = vec![NodeId(1), NodeId(2)];
     let (mut state, _) = run(&[create("t"), Command::SealAndOpen { closings, at_ms }, register(1, 0, "d")]);
     let replicas = placement().replicas;
-    let incarnation_id = state.nodes[&1].incarnation_id;
-    let uid = SegmentUid { partition_id: 1, number: 1 };
-    assert_eq!(state.partitions["t"].segments[0].incomplete, [1, 2]);
+    let incarnation_id = state.nodes[&NodeId(1)].incarnation_id;
+    let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
+    assert_eq!(state.partitions["t"].segments[0].incomplete, [NodeId(1), NodeId(2)]);
     state.apply(&Command::SetReplicas { incarnation_id, uid, from: replicas.clone(), to: replicas });
     assert!(state.partitions["t"].segments[0].incomplete.is_empty(), "node 2 is not in the replica set");
 }
 
 #[test]
 fn trimming_removes_whole_sealed_segments_only() {
-    let trim = |upto| Command::Trim { partition_id: 1, upto: Offset(upto), configured: None };
+    let trim = |upto| Command::Trim { partition_id: PartitionId(1), upto: Offset(upto), configured: None };
     let (state, outcomes) =
         run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10), trim(9), trim(19), trim(999)]);
     assert_eq!(outcomes[3], Outcome::Stale);
@@ -385,11 +385,12 @@ fn trimming_removes_whole_sealed_segments_only() {
 fn a_trim_based_on_outdated_settings_is_stale() {
     let keep = Command::ConfigureTopic {
         name: "t".into(),
-        id: 1,
+        id: PartitionId(1),
         configured: Some(0),
         changes: vec![ConfigChange::RetentionMs(None)],
     };
-    let trim = |configured| Command::Trim { partition_id: 1, upto: Offset(10), configured: Some(configured) };
+    let trim =
+        |configured| Command::Trim { partition_id: PartitionId(1), upto: Offset(10), configured: Some(configured) };
     let (_, outcomes) = run(&[create("t"), seal(at(1, 1, 1), 10), keep, trim(0), trim(3)]);
     assert_eq!(outcomes[3..], [Outcome::Stale, Outcome::Applied(vec![true])]);
 }
@@ -399,7 +400,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     let segment = (1..6u64, 1..4u64, 1..5u64).prop_map(|(id, number, epoch)| at(id, number, epoch));
     prop_oneof![
         "[ab]".prop_map(|name| create(&name)),
-        ("[ab]", 1..8u64).prop_map(|(name, id)| Command::DeleteTopic { name, id }),
+        ("[ab]", 1..8u64).prop_map(|(name, id)| Command::DeleteTopic { name, id: PartitionId(id) }),
         (segment.clone(), 0..12u64).prop_map(|(segment, count)| seal(segment, count)),
         (segment.clone(), 0..12u64).prop_map(|(segment, count)| seal_with_loss(segment, count)),
         (1..4u64, 0..12u64, 0..12u64).prop_map(|(number, count, left)| record_loss(number, count, left)),
@@ -407,7 +408,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         (segment.clone(), 0..30u64, 0..3u64)
             .prop_map(|(segment, offset, generation)| move_to(segment, offset, generation)),
         (1..6u64, 0..30u64).prop_map(|(partition_id, upto)| Command::Trim {
-            partition_id,
+            partition_id: PartitionId(partition_id),
             upto: Offset(upto),
             configured: None
         }),
@@ -478,7 +479,7 @@ proptest! {
 fn a_delayed_settings_change_does_not_undo_a_newer_one() {
     let configure = |configured, retention_ms| Command::ConfigureTopic {
         name: "t".into(),
-        id: 1,
+        id: PartitionId(1),
         configured: Some(configured),
         changes: vec![ConfigChange::RetentionMs(retention_ms)],
     };

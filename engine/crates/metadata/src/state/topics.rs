@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::iter;
 
-use walrus_common::types::{Offset, partition_name};
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, partition_name};
 
 use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
 
@@ -34,29 +34,42 @@ impl State {
         if let Some(topic) = self.partitions.get(name) {
             return Outcome::Exists(topic.id);
         }
-        let id = self.commands;
+        let id = PartitionId(self.commands);
         for (number, placement) in (0..config.partitions).zip(iter::once(first).chain(others).cycle()) {
-            self.create_partition(partition_name(name, number), id + u64::from(number), config, placement, at_ms);
+            let id = PartitionId(self.commands + u64::from(number));
+            self.create_partition(partition_name(name, number), id, config, placement, at_ms);
         }
         self.commands += u64::from(config.partitions.max(1)) - 1;
         Outcome::Created(id)
     }
 
-    fn create_partition(&mut self, name: String, id: u64, config: &TopicConfig, placement: &Placement, at_ms: u64) {
+    fn create_partition(
+        &mut self,
+        name: String,
+        id: PartitionId,
+        config: &TopicConfig,
+        placement: &Placement,
+        at_ms: u64,
+    ) {
         let partition = PartitionInfo {
             id,
             config: config.clone(),
-            segments: vec![open_segment(1, Offset::default(), 1, placement, at_ms)],
+            segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, at_ms)],
             cursors: BTreeMap::new(),
             first_generation: 0,
             configured: 0,
             log_start_offset: Offset::default(),
             lost: Vec::new(),
             losses: 0,
-            changed: id,
+            changed: id.0,
         };
         self.partitions.insert(name.clone(), partition);
         self.names.insert(id, name);
+    }
+
+    /// Returns true if this state includes the command that assigned `id`. If no partition has the id, it was deleted.
+    pub fn has_assigned(&self, id: PartitionId) -> bool {
+        id.0 <= self.commands
     }
 
     /// Returns the name and state of each partition of a topic, in order.
@@ -69,7 +82,7 @@ impl State {
     pub(crate) fn add_partitions(
         &mut self,
         name: &str,
-        id: u64,
+        id: PartitionId,
         partitions: u32,
         placements: &[Placement],
         at_ms: u64,
@@ -83,7 +96,7 @@ impl State {
         let Some(config) = self.partitions.get(name).map(|topic| topic.config.clone()) else { return Outcome::Stale };
         let first = self.commands;
         for (number, placement) in (before..partitions).zip(placements.iter().cycle()) {
-            let id = first + u64::from(number - before);
+            let id = PartitionId(first + u64::from(number - before));
             self.create_partition(partition_name(name, number), id, &config, placement, at_ms);
         }
         self.commands += u64::from(partitions - before) - 1;
@@ -93,7 +106,7 @@ impl State {
     pub(crate) fn configure_topic(
         &mut self,
         name: &str,
-        id: u64,
+        id: PartitionId,
         configured: Option<u64>,
         changes: &[ConfigChange],
     ) -> Outcome {
@@ -118,7 +131,7 @@ impl State {
         }
     }
 
-    pub(crate) fn delete_records(&mut self, partition_id: u64, upto: Offset) -> Outcome {
+    pub(crate) fn delete_records(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
         partition.log_start_offset = partition.log_start_offset.max(upto);
@@ -127,11 +140,11 @@ impl State {
         Outcome::Applied(vec![true])
     }
 
-    pub(crate) fn delete_topic(&mut self, name: &str, id: u64) -> Outcome {
+    pub(crate) fn delete_topic(&mut self, name: &str, id: PartitionId) -> Outcome {
         if self.partitions.get(name).is_none_or(|topic| topic.id != id) {
             return Outcome::Stale;
         }
-        let gone: Vec<(String, u64, u64)> =
+        let gone: Vec<(String, PartitionId, NodeId)> =
             self.partitions_of(name).map(|(name, info)| (name, info.id, info.last().leader)).collect();
         for (name, id, _) in &gone {
             self.partitions.remove(name);

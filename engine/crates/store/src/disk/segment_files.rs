@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::platform::lock::lock;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{PartitionId, SegmentUid};
 
 /// Segment files by uid.
 #[derive(Debug)]
@@ -244,7 +244,10 @@ impl Files {
 
 fn parse_name(name: &str) -> Option<SegmentUid> {
     let (partition, number) = name.strip_suffix(".seg")?.split_once('-')?;
-    Some(SegmentUid { partition_id: u64::from_str_radix(partition, 16).ok()?, number: number.parse().ok()? })
+    Some(SegmentUid {
+        partition_id: PartitionId(u64::from_str_radix(partition, 16).ok()?),
+        number: number.parse().ok()?,
+    })
 }
 
 /// Returns the bytes available to this process on the file system of `dir`, or 0 if unknown.
@@ -262,7 +265,7 @@ mod tests {
     fn keeps_few_descriptors_and_finds_all_files() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path().join("segments"), 8).unwrap();
-        for partition_id in 0..50 {
+        for partition_id in (0..50).map(PartitionId) {
             files.create(SegmentUid { partition_id, number: 1 }).unwrap();
         }
         assert!(lock(&files.open).files.len() <= 8);
@@ -284,7 +287,7 @@ mod tests {
     fn a_large_file_is_renamed_at_once_and_deleted_later_even_after_a_crash() {
         use walrus_common::platform::disk::{Disk, RealDisk};
         let dir = tempfile::tempdir().unwrap();
-        let (uid, older) = (SegmentUid { partition_id: 1, number: 1 }, dir.path().join("older.removed"));
+        let (uid, older) = (SegmentUid { partition_id: PartitionId(1), number: 1 }, dir.path().join("older.removed"));
         File::create(&older).unwrap();
         let files = Files::open(dir.path().to_owned(), 8).unwrap();
         RealDisk.reserve(&files.create(uid).unwrap(), 0, LARGE_BYTES).unwrap();
@@ -300,7 +303,7 @@ mod tests {
     fn a_removed_file_is_not_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path().join("segments"), 8).unwrap();
-        let uid = SegmentUid { partition_id: 1, number: 1 };
+        let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
         let (opened, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         let mut ghosts = 0;
         std::thread::scope(|scope| {

@@ -1,6 +1,6 @@
 //! The entries of the `fences` file.
 
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 
 use super::{Crc, FormatError, check_start, put_u32, put_u64, u32_at, u64_at};
 
@@ -11,7 +11,7 @@ const FENCE_MAGIC: u32 = u32::from_le_bytes(*b"WFNC");
 pub struct FenceEntry {
     pub uid: SegmentUid,
     /// Appends from an older epoch are rejected. 0 if the segment was never fenced.
-    pub fence_epoch: u64,
+    pub fence_epoch: Epoch,
     /// The data directory's count of power failures when the replica was last known to be complete.
     pub complete_since: u64,
     /// Acknowledged records may be missing for a reason other than a power failure, such as a failed fsync.
@@ -30,9 +30,9 @@ impl FenceEntry {
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, FENCE_MAGIC);
-        put_u64(&mut out, 8, self.uid.partition_id);
+        put_u64(&mut out, 8, self.uid.partition_id.0);
         put_u64(&mut out, 16, self.uid.number);
-        put_u64(&mut out, 24, self.fence_epoch);
+        put_u64(&mut out, 24, self.fence_epoch.0);
         put_u64(&mut out, 32, self.complete_since);
         put_u64(
             &mut out,
@@ -53,8 +53,8 @@ impl FenceEntry {
         }
         let flags = u64_at(bytes, 40);
         Ok(FenceEntry {
-            uid: SegmentUid { partition_id: u64_at(bytes, 8), number: u64_at(bytes, 16) },
-            fence_epoch: u64_at(bytes, 24),
+            uid: SegmentUid { partition_id: PartitionId(u64_at(bytes, 8)), number: u64_at(bytes, 16) },
+            fence_epoch: Epoch(u64_at(bytes, 24)),
             complete_since: u64_at(bytes, 32),
             suspect: flags & 1 != 0,
             clean_length: (flags & 4 != 0).then(|| u64_at(bytes, 48)),

@@ -1,6 +1,6 @@
 //! The structures in the journal. A round is one fsynced write, and each of its parts holds one batch.
 
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{PartitionId, SegmentUid};
 
 use super::{Crc, FormatError, check_start, put_u32, put_u64, u32_at, u64_at};
 
@@ -82,7 +82,7 @@ impl PartHeader {
     /// Returns the on-disk encoding.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
-        put_u64(&mut out, 0, self.uid.partition_id);
+        put_u64(&mut out, 0, self.uid.partition_id.0);
         put_u64(&mut out, 8, self.uid.number);
         put_u64(&mut out, 16, self.position);
         put_u32(&mut out, 24, self.length);
@@ -95,7 +95,7 @@ impl PartHeader {
             return Err(FormatError::Short);
         }
         Ok(PartHeader {
-            uid: SegmentUid { partition_id: u64_at(bytes, 0), number: u64_at(bytes, 8) },
+            uid: SegmentUid { partition_id: PartitionId(u64_at(bytes, 0)), number: u64_at(bytes, 8) },
             position: u64_at(bytes, 16),
             length: u32_at(bytes, 24),
         })

@@ -1,7 +1,7 @@
 //! The structures in a segment file: file header, flushed mark, batch header and footer.
 
 use walrus_common::records::RecordFormat;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
 use super::{
     BATCH_HEADER_BYTES, Crc, FOOTER_BYTES, FORMAT_VERSION, FormatError, INDEX_ENTRY_BYTES, check_start, check_version,
@@ -18,7 +18,7 @@ const FOOTER_MAGIC: u32 = u32::from_le_bytes(*b"WFTR");
 pub struct FileHeader {
     pub uid: SegmentUid,
     /// Epoch of the segment's leader.
-    pub epoch: u64,
+    pub epoch: Epoch,
     pub durability: Durability,
 }
 
@@ -31,9 +31,9 @@ impl FileHeader {
         let mut out = [0; Self::BYTES];
         put_u32(&mut out, 0, FILE_MAGIC);
         put_u32(&mut out, 4, FORMAT_VERSION);
-        put_u64(&mut out, 12, self.uid.partition_id);
+        put_u64(&mut out, 12, self.uid.partition_id.0);
         put_u64(&mut out, 20, self.uid.number);
-        put_u64(&mut out, 28, self.epoch);
+        put_u64(&mut out, 28, self.epoch.0);
         out[44] = u8::from(self.durability == Durability::Synced);
         let crc = Crc::of(&out[12..]);
         put_u32(&mut out, 8, crc);
@@ -49,8 +49,8 @@ impl FileHeader {
             return Err(FormatError::Checksum);
         }
         Ok(FileHeader {
-            uid: SegmentUid { partition_id: u64_at(bytes, 12), number: u64_at(bytes, 20) },
-            epoch: u64_at(bytes, 28),
+            uid: SegmentUid { partition_id: PartitionId(u64_at(bytes, 12)), number: u64_at(bytes, 20) },
+            epoch: Epoch(u64_at(bytes, 28)),
             durability: if bytes[44] == 1 { Durability::Synced } else { Durability::PageCache },
         })
     }
@@ -101,7 +101,7 @@ pub struct BatchHeader {
     pub length: u32,
     pub uid: SegmentUid,
     /// Epoch of the writer.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Index of the first record within the segment.
     pub base_index: u64,
     /// Number of records. For Kafka record batches, the number of offsets that they span.
@@ -119,9 +119,9 @@ impl BatchHeader {
         put_u32(&mut out, 0, BATCH_MAGIC);
         put_u32(&mut out, 4, version_of(self.form));
         put_u32(&mut out, 12, self.length);
-        put_u64(&mut out, 16, self.uid.partition_id);
+        put_u64(&mut out, 16, self.uid.partition_id.0);
         put_u64(&mut out, 24, self.uid.number);
-        put_u64(&mut out, 32, self.epoch);
+        put_u64(&mut out, 32, self.epoch.0);
         put_u64(&mut out, 40, self.base_index);
         put_u32(&mut out, 48, self.count);
         put_u32(&mut out, 52, self.filler);
@@ -138,8 +138,8 @@ impl BatchHeader {
             form: form_of(u32_at(bytes, 4))?,
             crc: u32_at(bytes, 8),
             length: u32_at(bytes, 12),
-            uid: SegmentUid { partition_id: u64_at(bytes, 16), number: u64_at(bytes, 24) },
-            epoch: u64_at(bytes, 32),
+            uid: SegmentUid { partition_id: PartitionId(u64_at(bytes, 16)), number: u64_at(bytes, 24) },
+            epoch: Epoch(u64_at(bytes, 32)),
             base_index: u64_at(bytes, 40),
             count: u32_at(bytes, 48),
             filler: u32_at(bytes, 52),
@@ -176,7 +176,7 @@ impl BatchHeader {
 pub struct Footer {
     pub uid: SegmentUid,
     /// Epoch of the segment's leader.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Number of records in the segment.
     pub count: u64,
     /// File position at which the batches end and the index starts.
@@ -197,9 +197,9 @@ impl Footer {
         put_u32(&mut footer, 0, FOOTER_MAGIC);
         put_u32(&mut footer, 4, FORMAT_VERSION);
         put_u32(&mut footer, 12, self.entries);
-        put_u64(&mut footer, 16, self.uid.partition_id);
+        put_u64(&mut footer, 16, self.uid.partition_id.0);
         put_u64(&mut footer, 24, self.uid.number);
-        put_u64(&mut footer, 32, self.epoch);
+        put_u64(&mut footer, 32, self.epoch.0);
         put_u64(&mut footer, 40, self.count);
         put_u64(&mut footer, 48, self.data_end);
         let mut crc = Crc::new();
@@ -215,8 +215,8 @@ impl Footer {
         check_start(bytes, FOOTER_BYTES, FOOTER_MAGIC)?;
         check_version(bytes)?;
         Ok(Footer {
-            uid: SegmentUid { partition_id: u64_at(bytes, 16), number: u64_at(bytes, 24) },
-            epoch: u64_at(bytes, 32),
+            uid: SegmentUid { partition_id: PartitionId(u64_at(bytes, 16)), number: u64_at(bytes, 24) },
+            epoch: Epoch(u64_at(bytes, 32)),
             count: u64_at(bytes, 40),
             data_end: u64_at(bytes, 48),
             entries: u32_at(bytes, 12),

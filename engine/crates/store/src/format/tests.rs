@@ -1,14 +1,19 @@
 //! Round-trip and corruption tests of the on-disk formats.
 
 use proptest::prelude::*;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
 use super::*;
+
+fn any_epoch() -> impl Strategy<Value = Epoch> {
+    any::<u64>().prop_map(Epoch)
+}
 
 proptest! {
     #[test]
     fn batch_survives_round_trip_and_any_flipped_bit_is_noticed(
-        records in proptest::collection::vec(any::<u8>(), 0..300), partition_id: u64, number: u64, epoch: u64,
+        records in proptest::collection::vec(any::<u8>(), 0..300), partition_id in any::<u64>().prop_map(PartitionId),
+        number: u64, epoch in any_epoch(),
         base_index: u64, count: u32, filler: u32, timestamp_ms: u64, is_kafka: bool, flip in 12usize..364,
     ) {
         let form = if is_kafka { RecordFormat::Kafka } else { RecordFormat::Plain };
@@ -31,7 +36,7 @@ proptest! {
 
     #[test]
     fn footer_and_mark_survive_round_trip(index in proptest::collection::vec(any::<(u64, u64)>(), 0..50), count: u64, data_end: u64) {
-        let footer = Footer { uid: SegmentUid { partition_id: 7, number: 2 }, epoch: 3, count, data_end, entries: index.len() as u32 };
+        let footer = Footer { uid: SegmentUid { partition_id: PartitionId(7), number: 2 }, epoch: Epoch(3), count, data_end, entries: index.len() as u32 };
         let bytes = footer.encode(&index);
         prop_assert_eq!(bytes.len() as u64, footer.total_bytes());
         prop_assert_eq!(Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap(), footer);
@@ -42,7 +47,8 @@ proptest! {
 
     #[test]
     fn a_fence_survives_round_trip_and_any_flipped_bit_is_noticed(
-        partition_id: u64, number: u64, fence_epoch: u64, complete_since: u64, suspect: bool, clean_length: Option<u64>,
+        partition_id in any::<u64>().prop_map(PartitionId), number: u64, fence_epoch in any_epoch(),
+        complete_since: u64, suspect: bool, clean_length: Option<u64>,
         forgotten: bool, flip in 0usize..512,
     ) {
         let entry = FenceEntry { uid: SegmentUid { partition_id, number }, fence_epoch, complete_since, suspect, clean_length, forgotten };
@@ -61,8 +67,11 @@ proptest! {
 
 #[test]
 fn file_header_of_another_version_is_named() {
-    let header =
-        FileHeader { uid: SegmentUid { partition_id: 1, number: 1 }, epoch: 1, durability: Durability::Synced };
+    let header = FileHeader {
+        uid: SegmentUid { partition_id: PartitionId(1), number: 1 },
+        epoch: Epoch(1),
+        durability: Durability::Synced,
+    };
     let mut bytes = header.encode();
     assert_eq!(FileHeader::decode(&bytes), Ok(header));
     bytes[4] = 9;

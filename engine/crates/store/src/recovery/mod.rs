@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::lock::lock;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, SegmentUid};
 
 use crate::disk::segment_files::Files;
 use crate::format::{
@@ -57,10 +57,10 @@ pub(crate) fn reopen(
     #[cfg(feature = "sim")]
     segment.trace_step(walrus_common::sim::steps::Step::Found {
         length: recovered.count,
-        epoch: entry.map_or(0, |entry| entry.fence_epoch),
+        epoch: entry.map_or(Epoch::NONE, |entry| entry.fence_epoch),
     });
     let mut state = lock(&segment.inner().state);
-    state.fence_epoch = entry.map_or(0, |entry| entry.fence_epoch);
+    state.fence_epoch = entry.map_or(Epoch::NONE, |entry| entry.fence_epoch);
     state.clean = entry.is_some_and(|entry| entry.clean_length.is_some());
     drop(state);
     Ok((segment, recovered))
@@ -184,7 +184,7 @@ fn missing(
     observer: Option<Arc<dyn Observer>>,
 ) -> (Segment, Recovered) {
     let segment = Segment::new(shared, spec, 0, State { loaded: true, ..State::default() }, observer);
-    (segment, Recovered { count: 0, epoch: 0, possible_loss, corrupt_ranges: Vec::new() })
+    (segment, Recovered { count: 0, epoch: Epoch::NONE, possible_loss, corrupt_ranges: Vec::new() })
 }
 
 /// Loads the index of a sealed segment on first use, from the footer or by scanning the file.
@@ -289,7 +289,7 @@ pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::
 #[derive(Debug, Default)]
 struct Scan {
     count: u64,
-    epoch: u64,
+    epoch: Epoch,
     end: u64,
     torn_bytes: u64,
     index: SparseIndex,

@@ -26,7 +26,7 @@ use walrus_common::platform::lock::lock;
 use walrus_common::sim::steps;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
 use crate::StoreError;
 use crate::disk::stall_detector::StallDetector;
@@ -136,7 +136,7 @@ impl Fences {
             let known = inner.entries.get(&uid).copied();
             let mut entry = known.unwrap_or(FenceEntry {
                 uid,
-                fence_epoch: 0,
+                fence_epoch: Epoch::NONE,
                 complete_since: self.crashes,
                 suspect: false,
                 clean_length: None,
@@ -189,7 +189,7 @@ impl Fences {
     /// [`crate::Store::withdraw`].
     pub(crate) fn withdraw(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         let mut inner = lock(&self.inner);
-        let is_unused = |entry: &FenceEntry| entry.fence_epoch == 0 && !inner.relied_on.contains(&entry.uid);
+        let is_unused = |entry: &FenceEntry| entry.fence_epoch == Epoch::NONE && !inner.relied_on.contains(&entry.uid);
         let entries = segments.iter().filter_map(|uid| inner.entries.get(uid).copied());
         let unused = entries.filter(is_unused).map(|entry| FenceEntry { forgotten: true, ..entry }).collect();
         inner.put(unused)?;
@@ -318,12 +318,12 @@ impl Inner {
 }
 
 /// The directory stamp is stored as the fence epoch of this segment, which cannot exist: partition ids start at 1.
-const STAMP_UID: SegmentUid = SegmentUid { partition_id: 0, number: 0 };
+const STAMP_UID: SegmentUid = SegmentUid { partition_id: PartitionId(0), number: 0 };
 
 fn stamp_entry(stamp: u64) -> FenceEntry {
     FenceEntry {
         uid: STAMP_UID,
-        fence_epoch: stamp,
+        fence_epoch: Epoch(stamp),
         complete_since: 0,
         suspect: false,
         clean_length: None,
@@ -369,7 +369,7 @@ pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
             Err(error) => tracing::warn!(path = %path.display(), %error, "skipping a torn fence entry"),
         }
     }
-    let stamp = entries.remove(&STAMP_UID).map(|entry| entry.fence_epoch);
+    let stamp = entries.remove(&STAMP_UID).map(|entry| entry.fence_epoch.0);
     Ok(StoredFences { entries, stamp, end, capacity: bytes.len() as u64 })
 }
 
@@ -387,7 +387,7 @@ mod tests {
     }
 
     fn uid(number: u64) -> SegmentUid {
-        SegmentUid { partition_id: 1, number }
+        SegmentUid { partition_id: PartitionId(1), number }
     }
 
     #[test]
@@ -396,13 +396,13 @@ mod tests {
         let fences = open(dir.path(), 0);
         // Write twice as many changes as the file holds, all to a few segments.
         let rounds = 2 * CAPACITY_BYTES_MIN / FenceEntry::BYTES as u64 / 100;
-        for epoch in 1..=rounds {
+        for epoch in (1..=rounds).map(Epoch) {
             fences.record((0..100).map(uid), |entry| entry.fence_epoch = epoch).unwrap();
         }
         fences.forget(&[uid(7)]).unwrap();
         drop(fences);
         let fences = open(dir.path(), 0);
-        assert_eq!(fences.get(uid(3)).unwrap().fence_epoch, rounds);
+        assert_eq!(fences.get(uid(3)).unwrap().fence_epoch, Epoch(rounds));
         assert!(fences.get(uid(7)).is_none());
         assert_eq!(fs::metadata(dir.path().join("fences")).unwrap().len(), CAPACITY_BYTES_MIN);
     }
@@ -448,30 +448,30 @@ mod tests {
     fn a_torn_entry_is_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let fences = open(dir.path(), 0);
-        fences.record([uid(1)], |entry| entry.fence_epoch = 4).unwrap();
-        fences.record([uid(1)], |entry| entry.fence_epoch = 9).unwrap();
+        fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(4)).unwrap();
+        fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(9)).unwrap();
         drop(fences);
         let file = OpenOptions::new().write(true).open(dir.path().join("fences")).unwrap();
         // The first entry is the directory stamp.
         std::os::unix::fs::FileExt::write_all_at(&file, &[0xaa; 10], 2 * 64 + 30).unwrap();
-        assert_eq!(open(dir.path(), 0).get(uid(1)).unwrap().fence_epoch, 4);
+        assert_eq!(open(dir.path(), 0).get(uid(1)).unwrap().fence_epoch, Epoch(4));
     }
 
     #[test]
     fn a_failed_rewrite_is_retried() {
         let dir = tempfile::tempdir().unwrap();
         let fences = open(dir.path(), 0);
-        fences.record([uid(1)], |entry| entry.fence_epoch = 1).unwrap();
+        fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(1)).unwrap();
         lock(&fences.inner).capacity = 0;
         let in_the_way = dir.path().join("fences.spare");
         fs::remove_file(&in_the_way).unwrap();
         fs::create_dir(&in_the_way).unwrap();
-        assert!(fences.record([uid(2)], |entry| entry.fence_epoch = 2).is_err());
+        assert!(fences.record([uid(2)], |entry| entry.fence_epoch = Epoch(2)).is_err());
         assert!(fences.get(uid(2)).is_none(), "an entry that is not durable does not take effect");
         fs::remove_dir(&in_the_way).unwrap();
-        fences.record([uid(2)], |entry| entry.fence_epoch = 2).unwrap();
+        fences.record([uid(2)], |entry| entry.fence_epoch = Epoch(2)).unwrap();
         drop(fences);
         let fences = open(dir.path(), 0);
-        assert_eq!([1, 2].map(|number| fences.get(uid(number)).unwrap().fence_epoch), [1, 2]);
+        assert_eq!([1, 2].map(|number| fences.get(uid(number)).unwrap().fence_epoch), [Epoch(1), Epoch(2)]);
     }
 }

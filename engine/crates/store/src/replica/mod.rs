@@ -27,7 +27,7 @@ use walrus_common::platform::lock::lock;
 use walrus_common::sim::fence_check;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, SegmentUid};
 
 use self::fences::EntryKind;
 use self::raw_batches::BatchError;
@@ -153,7 +153,7 @@ impl Store {
     /// Fences each segment at the given epoch. Returns each replica's length, or [`BatchError::Fenced`] if it has a
     /// newer fence epoch. Blocks until the in-flight writes are done and the fence epochs are durable, with one fsync
     /// for all segments.
-    pub fn fence(&self, segments: &[(Segment, u64)]) -> Result<Vec<Result<FencedReplica, BatchError>>, StoreError> {
+    pub fn fence(&self, segments: &[(Segment, Epoch)]) -> Result<Vec<Result<FencedReplica, BatchError>>, StoreError> {
         for (segment, epoch) in segments {
             segment.inner().raise_fence_epoch(*epoch);
         }
@@ -161,7 +161,7 @@ impl Store {
             segment.inner().drain();
         }
         // Persist the current fence epoch instead of the requested one, because a concurrent fence may be newer.
-        let fence_epoch: HashMap<SegmentUid, u64> =
+        let fence_epoch: HashMap<SegmentUid, Epoch> =
             segments.iter().map(|(segment, _)| (segment.spec().uid, segment.fence_epoch())).collect();
         let shared = &self.running.shared;
         let order_guard = shared.clean_markers.lock_order();
@@ -192,8 +192,8 @@ impl Store {
 
     /// Clears the suspect flag of replicas that again hold every record they acknowledged. Each comes with its leader's
     /// epoch, and is skipped if it has failed or has a newer fence epoch. Blocks for one fsync.
-    pub fn clear_suspect(&self, replicas: &[(Segment, u64)]) -> Result<(), StoreError> {
-        let is_intact = |(segment, epoch): &&(Segment, u64)| {
+    pub fn clear_suspect(&self, replicas: &[(Segment, Epoch)]) -> Result<(), StoreError> {
+        let is_intact = |(segment, epoch): &&(Segment, Epoch)| {
             let state = lock(&segment.inner().state);
             state.fence_epoch <= *epoch && !state.fsync_failed && state.failure.is_none()
         };
@@ -220,14 +220,14 @@ impl Store {
 
 impl Segment {
     /// Returns the fence epoch, or 0 if the segment was never fenced.
-    pub fn fence_epoch(&self) -> u64 {
+    pub fn fence_epoch(&self) -> Epoch {
         lock(&self.inner().state).fence_epoch
     }
 }
 
 impl Inner {
     /// Starts to reject appends from epochs older than `epoch`.
-    fn raise_fence_epoch(&self, epoch: u64) {
+    fn raise_fence_epoch(&self, epoch: Epoch) {
         let mut state = lock(&self.state);
         state.fence_epoch = state.fence_epoch.max(epoch);
     }
@@ -245,7 +245,7 @@ impl Inner {
     }
 
     /// Builds the response to a fence request at `epoch`.
-    fn fence_response(&self, epoch: u64) -> Result<FencedReplica, BatchError> {
+    fn fence_response(&self, epoch: Epoch) -> Result<FencedReplica, BatchError> {
         let suspect = self.shared.fences.suspect(self.spec.uid, self.spec.durability);
         let state = lock(&self.state);
         if state.fence_epoch > epoch {

@@ -12,7 +12,7 @@ use walrus_common::platform::disk;
 use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::fence_check;
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, Epoch};
 
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START};
 use crate::segment::Inner;
@@ -29,7 +29,7 @@ pub enum BatchError {
     #[error("fenced by epoch {fence_epoch}")]
     Fenced {
         /// The replica's fence epoch.
-        fence_epoch: u64,
+        fence_epoch: Epoch,
     },
     /// The batches do not start at this replica's next index.
     #[error("gap in the batches: expected index {next}")]
@@ -68,7 +68,7 @@ impl Segment {
     ///
     /// Call [`Segment::start_writing`] afterwards. On [`StoreError::PoolEmpty`] nothing was appended, and the caller
     /// should wait and retry.
-    pub fn append_batches(&self, epoch: u64, bytes: &[u8]) -> Result<(), BatchError> {
+    pub fn append_batches(&self, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         let batches = check(inner, epoch, bytes)?;
         let mut state = lock(&inner.state);
@@ -156,7 +156,7 @@ impl Segment {
     pub fn repair(&self, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         recovery::load_if_sealed(inner)?;
-        let batches = check(inner, u64::MAX, bytes)?;
+        let batches = check(inner, Epoch::MAX, bytes)?;
         let (Some((first, _)), Some((last, _))) = (batches.first(), batches.last()) else { return Ok(()) };
         let range = first.base_index..last.base_index + u64::from(last.count);
         let failed = |error| StoreError::io(format!("repairing segment {}", inner.spec.uid), error);
@@ -241,7 +241,7 @@ fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
 
 /// Checks that the batches in `bytes` are valid, consecutive and of this segment. Returns their headers and byte
 /// ranges.
-fn check(inner: &Inner, epoch: u64, bytes: &[u8]) -> Result<Vec<(BatchHeader, std::ops::Range<usize>)>, BatchError> {
+fn check(inner: &Inner, epoch: Epoch, bytes: &[u8]) -> Result<Vec<(BatchHeader, std::ops::Range<usize>)>, BatchError> {
     let bad = |reason: &str| BatchError::Bad(reason.into());
     let mut batches: Vec<(BatchHeader, std::ops::Range<usize>)> = Vec::new();
     let mut at = 0;

@@ -45,7 +45,7 @@ use std::time::Instant;
 
 use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::RecordBatch;
-use walrus_common::types::{Durability, Offset};
+use walrus_common::types::{Durability, Epoch, Offset};
 
 use super::index::SparseIndex;
 use crate::format::DATA_START;
@@ -124,7 +124,7 @@ pub(crate) struct State {
     /// [`crate::replica::clean_marker`].
     pub(crate) clean: bool,
     /// Appends from an older epoch are rejected.
-    pub(crate) fence_epoch: u64,
+    pub(crate) fence_epoch: Epoch,
     pub(crate) footer: FooterState,
     /// The replica has a durable fence entry.
     pub(crate) registered: bool,
@@ -254,6 +254,8 @@ impl Incoming<'_> {
 
 #[cfg(test)]
 mod tests {
+    use walrus_common::types::PartitionId;
+
     use super::*;
     use crate::SegmentUid;
     use crate::format::{BatchHeader, RECORD_PREFIX_BYTES};
@@ -278,13 +280,13 @@ mod tests {
 
     /// Closes the batch and checks that its header describes records of the same length as `record`.
     fn closed(mut batch: Batch, record: &[u8]) -> (BatchHeader, Vec<u8>) {
-        let uid = SegmentUid { partition_id: 1, number: 1 };
+        let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
         batch.close(BatchHeader {
             form: RecordFormat::Plain,
             crc: 0,
             length: 0,
             uid,
-            epoch: 1,
+            epoch: Epoch(1),
             base_index: 0,
             count: 0,
             filler: 0,

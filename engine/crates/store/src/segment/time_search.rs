@@ -69,7 +69,7 @@ impl Segment {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use walrus_common::platform::clock::now_ms;
-    use walrus_common::types::{Durability, SegmentUid};
+    use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
     use crate::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig};
 
@@ -94,10 +94,10 @@ mod tests {
     fn a_search_starts_shortly_before_the_requested_time() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-        let uid = SegmentUid { partition_id: 1, number: 1 };
+        let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
         let spec = SegmentSpec {
             uid,
-            epoch: 1,
+            epoch: Epoch(1),
             durability: Durability::PageCache,
             segment_entries: 100,
             segment_bytes: 1 << 30,

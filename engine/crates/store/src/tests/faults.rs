@@ -75,7 +75,7 @@ fn a_replica_stopped_by_a_full_disk_resumes_once_there_is_space() {
         let replica = there.open_replica(spec(partition, durability), Arc::new(NoopObserver)).unwrap().0;
         let sent = leader.read_batches(0, 1 << 20).unwrap().bytes;
         let take = || {
-            replica.append_batches(3, &sent)?;
+            replica.append_batches(Epoch(3), &sent)?;
             replica.start_writing();
             Ok::<_, BatchError>(replica.wait_local_end_blocking(5)?)
         };
@@ -201,7 +201,7 @@ fn a_replica_whose_fsync_failed_is_rewritten_when_it_is_reopened() {
     append_durably(&leader, 0..5);
     let open = || there.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver)).unwrap().0;
     let replica = open();
-    replica.append_batches(3, &leader.read_batches(0, 1 << 20).unwrap().bytes).unwrap();
+    replica.append_batches(Epoch(3), &leader.read_batches(0, 1 << 20).unwrap().bytes).unwrap();
     replica.start_writing();
     replica.wait_local_end_blocking(5).unwrap();
     disk.set(Fault::Hang);
@@ -230,7 +230,7 @@ fn a_corrupt_replica_gets_its_footer_once_it_is_repaired() {
     let open = |store: &Store| store.open_replica(spec(1, Durability::PageCache), Arc::new(NoopObserver)).unwrap();
     let replica = open(&there).0;
     while replica.next_index() < 30 {
-        replica.append_batches(3, &leader.read_batches(replica.next_index(), 1).unwrap().bytes).unwrap();
+        replica.append_batches(Epoch(3), &leader.read_batches(replica.next_index(), 1).unwrap().bytes).unwrap();
         replica.start_writing();
     }
     replica.wait_local_end_blocking(30).unwrap();

@@ -89,7 +89,7 @@ pub fn segments_that_end_together_all_get_footers_before_the_store_stops(config:
         let bytes =
             std::fs::read(store.running.shared.files.path(spec(partition_id, Durability::PageCache).uid)).unwrap();
         let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap();
-        assert_eq!((footer.uid.partition_id, footer.count), (partition_id, 20));
+        assert_eq!((footer.uid.partition_id, footer.count), (PartitionId(partition_id), 20));
         assert!(!has_entry(partition_id), "a finished segment needs no fence entry");
     }
     assert!(has_entry(40), "it may still be fenced");

@@ -13,6 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use walrus_common::types::{Epoch, PartitionId};
+
 use crate::disk::faulty::{Fault, FaultDisk};
 use crate::format::DATA_START;
 use crate::waiters::block_on;
@@ -20,8 +22,8 @@ use crate::*;
 
 fn spec(partition_id: u64, durability: Durability) -> SegmentSpec {
     SegmentSpec {
-        uid: SegmentUid { partition_id, number: 1 },
-        epoch: 3,
+        uid: SegmentUid { partition_id: PartitionId(partition_id), number: 1 },
+        epoch: Epoch(3),
         durability,
         segment_entries: 1_000_000,
         segment_bytes: 1 << 30,
@@ -233,7 +235,7 @@ fn an_append_is_atomic_or_takes_what_fits(config: StoreConfig) {
     assert!(!segment.append_blocking(&records, SplitPolicy::UpToLimit).unwrap().full);
     let second = segment.append_blocking(&records, SplitPolicy::UpToLimit).unwrap();
     assert_eq!((second.first_index, second.count, second.full), (8, 2, true));
-    let segment = store.create(SegmentSpec { uid: SegmentUid { partition_id: 2, number: 1 }, ..limited });
+    let segment = store.create(SegmentSpec { uid: SegmentUid { partition_id: PartitionId(2), number: 1 }, ..limited });
     segment.append_blocking(&records, SplitPolicy::AllOrNone).unwrap();
     let second = segment.append_blocking(&records, SplitPolicy::AllOrNone).unwrap();
     assert_eq!((second.first_index, second.count, second.full), (8, 8, true));
@@ -271,7 +273,7 @@ fn a_clean_restart_loses_nothing(config: StoreConfig) {
     expect(&store.recover(spec(2, Durability::Synced)).unwrap().0, 0..10);
     assert_eq!(store.disk_id(), disk_id);
     let (segment, recovered) = store.recover(spec(1, Durability::PageCache)).unwrap();
-    assert_eq!((recovered.count, recovered.epoch, recovered.possible_loss), (500, 3, false));
+    assert_eq!((recovered.count, recovered.epoch, recovered.possible_loss), (500, Epoch(3), false));
     expect(&segment, 0..500);
     assert!(matches!(segment.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
 }
@@ -426,7 +428,7 @@ fn removed_segments_are_gone(config: StoreConfig) {
     assert_eq!(store.list().unwrap().len(), 3);
     store.remove(segments[1].spec().uid).unwrap();
     store.remove(segments[1].spec().uid).unwrap();
-    let left: Vec<u64> = store.list().unwrap().iter().map(|uid| uid.partition_id).collect();
+    let left: Vec<u64> = store.list().unwrap().iter().map(|uid| uid.partition_id.0).collect();
     assert_eq!(left, [1, 3]);
     assert!(segments[1].read(0, 1, 1).is_err());
 }
@@ -467,7 +469,7 @@ fn everything_pending_is_written_before_the_store_stops(config: StoreConfig) {
     for round in 0..20 {
         let store = Store::open(config.clone()).unwrap();
         let of_round = |partition| SegmentSpec {
-            uid: SegmentUid { partition_id: partition, number: round + 1 },
+            uid: SegmentUid { partition_id: PartitionId(partition), number: round + 1 },
             ..spec(1, Durability::Synced)
         };
         // Small batches: while one is in the journal, the next one is pending.

@@ -131,7 +131,7 @@ pub(super) fn an_empty_replica_registered_before_a_crash_survives_the_next_crash
     store.follow(&announced, true);
     store.follow(&asked, false);
     assert!(store.is_suspect(&asked), "this node cannot rule out that it had records");
-    store.clear_suspect(&[(asked.clone(), 3)]).unwrap();
+    store.clear_suspect(&[(asked.clone(), Epoch(3))]).unwrap();
     [&announced, &asked].into_iter().for_each(|segment| wait_until_clean(&store, segment));
     let store = after_a_crash(&config, store);
     for partition in [1, 2] {

@@ -26,7 +26,7 @@ fn open_replica(store: &Store, spec: SegmentSpec) -> Segment {
 fn copy_over(from: &Segment, to: &Segment, epoch: u64) {
     while to.next_index() < from.local_end() {
         let raw = from.read_batches(to.next_index(), 20_000).unwrap();
-        to.append_batches(epoch, &raw.bytes).unwrap();
+        to.append_batches(Epoch(epoch), &raw.bytes).unwrap();
         to.start_writing();
     }
     to.wait_local_end_blocking(from.local_end()).unwrap();
@@ -38,7 +38,7 @@ fn file_bytes(store: &Store, segment: &Segment) -> Vec<u8> {
 }
 
 pub(super) fn fence(store: &Store, segment: &Segment, epoch: u64) -> Result<FencedReplica, BatchError> {
-    store.fence(&[(segment.clone(), epoch)]).unwrap().remove(0)
+    store.fence(&[(segment.clone(), Epoch(epoch))]).unwrap().remove(0)
 }
 
 pub(super) fn replicas_are_byte_identical(config: StoreConfig) {
@@ -72,17 +72,17 @@ pub(super) fn a_replica_accepts_only_the_next_batch_of_its_segment(config: Store
     let (first, second) = (leader.read_batches(0, 1).unwrap(), leader.read_batches(10, 1).unwrap());
     assert_eq!((first.end_index, second.base_index, second.end_index), (10, 10, 20));
     let replica = open_replica(&there, spec(1, Durability::PageCache));
-    assert!(matches!(replica.append_batches(3, &second.bytes), Err(BatchError::Gap { next: 0 })));
-    replica.append_batches(3, &first.bytes).unwrap();
-    replica.append_batches(3, &first.bytes).unwrap();
+    assert!(matches!(replica.append_batches(Epoch(3), &second.bytes), Err(BatchError::Gap { next: 0 })));
+    replica.append_batches(Epoch(3), &first.bytes).unwrap();
+    replica.append_batches(Epoch(3), &first.bytes).unwrap();
     assert_eq!(replica.next_index(), 10, "duplicate batches are skipped");
     let mut corrupt = second.bytes.to_vec();
     corrupt[100] ^= 1;
-    assert!(matches!(replica.append_batches(3, &corrupt), Err(BatchError::Bad(_))));
+    assert!(matches!(replica.append_batches(Epoch(3), &corrupt), Err(BatchError::Bad(_))));
     let other = open_replica(&there, spec(2, Durability::PageCache));
-    assert!(matches!(other.append_batches(3, &first.bytes), Err(BatchError::Bad(_))), "of another segment");
+    assert!(matches!(other.append_batches(Epoch(3), &first.bytes), Err(BatchError::Bad(_))), "of another segment");
     assert!(
-        matches!(replica.append_batches(2, &second.bytes), Err(BatchError::Bad(_))),
+        matches!(replica.append_batches(Epoch(2), &second.bytes), Err(BatchError::Bad(_))),
         "the batch is newer than its sender"
     );
     assert!(replica.try_append(&[b"mine"], SplitPolicy::UpToLimit).is_err(), "a follower rejects local appends");
@@ -100,13 +100,13 @@ pub(super) fn a_fence_holds_across_restarts(config: StoreConfig) {
     assert_eq!((fence_response.length, fence_response.certainty), (30, Certainty::Exact));
     append_durably(&leader, 30..40);
     let late = leader.read_batches(30, 1).unwrap();
-    assert!(matches!(replica.append_batches(3, &late.bytes), Err(BatchError::Fenced { fence_epoch: 5 })));
-    assert!(matches!(fence(&there, &replica, 4), Err(BatchError::Fenced { fence_epoch: 5 })));
+    assert!(matches!(replica.append_batches(Epoch(3), &late.bytes), Err(BatchError::Fenced { fence_epoch: Epoch(5) })));
+    assert!(matches!(fence(&there, &replica, 4), Err(BatchError::Fenced { fence_epoch: Epoch(5) })));
     crash(there);
     let there = Store::open(replica_config).unwrap();
     let replica = open_replica(&there, spec(1, Durability::PageCache));
-    assert!(matches!(replica.append_batches(3, &late.bytes), Err(BatchError::Fenced { fence_epoch: 5 })));
-    replica.append_batches(5, &late.bytes).unwrap();
+    assert!(matches!(replica.append_batches(Epoch(3), &late.bytes), Err(BatchError::Fenced { fence_epoch: Epoch(5) })));
+    replica.append_batches(Epoch(5), &late.bytes).unwrap();
     assert_eq!(fence(&there, &replica, 6).unwrap().length, 40, "a fence drains accepted batches first");
 }
 
@@ -128,7 +128,7 @@ pub(super) fn a_sealed_replica_stays_closed_across_restarts(config: StoreConfig)
     crash(there);
     let there = Store::open(replica_config).unwrap();
     let replica = open_replica(&there, spec(1, Durability::PageCache));
-    assert!(matches!(replica.append_batches(3, &late.bytes), Err(BatchError::Sealed { count: 30 })));
+    assert!(matches!(replica.append_batches(Epoch(3), &late.bytes), Err(BatchError::Sealed { count: 30 })));
     expect(&replica, 0..30);
 }
 
@@ -172,13 +172,13 @@ pub(super) fn a_replica_is_suspect_after_power_loss_until_it_is_cleared(config: 
     );
     assert_eq!(certainty(&there, 9, Durability::PageCache, 4), Certainty::Exact, "this replica was never registered");
     let replica = open_replica(&there, spec(1, Durability::PageCache));
-    there.clear_suspect(&[(replica.clone(), 3)]).unwrap();
+    there.clear_suspect(&[(replica.clone(), Epoch(3))]).unwrap();
     assert_eq!(
         certainty(&there, 1, Durability::PageCache, 5),
         Certainty::AtLeast,
         "a stale leader cannot clear the flag"
     );
-    there.clear_suspect(&[(open_replica(&there, spec(1, Durability::PageCache)), 5)]).unwrap();
+    there.clear_suspect(&[(open_replica(&there, spec(1, Durability::PageCache)), Epoch(5))]).unwrap();
     assert_eq!(certainty(&there, 1, Durability::PageCache, 6), Certainty::Exact);
     there.shutdown();
     drop(there);
@@ -223,15 +223,15 @@ pub(super) fn an_incomplete_replica_serves_its_records_and_catches_up_to_the_sea
     append_durably(&leader, 10..20);
     append_durably(&leader, 20..30);
     let replica = open_replica(&there, spec(1, Durability::PageCache));
-    replica.append_batches(3, &leader.read_batches(0, 1).unwrap().bytes).unwrap();
+    replica.append_batches(Epoch(3), &leader.read_batches(0, 1).unwrap().bytes).unwrap();
     replica.start_writing();
     replica.wait_local_end_blocking(10).unwrap();
     replica.end_at(20);
     expect(&replica, 0..10);
     assert!(replica.read(10, 1, 1).unwrap().is_empty());
     let past = leader.read_batches(20, 1).unwrap();
-    replica.append_batches(3, &leader.read_batches(10, 1).unwrap().bytes).unwrap();
-    assert!(matches!(replica.append_batches(3, &past.bytes), Err(BatchError::Sealed { count: 20 })));
+    replica.append_batches(Epoch(3), &leader.read_batches(10, 1).unwrap().bytes).unwrap();
+    assert!(matches!(replica.append_batches(Epoch(3), &past.bytes), Err(BatchError::Sealed { count: 20 })));
     replica.start_writing();
     replica.wait_local_end_blocking(20).unwrap();
     expect(&replica, 0..20);
@@ -244,7 +244,7 @@ pub(super) fn a_new_handle_inherits_the_fence_epoch(config: StoreConfig) {
     fence(&store, &replica, 9).unwrap();
     let late = store.create_observed(spec(1, Durability::PageCache), Arc::new(NoopObserver));
     assert!(matches!(late.try_append(&[b"no"], SplitPolicy::UpToLimit), Err(StoreError::Closed)));
-    let next = SegmentSpec { epoch: 9, ..spec(1, Durability::PageCache) };
+    let next = SegmentSpec { epoch: Epoch(9), ..spec(1, Durability::PageCache) };
     store.create(next).try_append(&[b"yes"], SplitPolicy::UpToLimit).unwrap();
 }
 
@@ -264,7 +264,7 @@ pub(super) fn a_replica_accepts_batches_larger_than_its_buffer_pool(config: Stor
         leader.wait_local_end_blocking(6).unwrap();
         while replica.next_index() < 6 {
             let raw = leader.read_batches(replica.next_index(), 1).unwrap();
-            while let Err(error) = replica.append_batches(3, &raw.bytes) {
+            while let Err(error) = replica.append_batches(Epoch(3), &raw.bytes) {
                 assert!(matches!(error, BatchError::Store(StoreError::PoolEmpty)), "{error}");
                 let shared = &there.running.shared;
                 shared.pool.waiters().until_blocking(|| shared.space());

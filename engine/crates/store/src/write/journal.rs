@@ -421,7 +421,7 @@ fn complete_rounds(bytes: &[u8], id: u64) -> Vec<(RoundHeader, &[u8])> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use walrus_common::platform::disk::RealDisk;
-    use walrus_common::types::Durability;
+    use walrus_common::types::{Durability, Epoch, PartitionId};
 
     use super::*;
     use crate::{SegmentSpec, Store, StoreConfig};
@@ -489,8 +489,8 @@ mod tests {
 
     fn spec(number: u64) -> SegmentSpec {
         SegmentSpec {
-            uid: SegmentUid { partition_id: 1, number },
-            epoch: 1,
+            uid: SegmentUid { partition_id: PartitionId(1), number },
+            epoch: Epoch(1),
             durability: Durability::Synced,
             segment_entries: 10,
             segment_bytes: 1 << 20,

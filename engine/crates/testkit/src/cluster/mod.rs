@@ -11,6 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use walrus_client::protocol::{ErrorCode, TopicSettings};
 use walrus_client::{Client, ClientError};
+use walrus_common::types::NodeId;
 use walrus_faults::{DiskCache, cut_power};
 
 pub use self::network::Network;
@@ -152,7 +153,7 @@ impl Cluster {
     pub fn decommission(&mut self, id: u64) {
         let asked = self.other_than(&[id]);
         let mut client = self.client(asked);
-        eventually(&format!("node {id} may leave"), || client.leave(id).ok());
+        eventually(&format!("node {id} may leave"), || client.leave(NodeId(id)).ok());
         self.wait_fully_replicated(asked);
         eventually(&format!("node {id} is no longer a member"), || {
             let metrics = self.node(asked).metrics()?;

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::types::PartitionId;
 
 use super::GroupError;
 use super::member::{MEMBER_BYTES, Member, member_bytes};
@@ -57,7 +58,7 @@ pub(super) struct Group {
     /// Pending member ids, with their expiry times.
     pending_ids: BTreeMap<String, (Instant, Reservation)>,
     /// Committed offsets by partition id.
-    pub(super) offsets: HashMap<u64, Committed>,
+    pub(super) offsets: HashMap<PartitionId, Committed>,
 }
 
 impl Group {

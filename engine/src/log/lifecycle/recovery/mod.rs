@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Closing, Command, Phase, Placement, Replica, SegmentAt};
 use walrus_store::SegmentSpec;
@@ -86,9 +86,9 @@ type FenceTarget = (Spec, String);
 /// The result of one of the recovery's tasks.
 enum TaskResult {
     /// A node's fence response for each segment, or its newer fence epoch. Empty if the request failed.
-    Answers { node_id: u64, segments: Vec<SegmentUid>, answers: Vec<Result<FenceResult, u64>> },
+    Answers { node_id: NodeId, segments: Vec<SegmentUid>, answers: Vec<Result<FenceResult, Epoch>> },
     /// The retry delay for a node has elapsed.
-    Retry { node_id: u64, segments: Vec<SegmentUid> },
+    Retry { node_id: NodeId, segments: Vec<SegmentUid> },
     /// A write-back has finished. `closing` is `None` if it failed.
     WrittenBack { uid: SegmentUid, closing: Option<Closing> },
     /// The wait for the remaining replicas has elapsed.
@@ -211,7 +211,7 @@ fn is_mine(log: &Log, at: SegmentAt) -> bool {
 
 /// Sends one fence request per node, for all replicas that have not responded.
 fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) {
-    let mut by_node: HashMap<u64, Vec<(SegmentUid, FenceTarget)>> = HashMap::new();
+    let mut by_node: HashMap<NodeId, Vec<(SegmentUid, FenceTarget)>> = HashMap::new();
     for state in states.values_mut().filter(|state| matches!(state.progress, Progress::Fencing)) {
         for (index, replica) in state.recovery.replicas.iter().enumerate() {
             if state.answers[index].is_none() && !std::mem::replace(&mut state.asked[index], true) {
@@ -231,7 +231,7 @@ fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut Join
                     answers.into_iter().map(|answer| answer.map(FenceResult::from)).collect()
                 }
                 Ok((ReplicaResponse::Failed { reason }, _)) => {
-                    tracing::warn!(node = node_id, reason, "a node failed to fence its replicas");
+                    tracing::warn!(node = %node_id, reason, "a node failed to fence its replicas");
                     Vec::new()
                 }
                 _ => Vec::new(),
@@ -242,7 +242,7 @@ fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut Join
 }
 
 /// Stops waiting for the replicas on `nodes`, which are declared dead.
-fn skip_dead_nodes(states: &mut HashMap<SegmentUid, State>, nodes: &[u64]) {
+fn skip_dead_nodes(states: &mut HashMap<SegmentUid, State>, nodes: &[NodeId]) {
     if nodes.is_empty() {
         return;
     }
@@ -259,9 +259,9 @@ fn skip_dead_nodes(states: &mut HashMap<SegmentUid, State>, nodes: &[u64]) {
 /// Records a node's fence responses. Returns the segments that need a retry.
 fn record_responses(
     states: &mut HashMap<SegmentUid, State>,
-    node_id: u64,
+    node_id: NodeId,
     segments: &[SegmentUid],
-    answers: Vec<Result<FenceResult, u64>>,
+    answers: Vec<Result<FenceResult, Epoch>>,
 ) -> Vec<SegmentUid> {
     let mut answers = answers.into_iter();
     let mut unanswered = Vec::new();
@@ -282,13 +282,13 @@ fn record_responses(
     unanswered
 }
 
-fn find(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, node_id: u64) -> Option<(&mut State, usize)> {
+fn find(states: &mut HashMap<SegmentUid, State>, uid: SegmentUid, node_id: NodeId) -> Option<(&mut State, usize)> {
     let state = states.get_mut(&uid)?;
     let index = state.recovery.replicas.iter().position(|replica| replica.node_id == node_id)?;
     Some((state, index))
 }
 
-fn retry_later(node_id: u64, segments: Vec<SegmentUid>, tasks: &mut JoinSet<TaskResult>) {
+fn retry_later(node_id: NodeId, segments: Vec<SegmentUid>, tasks: &mut JoinSet<TaskResult>) {
     if !segments.is_empty() {
         tasks.spawn(async move {
             tokio::time::sleep(RETRY_DELAY).await;
@@ -297,7 +297,7 @@ fn retry_later(node_id: u64, segments: Vec<SegmentUid>, tasks: &mut JoinSet<Task
     }
 }
 
-fn may_ask_again(states: &mut HashMap<SegmentUid, State>, node_id: u64, segments: &[SegmentUid]) {
+fn may_ask_again(states: &mut HashMap<SegmentUid, State>, node_id: NodeId, segments: &[SegmentUid]) {
     for uid in segments {
         if let Some((state, index)) = find(states, *uid, node_id) {
             state.asked[index] = false;

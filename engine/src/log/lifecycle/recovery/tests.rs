@@ -1,16 +1,16 @@
 //! Tests of the decisions that recovery makes from fence responses.
 
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, PartitionId};
 use walrus_store::{Certainty, FencedReplica};
 
 use super::*;
 
 /// Returns a recovery with two replicas and a write quorum of two. Only the first replica has responded.
 fn one_of_two(length: u64) -> State {
-    let replica = |node_id: u64| Replica { node_id, disk_id: format!("disk {node_id}") };
+    let replica = |node_id: u64| Replica { node_id: NodeId(node_id), disk_id: format!("disk {node_id}") };
     let spec = SegmentSpec {
-        uid: SegmentUid { partition_id: 6, number: 6 },
-        epoch: 9,
+        uid: SegmentUid { partition_id: PartitionId(6), number: 6 },
+        epoch: Epoch(9),
         durability: Durability::PageCache,
         segment_entries: 10,
         segment_bytes: 1000,
@@ -63,12 +63,12 @@ fn recovery_does_not_wait_for_a_node_declared_dead() {
     state.answers[0] = Some(FenceResult::Holds(FencedReplica { length: 5, bytes: 0, certainty: Certainty::AtLeast }));
     assert_eq!(end(&state.answers, 2), None, "the other one may have more");
     let mut states = HashMap::from([(uid, state)]);
-    skip_dead_nodes(&mut states, &[3]);
+    skip_dead_nodes(&mut states, &[NodeId(3)]);
     assert_eq!(end(&states[&uid].answers, 2), None, "it has not been asked yet");
     states.get_mut(&uid).expect("is there").tried.fill(true);
-    skip_dead_nodes(&mut states, &[2]);
+    skip_dead_nodes(&mut states, &[NodeId(2)]);
     assert_eq!(end(&states[&uid].answers, 2), None, "a different node was declared dead");
-    skip_dead_nodes(&mut states, &[3]);
+    skip_dead_nodes(&mut states, &[NodeId(3)]);
     assert_eq!(end(&states[&uid].answers, 2), Some(End { count: 5, possible_loss: true }));
 }
 
@@ -113,9 +113,9 @@ fn an_interrupted_write_back_is_resumed() {
     let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
     let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
     let segment = partition(&nodes[leader]).chain().last().segment.clone().expect("is led here");
-    let spec = SegmentSpec { epoch: segment.spec().epoch + 1, ..*segment.spec() };
+    let spec = SegmentSpec { epoch: segment.spec().epoch.next(), ..*segment.spec() };
     let recovery = Recovery { spec, replicas: Vec::new(), write_quorum: 1 };
-    let (source, target) = (leader as u64 + 1, 2 - leader as u64);
+    let (source, target) = (NodeId(leader as u64 + 1), NodeId(2 - leader as u64));
     let write_up_to = |count| {
         let copied = write_back::transfer(nodes[leader].log(), &recovery, source, target, 0, count);
         nodes[leader].runtime.block_on(copied).expect("is copied")

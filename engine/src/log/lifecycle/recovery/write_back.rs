@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use walrus_common::types::NodeId;
 use walrus_metadata::state::{Closing, Replica};
 
 use super::{Recovery, bytes_of, closing, holders};
@@ -35,7 +36,7 @@ pub(super) async fn restore_quorum(
                     break;
                 }
                 Err(error) => {
-                    tracing::warn!(segment = %recovery.spec.uid, node = target, %error, "failed to write records back");
+                    tracing::warn!(segment = %recovery.spec.uid, node = %target, %error, "failed to write records back");
                 }
             }
         }
@@ -45,15 +46,15 @@ pub(super) async fn restore_quorum(
 }
 
 /// Returns the candidate targets in order of preference, each with the first index that it lacks.
-fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end: End) -> Vec<(u64, u64)> {
+fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end: End) -> Vec<(NodeId, u64)> {
     let of_set = recovery.replicas.iter().zip(answers).filter_map(|(replica, answer)| match answer {
         Some(FenceResult::Holds(fenced)) if fenced.length < end.count => Some((replica.node_id, fenced.length)),
         Some(FenceResult::Unknown) => Some((replica.node_id, 0)),
         _ => None,
     });
-    let in_set = |node_id: &u64| recovery.replicas.iter().any(|replica| replica.node_id == *node_id);
+    let in_set = |node_id: &NodeId| recovery.replicas.iter().any(|replica| replica.node_id == *node_id);
     let others = log.metadata.view(|state| {
-        let mut others: Vec<u64> = state.nodes.keys().copied().filter(|node_id| !in_set(node_id)).collect();
+        let mut others: Vec<NodeId> = state.nodes.keys().copied().filter(|node_id| !in_set(node_id)).collect();
         // Departing nodes come last: an operator may shut one down before the metadata lists its new replica.
         others.sort_by_key(|node_id| state.leaving.contains(node_id));
         others
@@ -64,8 +65,8 @@ fn targets(log: &Log, recovery: &Recovery, answers: &[Option<FenceResult>], end:
 pub(super) async fn transfer(
     log: &Arc<Log>,
     recovery: &Recovery,
-    source: u64,
-    target: u64,
+    source: NodeId,
+    target: NodeId,
     mut from: u64,
     count: u64,
 ) -> std::io::Result<Replica> {

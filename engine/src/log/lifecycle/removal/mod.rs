@@ -79,7 +79,7 @@ fn is_gone(state: &State, uid: SegmentUid) -> bool {
 
 fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
     let Some((_, partition)) = state.partition_by_id(uid.partition_id) else {
-        return uid.partition_id <= state.commands;
+        return state.has_assigned(uid.partition_id);
     };
     if uid.number >= partition.last().number {
         return false;

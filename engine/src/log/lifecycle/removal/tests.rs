@@ -2,7 +2,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use walrus_common::types::{SegmentUid, TopicSettings};
+use walrus_common::types::{NodeId, SegmentUid, TopicSettings};
 use walrus_metadata::state::{Command, Outcome, Phase, Replica, SegmentInfo};
 
 use crate::log::Log;
@@ -49,14 +49,14 @@ fn a_replica_listed_only_by_the_last_raft_entry_survives_a_restart() {
     }
     drop(client);
     let (uid, segment) = eventually("the first segment is sealed", || first_sealed(nodes[0].log()));
-    let holder_id = segment.replicas[0].node_id;
+    let holder_id = segment.replicas[0].node_id.0;
     let dir = &dirs[holder_id as usize - 1];
     let holder = nodes.remove(holder_id as usize - 1);
 
     // Pretend that the replica was on another node until this node adopted it.
     let (file, aside) = (path(dir, uid), dir.path().join("aside"));
     std::fs::copy(&file, &aside).expect("is copied");
-    let elsewhere = [Replica { node_id: 3, disk_id: "another".into() }];
+    let elsewhere = [Replica { node_id: NodeId(3), disk_id: "another".into() }];
     set_replicas(&holder, uid, &segment.replicas, &elsewhere);
     assert!(!file.exists(), "an unlisted replica is removed");
     std::fs::rename(&aside, &file).expect("is there again");

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{Command, NodeInfo, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_store::{Segment, StoreError};
 
@@ -64,9 +64,9 @@ struct RepairState {
     /// When each segment's repair last failed. Retries have the lowest priority, because they may keep failing.
     failed_at: HashMap<SegmentUid, Instant>,
     /// Partitions that needed no repair, with the version that was checked.
-    healthy: HashMap<u64, u64>,
+    healthy: HashMap<PartitionId, u64>,
     /// The id, disk id and departure flag of each node. Any change invalidates `healthy`.
-    nodes: Vec<(u64, String, bool)>,
+    nodes: Vec<(NodeId, String, bool)>,
     /// Number of entries at which the next pruning happens.
     forget_at: usize,
 }
@@ -96,7 +96,7 @@ impl RepairState {
 
 /// The repair of one sealed segment.
 struct Job {
-    partition_id: u64,
+    partition_id: PartitionId,
     info: SegmentInfo,
     /// The replicas whose disks still exist.
     surviving: Vec<Replica>,
@@ -201,8 +201,8 @@ async fn discard(log: &Arc<Log>, abandoned: Vec<SegmentUid>) {
 }
 
 fn plan(log: &Log, state: &State, memory: &mut RepairState) -> Vec<Job> {
-    let disk = |(id, info): (&u64, &NodeInfo)| (*id, info.disk_id.clone(), state.leaving.contains(id));
-    let nodes: Vec<(u64, String, bool)> = state.nodes.iter().map(disk).collect();
+    let disk = |(id, info): (&NodeId, &NodeInfo)| (*id, info.disk_id.clone(), state.leaving.contains(id));
+    let nodes: Vec<(NodeId, String, bool)> = state.nodes.iter().map(disk).collect();
     if memory.nodes != nodes {
         memory.healthy.clear();
         memory.nodes = nodes;
@@ -275,10 +275,10 @@ fn plan_partition(
 
 /// Returns this node's rank among the candidates for a new replica. Rank 0 goes first.
 fn turn(log: &Log, state: &State, surviving: &[Replica], uid: SegmentUid) -> u32 {
-    let has = |node_id: &&u64| surviving.iter().any(|replica| replica.node_id == **node_id);
-    let takes = |node_id: &&u64| !has(node_id) && !state.leaving.contains(*node_id);
-    let others: Vec<u64> = state.nodes.keys().filter(takes).copied().collect();
-    let first = (uid.partition_id + uid.number) as usize % others.len().max(1);
+    let has = |node_id: &&NodeId| surviving.iter().any(|replica| replica.node_id == **node_id);
+    let takes = |node_id: &&NodeId| !has(node_id) && !state.leaving.contains(*node_id);
+    let others: Vec<NodeId> = state.nodes.keys().filter(takes).copied().collect();
+    let first = (uid.partition_id.0 + uid.number) as usize % others.len().max(1);
     let mut ring = others.iter().cycle().skip(first).take(others.len());
     ring.position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
 }

@@ -1,6 +1,6 @@
 //! Tests of repair's bookkeeping and job order.
 
-use walrus_common::types::{AckPolicy, Durability, Rotation, TopicSettings};
+use walrus_common::types::{AckPolicy, Durability, Epoch, Rotation, TopicSettings};
 use walrus_metadata::state::{Placement, TopicConfig};
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
@@ -35,7 +35,7 @@ fn deleted_partitions_are_pruned_from_the_repair_state() {
         });
         let id = state.partitions[&name].id;
         memory.verified.insert(SegmentUid { partition_id: id, number: 1 });
-        memory.healthy.insert(id, id);
+        memory.healthy.insert(id, 1);
         memory.forget_gone(&state);
         if number % 100 != 0 {
             state.apply(&Command::DeleteTopic { name, id });
@@ -84,15 +84,17 @@ fn an_incomplete_replica_counts_again_once_it_is_repaired() {
     let leader = |name: &str| nodes[0].log().metadata.view(|state| state.partitions[name].last().leader);
     let name = ["a", "b", "c"].into_iter().find(|name| {
         client.register(name, TopicSettings::default()).expect("is registered");
-        leader(name) != 3
+        leader(name) != NodeId(3)
     });
     let name = name.expect("leaders take turns");
     client.put(name, b"a record").expect("is stored");
     drop(nodes.pop());
     // Otherwise the leader expects node 3 to catch up, and only a second rollover within its lease would mark it.
-    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.pause_follower(3));
+    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.pause_follower(NodeId(3)));
     let lacks = |node: &Running| {
-        node.log().metadata.view(|state| state.partitions[name].segments.iter().any(|info| info.incomplete == [3]))
+        node.log()
+            .metadata
+            .view(|state| state.partitions[name].segments.iter().any(|info| info.incomplete == [NodeId(3)]))
     };
     eventually("a segment is sealed without node 3", || {
         (0..RECORDS).for_each(|_| client.put(name, b"a record").expect("two nodes are enough"));
@@ -117,13 +119,18 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     });
     let open = log.metadata.view(|state| state.partitions["t"].last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
-    let surviving = vec![Replica { node_id: 2, disk_id: "other".into() }];
+    let surviving = vec![Replica { node_id: NodeId(2), disk_id: "other".into() }];
     let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check };
 
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");
-    let spec =
-        SegmentSpec { uid, epoch: 1, durability: Durability::Synced, segment_entries: 10, segment_bytes: 1 << 20 };
+    let spec = SegmentSpec {
+        uid,
+        epoch: Epoch(1),
+        durability: Durability::Synced,
+        segment_entries: 10,
+        segment_bytes: 1 << 20,
+    };
     let segment = store.create(spec);
     segment.try_append(&[&b"x"[..]], SplitPolicy::AllOrNone).expect("is accepted");
     segment.wait_local_end_blocking(1).expect("is written");

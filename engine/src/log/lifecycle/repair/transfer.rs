@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use walrus_common::platform::exec;
+use walrus_common::types::Epoch;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, SegmentInfo};
 use walrus_store::{BatchError, Segment, StoreError};
@@ -58,7 +59,7 @@ pub(super) async fn pull(
     Ok(())
 }
 
-fn store(segment: &Segment, epoch: u64, bytes: &Bytes) -> Result<(), BatchError> {
+fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchError> {
     while let Err(error) = segment.append_batches(epoch, bytes) {
         match error {
             BatchError::Store(StoreError::PoolEmpty) => std::thread::sleep(POOL_RETRY),

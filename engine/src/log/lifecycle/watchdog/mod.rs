@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::state::PartitionInfo;
 
 use super::rollover;
@@ -99,11 +100,11 @@ fn check_commits(log: &Arc<Log>) {
 /// Tracks under-replicated open segments by partition id, and spare nodes by node id.
 #[derive(Default)]
 struct ReplicaSetMonitor {
-    under_replicated_since: HashMap<u64, Instant>,
-    rolled_at: HashMap<u64, Instant>,
+    under_replicated_since: HashMap<PartitionId, Instant>,
+    rolled_at: HashMap<PartitionId, Instant>,
     /// When each partition was last rolled over because a replica had failed.
-    renewed_at: HashMap<u64, Instant>,
-    spare_since: HashMap<u64, Instant>,
+    renewed_at: HashMap<PartitionId, Instant>,
+    spare_since: HashMap<NodeId, Instant>,
     /// The nodes' incarnation ids at the last check.
     incarnation_ids: Vec<u64>,
 }
@@ -182,7 +183,7 @@ impl ReplicaSetMonitor {
     }
 
     /// Pings the spare nodes, and tracks since when each has been available.
-    async fn probe(&mut self, log: &Arc<Log>, nodes: HashSet<u64>) {
+    async fn probe(&mut self, log: &Arc<Log>, nodes: HashSet<NodeId>) {
         self.spare_since.retain(|node_id, _| nodes.contains(node_id));
         for node_id in nodes {
             match call(log, node_id, ReplicaRequest::Ping, &Bytes::new()).await {
@@ -205,7 +206,7 @@ fn over(time: Option<Duration>, limit: Duration) -> bool {
 struct UnderReplicated {
     partition: Arc<Partition>,
     /// Nodes that could provide a replica.
-    spares: HashSet<u64>,
+    spares: HashSet<NodeId>,
     /// One of the replicas is on a departing node.
     leaving: bool,
     /// The set has fewer replicas on existing disks than the topic requires.
@@ -216,14 +217,14 @@ struct UnderReplicated {
 /// takes one pass over the metadata, so it stays cheap with thousands of partitions.
 fn candidates(log: &Log) -> Vec<Arc<Partition>> {
     let me = log.config.node_id;
-    let found: Vec<u64> = log.metadata.view(|state| {
+    let found: Vec<PartitionId> = log.metadata.view(|state| {
         if state.nodes.len() <= 1 {
             return Vec::new();
         }
-        let leaves = |node_id: &u64| state.leaving.contains(node_id);
+        let leaves = |node_id: &NodeId| state.leaving.contains(node_id);
         let may_be = |info: &&PartitionInfo| {
             let last = info.last();
-            let has = |node_id: &u64| last.replicas.iter().any(|replica| replica.node_id == *node_id);
+            let has = |node_id: &NodeId| last.replicas.iter().any(|replica| replica.node_id == *node_id);
             last.leader == me
                 && (last.replicas.iter().any(|replica| leaves(&replica.node_id) || !state.exists(replica))
                     || state.nodes.keys().any(|node_id| !has(node_id) && !leaves(node_id)))
@@ -242,8 +243,8 @@ fn assess(log: &Log, partition: Arc<Partition>) -> Option<UnderReplicated> {
         let (_, info) = state.partition_by_id(partition.id)?;
         // A replica on a replaced disk does not count, and its node becomes a spare.
         let replicas = info.last().replicas.iter().filter(|replica| state.exists(replica));
-        let set: HashSet<u64> = replicas.map(|replica| replica.node_id).collect();
-        let nodes: HashSet<u64> = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied().collect();
+        let set: HashSet<NodeId> = replicas.map(|replica| replica.node_id).collect();
+        let nodes: HashSet<NodeId> = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied().collect();
         let leaving = set.iter().any(|node_id| state.leaving.contains(node_id));
         Some((set, nodes, state.target_replicas(&partition.config()), leaving))
     })?;
@@ -252,7 +253,7 @@ fn assess(log: &Log, partition: Arc<Partition>) -> Option<UnderReplicated> {
             .get(partition.segment_uid())
             .is_some_and(|(_, leading)| leading.disconnected_for() >= Some(REPLACE_AFTER))
     };
-    let spares: HashSet<u64> = nodes.difference(&set).copied().collect();
+    let spares: HashSet<NodeId> = nodes.difference(&set).copied().collect();
     // No other node can recover a single replica, so a leader with a blocked disk must hand it over itself.
     let is_stranded = set.len() == 1 && log.store.health().write_error().is_some();
     let too_few = set.len() < full;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tempfile::tempdir;
 use walrus_common::platform::Platform;
-use walrus_common::types::{Durability, SegmentUid, TopicSettings};
+use walrus_common::types::{Durability, NodeId, SegmentUid, TopicSettings};
 use walrus_store::disk::faulty::{Fault, FaultDisk};
 
 use crate::log::replication::local_replicas::LOST_AFTER;
@@ -29,7 +29,7 @@ fn a_failed_replica_is_restored_by_a_rollover() {
     };
     let name = ["a", "b", "c"].into_iter().find(|name| {
         client.register(name, settings()).expect("is registered");
-        last(name).1 != 3
+        last(name).1 != NodeId(3)
     });
     let name = name.expect("leaders take turns");
     let mut stored_there = |uid: SegmentUid| {
@@ -41,7 +41,7 @@ fn a_failed_replica_is_restored_by_a_rollover() {
     disk.set(Fault::Write { errno: libc::EIO, after_bytes: 0 });
     eventually("that replica fails", || {
         let _ = stored_there(uid);
-        let (_, leading) = nodes[leader as usize - 1].log().led.get(uid)?;
+        let (_, leading) = nodes[leader.0 as usize - 1].log().led.get(uid)?;
         leading.failed_for()
     });
     disk.set(Fault::None);

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::lease::Lease;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::{Batch, Observer, Segment};
@@ -168,7 +168,7 @@ impl LedSegment {
     }
 
     /// Asks a follower for its position, after a reconnect or a transient failure.
-    pub fn reconnected(&self, segment: &Segment, node_id: u64) {
+    pub fn reconnected(&self, segment: &Segment, node_id: NodeId) {
         let mut progress = lock(&self.progress);
         if let Some(index) = self.index_of(node_id) {
             progress.followers[index].state = FollowerState::Unavailable;
@@ -182,7 +182,7 @@ impl LedSegment {
 
     /// Handles a follower's `Position`: resumes sending at `next`. `suspect_token` is nonzero if its replica is
     /// suspect.
-    pub fn position(&self, node_id: u64, next: u64, suspect_token: u64) {
+    pub fn position(&self, node_id: NodeId, next: u64, suspect_token: u64) {
         let Some(index) = self.index_of(node_id) else { return };
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
@@ -201,14 +201,14 @@ impl LedSegment {
     }
 
     /// Stops sending to a follower until it reports a position again.
-    pub fn pause_follower(&self, node_id: u64) {
+    pub fn pause_follower(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
             lock(&self.progress).followers[index].state = FollowerState::Unavailable;
         }
     }
 
     /// Stops sending to a follower whose replica has failed, for example in a write or fsync.
-    pub fn failed(&self, node_id: u64) {
+    pub fn failed(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
             let follower = &mut lock(&self.progress).followers[index];
             follower.state = FollowerState::Unavailable;
@@ -223,7 +223,7 @@ impl LedSegment {
     }
 
     /// Returns what to send next to a lagging follower, and makes it live if it has caught up.
-    pub fn next_for(&self, node_id: u64) -> Next {
+    pub fn next_for(&self, node_id: NodeId) -> Next {
         let Some(index) = self.index_of(node_id) else { return Next::Nothing };
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
@@ -239,7 +239,7 @@ impl LedSegment {
     }
 
     /// Records that the records `from..to` were sent from the file. Returns true if the follower is still behind.
-    pub fn record_catch_up(&self, node_id: u64, from: u64, to: u64) -> bool {
+    pub fn record_catch_up(&self, node_id: NodeId, from: u64, to: u64) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
         let mut progress = lock(&self.progress);
         let submitted = progress.submitted;
@@ -256,7 +256,7 @@ impl LedSegment {
 
     /// Handles a follower's acknowledgement of all records below `stored`. If that clears its suspect state, returns
     /// the length and token to send back.
-    pub fn stored(&self, segment: &Segment, node_id: u64, stored: u64) -> Option<(u64, u64)> {
+    pub fn stored(&self, segment: &Segment, node_id: NodeId, stored: u64) -> Option<(u64, u64)> {
         let index = self.index_of(node_id)?;
         let mut progress = lock(&self.progress);
         let follower = &mut progress.followers[index];
@@ -272,7 +272,7 @@ impl LedSegment {
     }
 
     /// Returns true if the follower must be sent the high watermark, and clears that flag.
-    pub fn take_commit_due(&self, node_id: u64) -> bool {
+    pub fn take_commit_due(&self, node_id: NodeId) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
         std::mem::take(&mut lock(&self.progress).followers[index].commit_due)
     }
@@ -316,7 +316,7 @@ impl LedSegment {
     fn awaited(&self, progress: &Progress) -> u64 {
         let count = progress.followers.len();
         // Break ties by partition id to spread the load.
-        let first = self.at.uid.partition_id as usize % count.max(1);
+        let first = self.at.uid.partition_id.spread_over(count);
         let rank = |index: usize| {
             let follower = &progress.followers[index];
             (
@@ -333,7 +333,7 @@ impl LedSegment {
     }
 
     /// Returns the followers that lack records below `count` and are not about to catch up.
-    pub fn short_of(&self, segment: &Segment, count: u64) -> Vec<u64> {
+    pub fn short_of(&self, segment: &Segment, count: u64) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / count.max(1)).max(1);
         let is_short = |follower: &ReplicaProgress| match follower.state {
             FollowerState::Live => false,
@@ -346,7 +346,7 @@ impl LedSegment {
     }
 
     /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
-    pub fn lagging(&self, segment: &Segment) -> Vec<u64> {
+    pub fn lagging(&self, segment: &Segment) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
         let progress = lock(&self.progress);
         let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
@@ -363,7 +363,7 @@ impl LedSegment {
         lock(&self.progress).followers.iter().any(|follower| follower.stored < count)
     }
 
-    fn index_of(&self, node_id: u64) -> Option<usize> {
+    fn index_of(&self, node_id: NodeId) -> Option<usize> {
         self.queues.iter().position(|queue| queue.node_id() == node_id)
     }
 

@@ -1,6 +1,6 @@
 //! Tests of the leader's progress tracking and commit decisions.
 
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::disk::faulty::{Fault, FaultDisk};
 use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
 
@@ -19,10 +19,10 @@ fn led(durability: Durability, needed: usize, last_node: u64) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as _).unwrap();
-    let uid = SegmentUid { partition_id: 1, number: 1 };
-    let spec = SegmentSpec { uid, epoch: 1, durability, segment_entries: 1000, segment_bytes: 1 << 20 };
-    let queues = (2..=last_node).map(|node| Arc::new(ReplicaQueue::new(node, 64 << 20))).collect();
-    let leading = LedSegment::new(SegmentAt { uid, epoch: 1 }, Vec::new(), needed, queues, Lease::endless());
+    let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
+    let spec = SegmentSpec { uid, epoch: Epoch(1), durability, segment_entries: 1000, segment_bytes: 1 << 20 };
+    let queues = (2..=last_node).map(|node| Arc::new(ReplicaQueue::new(NodeId(node), 64 << 20))).collect();
+    let leading = LedSegment::new(SegmentAt { uid, epoch: Epoch(1) }, Vec::new(), needed, queues, Lease::endless());
     let leading = Arc::new(leading);
     let segment = store.create_observed(spec, Arc::<LedSegment>::clone(&leading));
     Fixture { _dir: dir, disk, _store: store, segment, leading }
@@ -32,22 +32,22 @@ fn led(durability: Durability, needed: usize, last_node: u64) -> Fixture {
 fn only_the_fastest_quorum_gets_a_batch_immediately() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 4);
     let awaited = || leading.awaited(&lock(&leading.progress));
-    for node in 2..=4 {
+    for node in (2..=4).map(NodeId) {
         leading.position(node, 0, 0);
     }
     assert_eq!(awaited(), 0b010, "one follower is needed, and the partition id breaks the tie");
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    for node in 2..=4 {
+    for node in (2..=4).map(NodeId) {
         leading.position(node, 5, 0);
     }
-    leading.stored(segment, 4, 5);
+    leading.stored(segment, NodeId(4), 5);
     assert_eq!(awaited(), 0b100, "the others have not answered yet");
-    leading.stored(segment, 2, 5);
-    leading.pause_follower(4);
+    leading.stored(segment, NodeId(2), 5);
+    leading.pause_follower(NodeId(4));
     assert_eq!(awaited(), 0b001, "an unavailable follower is not awaited");
     assert!(leading.short_of(segment, 5).is_empty(), "node 4 is complete, and node 3 is live");
-    assert_eq!(leading.short_of(segment, 6), [4]);
+    assert_eq!(leading.short_of(segment, 6), [NodeId(4)]);
     let Fixture { leading, .. } = &led(Durability::PageCache, 4, 4);
     assert_eq!(leading.awaited(&lock(&leading.progress)), 0b111, "all are needed");
 }
@@ -61,14 +61,14 @@ fn a_replica_that_lacks_records_sent_by_a_failed_leader_stays_suspect() {
     disk.set(Fault::Write { errno: libc::EIO, after_bytes: 0 });
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     assert!(segment.wait_local_end_blocking(10).is_err());
-    for node in 2..=4 {
+    for node in (2..=4).map(NodeId) {
         leading.stored(segment, node, 10);
     }
     assert_eq!(segment.committed(), 10);
     // Node 3 loses them in a power failure, and reports its replica as suspect.
-    leading.position(3, 5, 77);
-    assert_eq!(leading.stored(segment, 3, 5), None, "five committed records are missing");
-    assert_eq!(leading.stored(segment, 3, 10), Some((10, 77)), "the replica is complete again");
+    leading.position(NodeId(3), 5, 77);
+    assert_eq!(leading.stored(segment, NodeId(3), 5), None, "five committed records are missing");
+    assert_eq!(leading.stored(segment, NodeId(3), 10), Some((10, 77)), "the replica is complete again");
 }
 
 #[test]
@@ -76,9 +76,9 @@ fn a_reconnected_follower_is_sent_the_high_watermark_of_an_idle_segment() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    leading.stored(segment, 2, 5);
-    leading.position(3, 5, 0);
-    assert!(leading.take_commit_due(3));
+    leading.stored(segment, NodeId(2), 5);
+    leading.position(NodeId(3), 5, 0);
+    assert!(leading.take_commit_due(NodeId(3)));
     assert!(lock(&leading.queues[1].waiting).commits.contains(&leading.at));
 }
 
@@ -87,11 +87,11 @@ fn a_suspect_replica_is_cleared_while_appends_continue() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    leading.position(2, 0, 77);
+    leading.position(NodeId(2), 0, 77);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(10).unwrap();
-    assert_eq!(leading.stored(segment, 2, 4), None, "it may once have acknowledged the fifth");
-    assert_eq!(leading.stored(segment, 2, 5), Some((5, 77)), "it cannot have lost later records");
+    assert_eq!(leading.stored(segment, NodeId(2), 4), None, "it may once have acknowledged the fifth");
+    assert_eq!(leading.stored(segment, NodeId(2), 5), Some((5, 77)), "it cannot have lost later records");
 }
 
 /// The leader's disk stalls. The followers commit the submitted records, and later records wait.
@@ -100,7 +100,7 @@ fn records_behind_a_stalled_write_count_as_waiting() {
     let Fixture { disk, segment, leading, .. } = &led(Durability::Synced, 2, 3);
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(5).unwrap();
-    leading.stored(segment, 2, 5);
+    leading.stored(segment, NodeId(2), 5);
     // The leader's own replica is counted shortly after its waiters are woken.
     while segment.committed() < 5 {
         std::thread::yield_now();
@@ -112,8 +112,8 @@ fn records_behind_a_stalled_write_count_as_waiting() {
     while lock(&leading.progress).submitted < 10 {
         std::thread::yield_now();
     }
-    leading.stored(segment, 2, 10);
-    leading.stored(segment, 3, 10);
+    leading.stored(segment, NodeId(2), 10);
+    leading.stored(segment, NodeId(3), 10);
     assert_eq!((segment.committed(), leading.waiting(segment)), (10, None), "two replicas are enough");
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
     assert!(leading.waiting(segment).is_some(), "records 10..15 are appended but not submitted");

@@ -2,17 +2,18 @@
 //! a proposal just before appending it, because only it knows which leases are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 
-use walrus_common::types::Rotation;
+use walrus_common::types::{NodeId, Rotation};
 
 use crate::rpc::Rejection;
 use crate::state::{Command, Incarnation, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
 /// The nodes with a valid lease, mapped to the incarnation that holds it.
-pub(crate) type LiveNodes = BTreeMap<u64, u64>;
+pub(crate) type LiveNodes = BTreeMap<NodeId, u64>;
 
 /// Number of partitions that each node leads.
-pub(crate) type LeaderCounts = BTreeMap<u64, usize>;
+pub(crate) type LeaderCounts = BTreeMap<NodeId, usize>;
 
 /// Fills in the placements and recoverers of a command.
 ///
@@ -27,7 +28,7 @@ pub(crate) fn fill_in(
     command: &mut Command,
     state: &State,
     live: &LiveNodes,
-    full: &BTreeSet<u64>,
+    full: &BTreeSet<NodeId>,
     turn: u64,
     led: &mut Option<LeaderCounts>,
 ) -> Result<(), Rejection> {
@@ -86,20 +87,20 @@ pub(crate) fn fill_in(
     Ok(())
 }
 
-fn next_leader(leaders: &BTreeSet<u64>, after: u64) -> Option<u64> {
-    leaders.range(after + 1..).chain(leaders.range(..=after)).next().copied()
+fn next_leader(leaders: &BTreeSet<NodeId>, after: NodeId) -> Option<NodeId> {
+    leaders.range((Excluded(after), Unbounded)).chain(leaders.range(..=after)).next().copied()
 }
 
 /// Returns one round of leaders for `partitions` new partitions, least loaded first, and updates `led`. The state
 /// machine repeats the round, because a placement for each of 10,000 partitions would exceed the command size limit.
 fn assign_round_robin(
     led: &mut LeaderCounts,
-    leaders: &BTreeSet<u64>,
+    leaders: &BTreeSet<NodeId>,
     turn: u64,
     partitions: usize,
-) -> impl Iterator<Item = u64> + use<> {
+) -> impl Iterator<Item = NodeId> + use<> {
     let first = turn as usize % leaders.len().max(1);
-    let mut order: Vec<u64> = leaders.iter().copied().cycle().skip(first).take(leaders.len()).collect();
+    let mut order: Vec<NodeId> = leaders.iter().copied().cycle().skip(first).take(leaders.len()).collect();
     order.sort_by_key(|node_id| led.get(node_id).copied().unwrap_or_default());
     order.iter().cycle().take(partitions).for_each(|node_id| *led.entry(*node_id).or_default() += 1);
     order.into_iter().take(partitions)
@@ -113,8 +114,8 @@ fn leader_counts(state: &State) -> LeaderCounts {
 
 /// Keeps the current leader unless it is ineligible or another node leads at least two partitions fewer, and updates
 /// `led`. Clients cache leaders and notice a change late, so a move must be worth its cost.
-fn balanced(led: &mut LeaderCounts, leaders: &BTreeSet<u64>, leader: u64) -> Option<u64> {
-    let count = |node_id: &u64| led.get(node_id).copied().unwrap_or_default();
+fn balanced(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
+    let count = |node_id: &NodeId| led.get(node_id).copied().unwrap_or_default();
     let least_loaded = leaders.iter().copied().min_by_key(count)?;
     if leaders.contains(&leader) && count(&leader) < count(&least_loaded) + 2 {
         return Some(leader);
@@ -127,9 +128,9 @@ fn balanced(led: &mut LeaderCounts, leaders: &BTreeSet<u64>, leader: u64) -> Opt
 
 /// Returns the least loaded node other than `leader`, breaking ties in ring order, and updates `led`. Keeps `leader` if
 /// it is the only candidate.
-fn another_leader(led: &mut LeaderCounts, leaders: &BTreeSet<u64>, leader: u64) -> Option<u64> {
-    let count = |node_id: &u64| led.get(node_id).copied().unwrap_or_default();
-    let others = leaders.range(leader + 1..).chain(leaders.range(..leader)).copied();
+fn another_leader(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
+    let count = |node_id: &NodeId| led.get(node_id).copied().unwrap_or_default();
+    let others = leaders.range((Excluded(leader), Unbounded)).chain(leaders.range(..leader)).copied();
     let Some(next) = others.min_by_key(count) else { return next_leader(leaders, leader) };
     led.entry(leader).and_modify(|led| *led = led.saturating_sub(1));
     *led.entry(next).or_default() += 1;
@@ -141,7 +142,7 @@ fn partition_of(state: &State, at: SegmentAt) -> Result<Option<&PartitionInfo>, 
     match state.partition_by_id(at.uid.partition_id) {
         Some((_, partition)) => Ok(Some(partition)),
         // A partition's id is the number of the command that creates it, so that command is not applied here yet.
-        None if at.uid.partition_id > state.commands => Err(Rejection::NotLeader),
+        None if !state.has_assigned(at.uid.partition_id) => Err(Rejection::NotLeader),
         None => Ok(None),
     }
 }
@@ -158,9 +159,9 @@ fn staying_nodes(state: &State, live: &LiveNodes) -> LiveNodes {
 fn candidates(
     state: &State,
     live: &LiveNodes,
-    full: &BTreeSet<u64>,
+    full: &BTreeSet<NodeId>,
     replication_factor: u32,
-) -> (LiveNodes, BTreeSet<u64>) {
+) -> (LiveNodes, BTreeSet<NodeId>) {
     let (staying, needed) = (staying_nodes(state, live), write_quorum(replica_count(state, replication_factor)));
     // Use leaving nodes while too few others are alive. Their replicas are moved before they are removed.
     let mut live = if staying.len() < needed { live.clone() } else { staying };
@@ -169,13 +170,13 @@ fn candidates(
         let leaders = live.keys().copied().collect();
         return (live, leaders);
     }
-    let full_nodes: BTreeSet<u64> = live.keys().copied().filter(|node_id| full.contains(node_id)).collect();
+    let full_nodes: BTreeSet<NodeId> = live.keys().copied().filter(|node_id| full.contains(node_id)).collect();
     let leaders = if full_nodes.is_empty() { live.keys().copied().collect() } else { full_nodes };
     (live, leaders)
 }
 
 /// Returns true if enough live nodes have disk space for the write quorum of `replication_factor`.
-pub(crate) fn can_store(state: &State, live: &LiveNodes, full: &BTreeSet<u64>, replication_factor: u32) -> bool {
+pub(crate) fn can_store(state: &State, live: &LiveNodes, full: &BTreeSet<NodeId>, replication_factor: u32) -> bool {
     let able = live.keys().filter(|node_id| !full.contains(node_id) && !state.leaving.contains(node_id));
     able.count() >= write_quorum(replica_count(state, replication_factor))
 }
@@ -190,7 +191,7 @@ fn write_quorum(replica_count: usize) -> usize {
 
 /// Builds a replica set from `leader` and the live nodes that follow it in ring order, up to the replication factor.
 /// Fails if they are fewer than the write quorum.
-fn place(state: &State, live: &LiveNodes, replication_factor: u32, leader: u64) -> Result<Placement, Rejection> {
+fn place(state: &State, live: &LiveNodes, replication_factor: u32, leader: NodeId) -> Result<Placement, Rejection> {
     let replica_count = replica_count(state, replication_factor);
     let write_quorum = write_quorum(replica_count);
     let ring = live.range(leader..).chain(live.range(..leader));
@@ -217,7 +218,7 @@ fn place(state: &State, live: &LiveNodes, replication_factor: u32, leader: u64) 
 pub(crate) fn recoverer(state: &State, live: &LiveNodes, at: SegmentAt) -> Option<Incarnation> {
     let Some((_, partition)) = state.partition_by_id(at.uid.partition_id) else { return Some(Incarnation::default()) };
     let segment = partition.last();
-    let alive = |node_id: u64| {
+    let alive = |node_id: NodeId| {
         live.get(&node_id).map(|incarnation_id| Incarnation { node_id, incarnation_id: *incarnation_id })
     };
     let others: Vec<Incarnation> = segment
@@ -226,7 +227,7 @@ pub(crate) fn recoverer(state: &State, live: &LiveNodes, at: SegmentAt) -> Optio
         .filter(|replica| replica.node_id != segment.leader)
         .filter_map(|replica| alive(replica.node_id))
         .collect();
-    let chosen = others.get(at.uid.partition_id as usize % others.len().max(1)).copied();
+    let chosen = others.get(at.uid.partition_id.spread_over(others.len())).copied();
     let is_dead = |replica: &Replica| state.declared_dead.contains(&replica.node_id);
     let any_live_node = || {
         live.first_key_value()

@@ -1,4 +1,4 @@
-use walrus_common::types::{AckPolicy, Durability, SegmentUid};
+use walrus_common::types::{AckPolicy, Durability, Epoch, PartitionId, SegmentUid};
 
 use super::*;
 use crate::state::{Closing, NodeInfo, TopicConfig};
@@ -8,7 +8,7 @@ fn fill_in(
     command: &mut Command,
     state: &State,
     live: &LiveNodes,
-    full: &BTreeSet<u64>,
+    full: &BTreeSet<NodeId>,
     turn: u64,
 ) -> Result<(), Rejection> {
     super::fill_in(command, state, live, full, turn, &mut None)
@@ -24,13 +24,13 @@ fn state(nodes: u64) -> State {
             peer_address: String::new(),
             client_address: String::new(),
         };
-        state.apply(&Command::RegisterNode { node_id, info });
+        state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
     }
     state
 }
 
 fn live(nodes: &[u64]) -> LiveNodes {
-    nodes.iter().map(|node_id| (*node_id, 10 * node_id)).collect()
+    nodes.iter().map(|node_id| (NodeId(*node_id), 10 * node_id)).collect()
 }
 
 fn create(replicas: u32) -> Command {
@@ -61,7 +61,7 @@ fn created_with_full_disks(
     turn: u64,
 ) -> Result<Placement, Rejection> {
     let mut command = create(replicas);
-    fill_in(&mut command, &state(nodes), &live(alive), &full.iter().copied().collect(), turn)?;
+    fill_in(&mut command, &state(nodes), &live(alive), &full.iter().copied().map(NodeId).collect(), turn)?;
     let Command::CreateTopic { placement, .. } = command else { panic!("the command kind is unchanged") };
     Ok(placement)
 }
@@ -80,14 +80,14 @@ fn a_full_node_leads_if_too_few_nodes_have_space() {
     for turn in 0..3 {
         let placement = created_with_full_disks(3, &[1, 2, 3], &[2, 3], 3, turn).expect("is placed");
         assert_eq!(placement.replicas.len(), 3);
-        assert!([2, 3].contains(&placement.leader), "node 1 would wait for a quorum that never forms");
+        assert!([NodeId(2), NodeId(3)].contains(&placement.leader), "node 1 would wait for a quorum that never forms");
     }
     let alone = created_with_full_disks(1, &[1], &[1], 3, 0).expect("is placed");
-    assert_eq!(alone.leader, 1);
+    assert_eq!(alone.leader, NodeId(1));
 }
 
 fn nodes_of(placement: &Placement) -> Vec<u64> {
-    placement.replicas.iter().map(|replica| replica.node_id).collect()
+    placement.replicas.iter().map(|replica| replica.node_id.0).collect()
 }
 
 #[test]
@@ -95,13 +95,13 @@ fn the_replication_factor_is_capped_at_the_cluster_size() {
     let one = created(1, &[1], 3, 0).expect("is placed");
     assert_eq!((nodes_of(&one), one.write_quorum, one.leader_incarnation), (vec![1], 1, 10));
     let three = created(5, &[1, 2, 3, 4, 5], 3, 3).expect("is placed");
-    assert_eq!((three.leader, nodes_of(&three), three.write_quorum), (4, vec![4, 5, 1], 2));
+    assert_eq!((three.leader, nodes_of(&three), three.write_quorum), (NodeId(4), vec![4, 5, 1], 2));
 }
 
 #[test]
 fn the_quorum_counts_registered_nodes_not_live_ones() {
     let two = created(3, &[1, 3], 3, 1).expect("is placed");
-    assert_eq!((two.leader, nodes_of(&two), two.write_quorum), (3, vec![3, 1], 2));
+    assert_eq!((two.leader, nodes_of(&two), two.write_quorum), (NodeId(3), vec![3, 1], 2));
     assert_eq!(created(3, &[2], 3, 0), Err(Rejection::TooFewNodes { needed: 2, live: 1 }));
     assert_eq!(created(3, &[], 3, 0), Err(Rejection::TooFewNodes { needed: 2, live: 0 }));
 }
@@ -109,7 +109,7 @@ fn the_quorum_counts_registered_nodes_not_live_ones() {
 #[test]
 fn a_leaving_node_gets_no_segments_and_is_not_counted() {
     let mut state = state(3);
-    state.apply(&Command::LeaveNode { node_id: 2, generation: 0, lost: false });
+    state.apply(&Command::LeaveNode { node_id: NodeId(2), generation: 0, lost: false });
     for turn in 0..3 {
         let mut command = create(3);
         fill_in(&mut command, &state, &live(&[1, 2, 3]), &BTreeSet::new(), turn).expect("is placed");
@@ -122,7 +122,7 @@ fn a_leaving_node_gets_no_segments_and_is_not_counted() {
 #[test]
 fn a_leaving_node_is_used_while_too_few_others_are_live() {
     let mut state = state(3);
-    state.apply(&Command::LeaveNode { node_id: 2, generation: 0, lost: false });
+    state.apply(&Command::LeaveNode { node_id: NodeId(2), generation: 0, lost: false });
     let mut command = create(3);
     fill_in(&mut command, &state, &live(&[1, 2]), &BTreeSet::new(), 0).expect("is placed");
     let Command::CreateTopic { placement, .. } = command else { panic!("the command kind is unchanged") };
@@ -134,17 +134,17 @@ fn with_topic(leader_turn: u64) -> (State, SegmentAt) {
     let mut command = create(3);
     fill_in(&mut command, &state, &live(&[1, 2, 3]), &BTreeSet::new(), leader_turn).expect("is placed");
     state.apply(&command);
-    (state, first_of(4))
+    (state, first_of(PartitionId(4)))
 }
 
 /// Otherwise the partition would be unavailable forever, and the dead nodes could never be removed.
 #[test]
 fn any_node_recovers_a_segment_whose_replicas_are_all_dead() {
     let (mut state, at) = with_topic(0);
-    state.declared_dead.extend([1, 2]);
+    state.declared_dead.extend([NodeId(1), NodeId(2)]);
     assert_eq!(recoverer(&state, &live(&[4]), at), None, "node 3 may come back");
-    state.declared_dead.insert(3);
-    assert_eq!(recoverer(&state, &live(&[4]), at), Some(Incarnation { node_id: 4, incarnation_id: 40 }));
+    state.declared_dead.insert(NodeId(3));
+    assert_eq!(recoverer(&state, &live(&[4]), at), Some(Incarnation { node_id: NodeId(4), incarnation_id: 40 }));
 }
 
 fn closing(segment: SegmentAt) -> Closing {
@@ -162,8 +162,8 @@ fn closing(segment: SegmentAt) -> Closing {
     }
 }
 
-fn first_of(partition_id: u64) -> SegmentAt {
-    SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: 1 }
+fn first_of(partition_id: PartitionId) -> SegmentAt {
+    SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: Epoch(1) }
 }
 
 /// Returns the next leaders for closings that share one command.
@@ -171,7 +171,7 @@ fn next_leaders(state: &State, closings: Vec<Closing>, alive: &[u64], led: &mut 
     let mut command = Command::SealAndOpen { closings, at_ms: 0 };
     super::fill_in(&mut command, state, &live(alive), &BTreeSet::new(), 0, led).expect("is placed");
     let Command::SealAndOpen { closings, .. } = command else { panic!("the command kind is unchanged") };
-    closings.iter().map(|closing| closing.next.leader).collect()
+    closings.iter().map(|closing| closing.next.leader.0).collect()
 }
 
 #[test]
@@ -193,14 +193,14 @@ fn partitions_are_assigned_round_robin_and_keep_their_leaders_while_balanced() {
     }
     fill_in(&mut create, &state, &live(&[1, 2, 3]), &BTreeSet::new(), 1).expect("is placed");
     state.apply(&create);
-    let led = |state: &State| state.partitions.values().map(|partition| partition.last().leader).collect::<Vec<_>>();
+    let led = |state: &State| state.partitions.values().map(|partition| partition.last().leader.0).collect::<Vec<_>>();
     assert_eq!(led(&state), [2, 3, 1, 2, 3, 1, 2]);
-    let next = |state: &State, partition_id: u64, alive: &[u64], hands_over: bool| {
+    let next = |state: &State, partition_id: PartitionId, alive: &[u64], hands_over: bool| {
         next_leaders(state, vec![Closing { hands_over, ..closing(first_of(partition_id)) }], alive, &mut None)[0]
     };
-    assert_eq!(next(&state, 4, &[1, 2, 3], false), 2, "three partitions against two");
-    assert_eq!(next(&state, 4, &[1, 2, 3], true), 3, "the leader is shutting down");
-    assert_eq!(next(&state, 4, &[1, 3], false), 1, "the leader is down");
+    assert_eq!(next(&state, PartitionId(4), &[1, 2, 3], false), 2, "three partitions against two");
+    assert_eq!(next(&state, PartitionId(4), &[1, 2, 3], true), 3, "the leader is shutting down");
+    assert_eq!(next(&state, PartitionId(4), &[1, 3], false), 1, "the leader is down");
 }
 
 /// Commands have a size limit.
@@ -214,7 +214,7 @@ fn many_partitions_need_no_more_placements_than_there_are_leaders() {
     fill_in(&mut create, &state, &live(&[1, 2, 3]), &BTreeSet::new(), 0).expect("is placed");
     assert!(matches!(&create, Command::CreateTopic { others, .. } if others.len() == 2));
     state.apply(&create);
-    assert_eq!(leader_counts(&state), LeaderCounts::from([(1, 1000), (2, 1000), (3, 1000)]));
+    assert_eq!(leader_counts(&state), LeaderCounts::from([1, 2, 3].map(|node| (NodeId(node), 1000))));
 }
 
 /// Otherwise a node that stops or fails would leave all its partitions to its successor in the ring.
@@ -228,7 +228,7 @@ fn partitions_that_move_together_are_spread_over_nodes() {
         }
         fill_in(&mut create, &state, &live(&[1, 2, 3]), &BTreeSet::new(), 0).expect("is placed");
         if let Command::CreateTopic { placement, .. } = &mut create {
-            placement.leader = 1;
+            placement.leader = NodeId(1);
         }
         state.apply(&create);
     }
@@ -251,7 +251,7 @@ fn segments_that_end_together_do_not_all_go_to_the_node_that_leads_the_fewest() 
     let (mut led, mut leaders) = (None, LeaderCounts::new());
     for partition in state.partitions.values() {
         let next = next_leaders(&state, vec![closing(first_of(partition.id))], &[1, 2, 3], &mut led);
-        *leaders.entry(next[0]).or_default() += 1;
+        *leaders.entry(NodeId(next[0])).or_default() += 1;
     }
     assert!(leaders.values().all(|led| (9..=11).contains(led)), "{leaders:?}");
 }
@@ -271,8 +271,8 @@ fn a_partition_that_the_leader_has_not_applied_yet_is_not_placed() {
 #[test]
 fn the_recoverer_is_a_live_replica_and_preferably_a_follower() {
     let (state, at) = with_topic(0);
-    assert_eq!(recoverer(&state, &live(&[2, 3]), at).map(|run| run.node_id), Some(2));
-    assert_eq!(recoverer(&state, &live(&[1, 3]), at), Some(Incarnation { node_id: 3, incarnation_id: 30 }));
-    assert_eq!(recoverer(&state, &live(&[1]), at), Some(Incarnation { node_id: 1, incarnation_id: 10 }));
+    assert_eq!(recoverer(&state, &live(&[2, 3]), at).map(|run| run.node_id), Some(NodeId(2)));
+    assert_eq!(recoverer(&state, &live(&[1, 3]), at), Some(Incarnation { node_id: NodeId(3), incarnation_id: 30 }));
+    assert_eq!(recoverer(&state, &live(&[1]), at), Some(Incarnation { node_id: NodeId(1), incarnation_id: 10 }));
     assert_eq!(recoverer(&state, &live(&[]), at), None);
 }

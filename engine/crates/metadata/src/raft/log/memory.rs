@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::file::{Kind, Operations, operation_bytes};
 use super::writer::Waiter;
 use crate::raft::compression::{pack, unpack, unpacked_bytes};
-use crate::raft::types::{Entry, EntryPayload, NodeId};
+use crate::raft::types::{Entry, EntryPayload, RaftId};
 
 /// A message to a follower accepts no further entries once it has reached this size.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -25,9 +25,9 @@ struct Stored {
 /// The state behind the lock of [`crate::raft::log::RaftLog`].
 #[derive(Default)]
 pub(super) struct Log {
-    pub(super) vote: Option<Vote<NodeId>>,
-    pub(super) committed: Option<LogId<NodeId>>,
-    pub(super) purged: Option<LogId<NodeId>>,
+    pub(super) vote: Option<Vote<RaftId>>,
+    pub(super) committed: Option<LogId<RaftId>>,
+    pub(super) purged: Option<LogId<RaftId>>,
     /// Consecutive entries, oldest first.
     entries: VecDeque<Stored>,
     /// Size of `entries` in a checkpoint.
@@ -54,7 +54,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 }
 
 impl Log {
-    pub(super) fn last_id(&self) -> Option<LogId<NodeId>> {
+    pub(super) fn last_id(&self) -> Option<LogId<RaftId>> {
         self.entries.back().map(|stored| stored.entry.log_id).or(self.purged)
     }
 
@@ -118,7 +118,7 @@ impl Log {
         }
     }
 
-    pub(super) fn purge(&mut self, upto: LogId<NodeId>) {
+    pub(super) fn purge(&mut self, upto: LogId<RaftId>) {
         while self.first_index().is_some_and(|first| first <= upto.index) {
             self.forget(VecDeque::pop_front);
         }

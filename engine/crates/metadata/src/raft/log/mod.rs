@@ -31,7 +31,7 @@ use self::file::{Kind, LogFile};
 use self::memory::{Log, encode, encode_entry};
 use self::writer::{Waiter, Writer};
 use super::election_timeout::ElectionTimer;
-use super::types::{Entry, EntryPayload, NodeId, TypeConfig};
+use super::types::{Entry, EntryPayload, RaftId, TypeConfig};
 use crate::MetadataError;
 
 /// A handle to this node's Raft log. Clones share the log.
@@ -183,7 +183,7 @@ impl RaftLog {
     }
 }
 
-type StorageResult<T> = Result<T, StorageError<NodeId>>;
+type StorageResult<T> = Result<T, StorageError<RaftId>>;
 
 impl RaftLogReader<TypeConfig> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -218,7 +218,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
+    async fn save_vote(&mut self, vote: &Vote<RaftId>) -> StorageResult<()> {
         let body = encode(vote).map_err(|error| StorageIOError::write_vote(&error))?;
         let (sender, durable) = oneshot::channel();
         {
@@ -234,12 +234,12 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(result.map_err(|error| StorageIOError::write_vote(&error))?)
     }
 
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<NodeId>>> {
+    async fn read_vote(&mut self) -> StorageResult<Option<Vote<RaftId>>> {
         Ok(self.log().vote)
     }
 
     /// Queues the commit index for the next write. Losing it only makes the state after a restart temporarily older.
-    async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> StorageResult<()> {
+    async fn save_committed(&mut self, committed: Option<LogId<RaftId>>) -> StorageResult<()> {
         let body = encode(&committed).map_err(|error| StorageIOError::write(&error))?;
         let mut log = self.log();
         log.committed = committed;
@@ -247,7 +247,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> StorageResult<Option<LogId<NodeId>>> {
+    async fn read_committed(&mut self) -> StorageResult<Option<LogId<RaftId>>> {
         Ok(self.log().committed)
     }
 
@@ -286,14 +286,14 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<NodeId>) -> StorageResult<()> {
+    async fn truncate(&mut self, log_id: LogId<RaftId>) -> StorageResult<()> {
         let mut log = self.log();
         log.truncate(log_id.index);
         log.queue.push(Kind::Truncate, &log_id.index.to_le_bytes());
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId<NodeId>) -> StorageResult<()> {
+    async fn purge(&mut self, log_id: LogId<RaftId>) -> StorageResult<()> {
         let body = encode(&log_id).map_err(|error| StorageIOError::write_logs(&error))?;
         // openraft purges while a snapshot from the leader is still being written, which can take hours on a full disk.
         // This is safe: the purge reaches the file only with the next append or vote, and openraft issues those only

@@ -33,7 +33,7 @@ use walrus_common::platform::{atomic_file, exec, lock};
 
 use super::compression::{pack, unpack};
 use super::log::file::{VERSION, check_version, crc, u32_at, u64_at};
-use super::types::{Batch, Entry, EntryPayload, NodeId, TypeConfig};
+use super::types::{Batch, Entry, EntryPayload, RaftId, TypeConfig};
 use crate::MetadataError;
 use crate::state::{Outcome, State};
 
@@ -47,7 +47,7 @@ const PLACEHOLDER: &[u8] = b"";
 /// Delay before retrying a snapshot write that failed for lack of space.
 const SPACE_RETRY: Duration = Duration::from_millis(500);
 
-type Meta = SnapshotMeta<NodeId, openraft::BasicNode>;
+type Meta = SnapshotMeta<RaftId, openraft::BasicNode>;
 
 thread_local! {
     /// True while this thread is inside [`View::read`]. Checked only in debug builds.
@@ -58,8 +58,8 @@ thread_local! {
 #[derive(Default)]
 struct Applied {
     state: State,
-    last: Option<LogId<NodeId>>,
-    membership: StoredMembership<NodeId, openraft::BasicNode>,
+    last: Option<LogId<RaftId>>,
+    membership: StoredMembership<RaftId, openraft::BasicNode>,
 }
 
 /// The applied state, shared with all readers on this node.
@@ -229,7 +229,7 @@ impl StateMachine {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<NodeId>> {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<RaftId>> {
         let (meta, state) = {
             let applied = lock::read(&self.view.applied);
             let index = applied.last.map_or(0, |id| id.index);
@@ -259,12 +259,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(
         &mut self,
-    ) -> Result<(Option<LogId<NodeId>>, StoredMembership<NodeId, openraft::BasicNode>), StorageError<NodeId>> {
+    ) -> Result<(Option<LogId<RaftId>>, StoredMembership<RaftId, openraft::BasicNode>), StorageError<RaftId>> {
         let applied = lock::read(&self.view.applied);
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Outcome>>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Outcome>>, StorageError<RaftId>>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -276,7 +276,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError<NodeId>> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError<RaftId>> {
         Ok(Box::default())
     }
 
@@ -284,7 +284,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
         meta: &Meta,
         snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<NodeId>> {
+    ) -> Result<(), StorageError<RaftId>> {
         let body = snapshot.into_inner();
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
         let read = blocking(move || Ok((decode::<Content>(&body)?, body)));
@@ -298,7 +298,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError<NodeId>> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError<RaftId>> {
         let current = lock(&self.current);
         Ok(current
             .as_ref()

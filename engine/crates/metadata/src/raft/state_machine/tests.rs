@@ -6,6 +6,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, RaftLogReader, Vote};
 use tempfile::TempDir;
+use walrus_common::types::PartitionId;
 
 use super::*;
 use crate::raft::log::RaftLog;
@@ -14,7 +15,7 @@ use crate::state::Command;
 struct Builder;
 
 impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<NodeId>> {
+    async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<RaftId>> {
         let dir = tempfile::tempdir().expect("temp dir");
         let log = RaftLog::open(&dir.path().join("log")).expect("creates");
         let machine = StateMachine::open(&dir.path().join("snapshot")).expect("creates");
@@ -28,7 +29,7 @@ fn the_openraft_storage_suite_passes() {
 }
 
 fn entry(term: u64, index: u64, text: &str) -> Entry {
-    let command = Command::DeleteTopic { name: text.into(), id: 1 };
+    let command = Command::DeleteTopic { name: text.into(), id: PartitionId(1) };
     let batch = Batch { commands: vec![command], ..Batch::default() };
     Entry { log_id: LogId::new(CommittedLeaderId::new(term, 1), index), payload: EntryPayload::Normal(batch) }
 }

@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use walrus_common::types::NodeId;
+
 use super::{NodeInfo, Outcome, State};
-use crate::raft::types::{NodeId, raft_id};
+use crate::raft::types::{RaftId, raft_id};
 
 impl State {
     /// Returns the latest generation under which this node id was ever registered.
-    pub fn generation(&self, node_id: u64) -> Option<u64> {
+    pub fn generation(&self, node_id: NodeId) -> Option<u64> {
         self.generations.get(&node_id).copied()
     }
 
     /// Returns the generation that the node gets if it joins with an empty data directory.
-    pub fn next_generation(&self, node_id: u64) -> u64 {
+    pub fn next_generation(&self, node_id: NodeId) -> u64 {
         self.generation(node_id).map_or(0, |newest| newest + 1)
     }
 
@@ -20,7 +22,7 @@ impl State {
     ///
     /// A retried or delayed request from the same incarnation gets the same generation. The node may already have started
     /// with it, and would receive no Raft entries if it were registered under a newer one.
-    pub fn generation_to_join(&self, node_id: u64, info: &NodeInfo) -> u64 {
+    pub fn generation_to_join(&self, node_id: NodeId, info: &NodeInfo) -> u64 {
         let is_same_run =
             |known: &&NodeInfo| (known.incarnation_id, &known.disk_id) == (info.incarnation_id, &info.disk_id);
         let known = self.nodes.get(&node_id).filter(is_same_run);
@@ -33,28 +35,28 @@ impl State {
     }
 
     /// Returns true if the node is in the replica set of any segment.
-    pub fn holds_segments(&self, node_id: u64) -> bool {
+    pub fn holds_segments(&self, node_id: NodeId) -> bool {
         let mut segments = self.partitions.values().flat_map(|partition| &partition.segments);
         segments.any(|segment| segment.replicas.iter().any(|replica| replica.node_id == node_id))
     }
 
     /// Returns true if the node is leaving and no longer holds any replica.
-    pub fn is_removable(&self, node_id: u64) -> bool {
+    pub fn is_removable(&self, node_id: NodeId) -> bool {
         self.leaving.contains(&node_id) && !self.holds_segments(node_id)
     }
 
     /// Returns true if the nodes that will remain can form a Raft quorum without the removable ones. A node counts if
     /// it is in `live` and passes `can_vote`: after rejoining with an empty directory, a node has a lease before it can
     /// vote.
-    pub fn remaining_have_quorum(&self, live: &BTreeMap<u64, u64>, can_vote: impl Fn(NodeId) -> bool) -> bool {
+    pub fn remaining_have_quorum(&self, live: &BTreeMap<NodeId, u64>, can_vote: impl Fn(RaftId) -> bool) -> bool {
         let stays: Vec<_> = self.nodes.iter().filter(|(node_id, _)| !self.is_removable(**node_id)).collect();
-        let is_present = |(node_id, info): &&(&u64, &NodeInfo)| {
+        let is_present = |(node_id, info): &&(&NodeId, &NodeInfo)| {
             live.get(node_id) == Some(&info.incarnation_id) && can_vote(raft_id(info.generation, **node_id))
         };
         2 * stays.iter().filter(is_present).count() > stays.len()
     }
 
-    pub(crate) fn register_node(&mut self, node_id: u64, info: &NodeInfo) -> Outcome {
+    pub(crate) fn register_node(&mut self, node_id: NodeId, info: &NodeInfo) -> Outcome {
         let known = self.nodes.get(&node_id);
         let same = known.is_some_and(|is| (is.generation, &is.disk_id) == (info.generation, &info.disk_id));
         if !same && info.generation != self.next_generation(node_id) {
@@ -70,7 +72,7 @@ impl State {
         Outcome::Registered(info.generation)
     }
 
-    pub(crate) fn leave_node(&mut self, node_id: u64, generation: u64, lost: bool) -> Outcome {
+    pub(crate) fn leave_node(&mut self, node_id: NodeId, generation: u64, lost: bool) -> Outcome {
         let is_meant = self.nodes.get(&node_id).is_some_and(|info| info.generation == generation);
         // The other nodes may have started leaving since the proposer checked.
         let is_last = self.members() == 1 && !self.leaving.contains(&node_id);
@@ -84,7 +86,7 @@ impl State {
         Outcome::Applied(vec![true])
     }
 
-    pub(crate) fn remove_node(&mut self, node_id: u64, generation: u64) -> Outcome {
+    pub(crate) fn remove_node(&mut self, node_id: NodeId, generation: u64) -> Outcome {
         let meant = self.nodes.get(&node_id).is_some_and(|info| info.generation == generation);
         if !meant || !self.leaving.contains(&node_id) || self.holds_segments(node_id) {
             return Outcome::Stale;

@@ -1,3 +1,5 @@
+use walrus_common::types::PartitionId;
+
 use super::*;
 use crate::state::tests::{create, register, run};
 use crate::state::{Command, Outcome};
@@ -5,12 +7,15 @@ use crate::state::{Command, Outcome};
 /// Otherwise a voter that is needed for a quorum would be removed.
 #[test]
 fn the_remaining_nodes_have_a_quorum_only_if_a_majority_is_live() {
-    let leave = Command::LeaveNode { node_id: 1, generation: 0, lost: false };
+    let leave = Command::LeaveNode { node_id: NodeId(1), generation: 0, lost: false };
     let (state, _) = run(&[register(1, 0, "a"), register(2, 0, "b"), register(3, 0, "c"), leave]);
-    let suffice = |live: &[(u64, u64)]| state.remaining_have_quorum(&live.iter().copied().collect(), |_| true);
+    let suffice = |live: &[(u64, u64)]| {
+        state
+            .remaining_have_quorum(&live.iter().map(|&(id, incarnation)| (NodeId(id), incarnation)).collect(), |_| true)
+    };
     assert!(suffice(&[(2, 1), (3, 1)]));
     let is_caught_up = |id| id != 3;
-    let live = BTreeMap::from([(2, 1), (3, 1)]);
+    let live = BTreeMap::from([(NodeId(2), 1), (NodeId(3), 1)]);
     assert!(!state.remaining_have_quorum(&live, is_caught_up), "a rejoined node has a lease before it can vote");
     assert!(!suffice(&[(1, 1), (2, 1)]), "the leaving node does not count");
     assert!(!suffice(&[(2, 1), (3, 9)]), "the lease of another incarnation does not count");
@@ -30,8 +35,8 @@ fn a_repeated_join_request_gets_the_same_generation() {
 
 #[test]
 fn a_new_disk_needs_the_next_generation_and_generations_are_not_reused() {
-    let leave = Command::LeaveNode { node_id: 2, generation: 1, lost: false };
-    let remove = Command::RemoveNode { node_id: 2, generation: 1 };
+    let leave = Command::LeaveNode { node_id: NodeId(2), generation: 1, lost: false };
+    let remove = Command::RemoveNode { node_id: NodeId(2), generation: 1 };
     let (state, outcomes) = run(&[
         register(1, 0, "c"),
         register(2, 0, "d"),
@@ -48,13 +53,13 @@ fn a_new_disk_needs_the_next_generation_and_generations_are_not_reused() {
     ]);
     let applied: Vec<bool> = outcomes.iter().map(|outcome| *outcome != Outcome::Stale).collect();
     assert_eq!(applied, [true, true, true, false, true, false, false, true, true, false, false, true]);
-    assert_eq!(state.nodes[&2].generation, 2);
+    assert_eq!(state.nodes[&NodeId(2)].generation, 2);
 }
 
 /// Two nodes may be asked to leave concurrently, each on the assumption that the other stays.
 #[test]
 fn the_last_node_does_not_leave() {
-    let leave = |node_id| Command::LeaveNode { node_id, generation: 0, lost: false };
+    let leave = |node_id| Command::LeaveNode { node_id: NodeId(node_id), generation: 0, lost: false };
     let (state, outcomes) = run(&[register(1, 0, "d"), register(2, 0, "e"), leave(1), leave(2), leave(1)]);
     let applied = Outcome::Applied(vec![true]);
     assert_eq!(outcomes[2..], [applied.clone(), Outcome::Stale, applied]);
@@ -63,9 +68,9 @@ fn the_last_node_does_not_leave() {
 
 #[test]
 fn a_node_is_not_removed_while_it_holds_a_replica() {
-    let leave = Command::LeaveNode { node_id: 1, generation: 0, lost: false };
-    let remove = Command::RemoveNode { node_id: 1, generation: 0 };
-    let delete = Command::DeleteTopic { name: "t".into(), id: 3 };
+    let leave = Command::LeaveNode { node_id: NodeId(1), generation: 0, lost: false };
+    let remove = Command::RemoveNode { node_id: NodeId(1), generation: 0 };
+    let delete = Command::DeleteTopic { name: "t".into(), id: PartitionId(3) };
     let nodes = [register(1, 0, "d"), register(2, 0, "e")];
     let (_, outcomes) = run(&[&nodes[..], &[create("t"), leave, remove.clone(), delete, remove]].concat());
     assert_eq!((&outcomes[4], &outcomes[6]), (&Outcome::Stale, &Outcome::Applied(vec![true])));
@@ -74,9 +79,9 @@ fn a_node_is_not_removed_while_it_holds_a_replica() {
 /// Whether it has its old disk or a new one, the node can be queried again.
 #[test]
 fn a_node_that_registers_again_is_no_longer_declared_dead() {
-    let lost = Command::LeaveNode { node_id: 2, generation: 0, lost: true };
+    let lost = Command::LeaveNode { node_id: NodeId(2), generation: 0, lost: true };
     let nodes = [register(1, 0, "d"), register(2, 0, "e"), lost];
-    assert!(run(&nodes).0.declared_dead.contains(&2));
+    assert!(run(&nodes).0.declared_dead.contains(&NodeId(2)));
     for back in [register(2, 0, "e"), register(2, 1, "f")] {
         let (state, _) = run(&[&nodes[..], &[back]].concat());
         assert!(state.declared_dead.is_empty());
