@@ -9,7 +9,7 @@
 //!                 checkpoint (at most five per second) ──▶ metadata ◀── expiry (of unused groups)
 //! ```
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 pub mod cursors;
 pub mod kafka;
 
+use parking_lot::Mutex;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::Offset;
 use walrus_metadata::state::{CursorInfo, PartitionInfo};
 
@@ -61,7 +61,7 @@ impl Groups {
     /// Returns the number of committed cursors. Counting visits every partition, so the result is cached for one commit
     /// interval, and a burst of new groups can exceed the limit slightly.
     fn count_cursors(&self) -> usize {
-        let mut cached = lock(&self.cursor_count);
+        let mut cached = self.cursor_count.lock();
         cached.take_if(|(_, counted_at)| counted_at.elapsed() >= COMMIT_INTERVAL);
         let count = || self.log.metadata.view(|state| state.partitions.values().map(|info| info.cursors.len()).sum());
         cached.get_or_insert_with(|| (count(), Instant::now())).0

@@ -21,9 +21,10 @@ pub mod rpc;
 pub mod state_log;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;

@@ -6,14 +6,14 @@
 //! if this node is still the leader.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::Instant;
-use walrus_common::platform::lock::lock;
 use walrus_common::records::{RecordFormat, Records};
 use walrus_common::types::Offset;
 use walrus_metadata::state::Command;
@@ -121,7 +121,7 @@ impl<S: StateMachine> StateLog<S> {
 
     /// Runs `step` on the state in memory, if there is one, without replaying the log. The state may be stale.
     pub fn peek<R>(&self, step: impl FnOnce(&mut S) -> R) -> Option<R> {
-        lock(&self.replayed).as_mut().map(|replayed| step(&mut replayed.state))
+        self.replayed.lock().as_mut().map(|replayed| step(&mut replayed.state))
     }
 
     /// Runs `step` on the state, after replaying the log if the state is missing or outdated. The state may include
@@ -189,11 +189,11 @@ impl<S: StateMachine> StateLog<S> {
     ) -> Result<R, S::Error> {
         loop {
             if has_moved(&self.partition.chain()) {
-                *lock(&self.replayed) = None;
+                *self.replayed.lock() = None;
                 return Err(NotLeader.into());
             }
             let open = self.partition.chain().opened();
-            if let Some(replayed) = lock(&self.replayed).as_mut() {
+            if let Some(replayed) = self.replayed.lock().as_mut() {
                 let before = replayed.segment;
                 if replayed.follow(open) {
                     if replayed.segment != before {
@@ -251,7 +251,7 @@ impl<S: StateMachine> StateLog<S> {
         let Some(last) = last.0 else { return Ok(()) };
         if last.outcome(&self.log, &self.partition).await.rejection.is_some() {
             // The append may or may not be in the log.
-            *lock(&self.replayed) = None;
+            *self.replayed.lock() = None;
             return Err(NotLeader);
         }
         Ok(())
@@ -266,7 +266,7 @@ impl<S: StateMachine> StateLog<S> {
             (chain.opened(), chain.last().segment.clone().filter(|_| chain.route() == Route::Here))
         };
         let segment = segment.ok_or(NotLeader)?;
-        if lock(&self.replayed).as_mut().is_some_and(|replayed| replayed.follow(open)) {
+        if self.replayed.lock().as_mut().is_some_and(|replayed| replayed.follow(open)) {
             return Ok(());
         }
         let appended = segment.next_index();
@@ -301,7 +301,7 @@ impl<S: StateMachine> StateLog<S> {
             }
             offset = read.next_offset;
         }
-        *lock(&self.replayed) = Some(Replayed { state, segment: open.number, end, last: None });
+        *self.replayed.lock() = Some(Replayed { state, segment: open.number, end, last: None });
         // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up.
         if bytes > self.compact_after_bytes {
             self.start_compaction(open.base_offset);

@@ -8,10 +8,10 @@
 //! early, so that expensive batches queue only behind each other. A job holds one permit at a time and never waits for
 //! a client while it does.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use walrus_common::platform::lock::lock;
 use walrus_common::records::kafka::{Decoder, DecoderLimits};
 
 /// Maximum memory of all decoders, as documented in `docs/operating.md`.
@@ -53,7 +53,7 @@ impl Decoders {
         if limits == SMALL {
             permit.decoder = Decoder::new(LARGE);
         } else {
-            permit.decoder = lock(&self.idle).pop().unwrap_or_else(|| Decoder::new(SMALL));
+            permit.decoder = self.idle.lock().pop().unwrap_or_else(|| Decoder::new(SMALL));
             permit.idle = Some(Arc::clone(&self.idle));
         }
     }
@@ -85,7 +85,7 @@ impl Drop for DecoderPermit {
     fn drop(&mut self) {
         if let Some(idle) = &self.idle {
             self.decoder.clear_failure();
-            lock(idle).push(std::mem::take(&mut self.decoder));
+            idle.lock().push(std::mem::take(&mut self.decoder));
         }
     }
 }
@@ -109,6 +109,6 @@ mod tests {
         assert!(!try_upgrade(&decoders, &mut DecoderPermit::default()), "all small decoders are in use");
         assert!(try_upgrade(&decoders, &mut permits[0]));
         assert!(!try_upgrade(&decoders, &mut permits[1]), "the large decoder is in use");
-        assert_eq!((decoders.small.available_permits(), lock(&decoders.idle).len()), (2, 2));
+        assert_eq!((decoders.small.available_permits(), decoders.idle.lock().len()), (2, 2));
     }
 }

@@ -3,10 +3,10 @@
 pub mod decompression;
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 
 /// Size of new read buffers while memory is scarce. Many clients may each hold a buffer with a small request that
 /// waits, for example for a leader, and the broker must still be able to read from the others.
@@ -87,8 +87,8 @@ impl MemoryBudget {
         Some(Buffer { bytes: vec![0; bytes], reservation })
     }
 
-    fn lock_free(&self) -> std::sync::MutexGuard<'_, Vec<Vec<u8>>> {
-        lock(&self.free)
+    fn lock_free(&self) -> parking_lot::MutexGuard<'_, Vec<Vec<u8>>> {
+        self.free.lock()
     }
 }
 

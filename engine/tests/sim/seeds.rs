@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 
 /// Number of seeds in a plain `cargo test`.
@@ -69,11 +69,11 @@ pub fn run_all(seeds: Range<u64>, steps: Option<&Path>) -> bool {
     in_parallel(seeds.clone(), None, steps, |seed, output| {
         if !output.status.success() {
             println!("seed {seed}:\n{}", text(&output));
-            failed.lock().expect("the mutex is not poisoned").push(seed);
+            failed.lock().push(seed);
         }
         true
     });
-    let failed = failed.into_inner().expect("the mutex is not poisoned");
+    let failed = failed.into_inner();
     let (count, seconds) = (seeds.end - seeds.start, began.elapsed().as_secs_f64());
     println!("simulation: {count} seeds in {seconds:.1} s, {:.0} per minute", count as f64 / seconds * 60.0);
     if !failed.is_empty() {
@@ -90,13 +90,13 @@ pub fn find_bug(bug: &str, seeds: Range<u64>) -> bool {
         if output.status.success() || !run(seed, None, None).status.success() {
             return true;
         }
-        let mut found = found.lock().expect("the mutex is not poisoned");
+        let mut found = found.lock();
         if found.as_ref().is_none_or(|(first, _)| seed < *first) {
             *found = Some((seed, text(&output)));
         }
         false
     });
-    let found = found.into_inner().expect("the mutex is not poisoned");
+    let found = found.into_inner();
     let Some((seed, text)) = found else {
         println!("bug {bug}: NOT found by seeds {seeds:?}");
         return false;

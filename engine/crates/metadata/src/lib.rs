@@ -14,8 +14,8 @@
 //! same code as a Raft group of one.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use tokio::runtime::Handle;
@@ -32,9 +32,9 @@ mod rpc;
 pub mod sim;
 pub mod state;
 
+use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{PeerListener, Peers};
@@ -262,7 +262,7 @@ impl Metadata {
     /// Stops the Raft thread and blocks until it has exited. Later proposals fail with `Stopped`.
     pub fn shutdown(&self) {
         let (stop, handle) = {
-            let mut thread = lock(&self.thread);
+            let mut thread = self.thread.lock();
             (thread.stop.take(), thread.handle.take())
         };
         drop(stop);

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -16,7 +16,7 @@ pub mod frame;
 pub mod handshake;
 pub mod rpc;
 
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 use walrus_common::types::NodeId;
@@ -172,7 +172,7 @@ impl Peers {
 
     /// Returns the known addresses of a node, newest first.
     fn addresses(&self, node_id: NodeId) -> Vec<String> {
-        let learned = lock(&self.learned).get(&node_id).cloned();
+        let learned = self.learned.lock().get(&node_id).cloned();
         let known = (self.lookup)(node_id).address.filter(|address| learned.as_ref() != Some(address));
         learned.into_iter().chain(known).collect()
     }
@@ -245,7 +245,7 @@ impl Peers {
     /// Records the address that a node has advertised.
     pub fn learn(&self, node_id: NodeId, address: &str) {
         if !address.is_empty() {
-            lock(&self.learned).insert(node_id, address.to_owned());
+            self.learned.lock().insert(node_id, address.to_owned());
         }
     }
 }

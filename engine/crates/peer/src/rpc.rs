@@ -6,11 +6,10 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::Mutex;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::NodeId;
 
 use crate::frame::read_frame;
@@ -67,7 +66,7 @@ impl RpcPool {
     /// those would be mistaken for the next reply.
     pub fn take(&self, node_id: NodeId) -> Option<DataConnection> {
         loop {
-            let connection = lock(&self.by_node).get_mut(&node_id)?.pop()?;
+            let connection = self.by_node.lock().get_mut(&node_id)?.pop()?;
             if connection.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
                 return Some(connection);
             }
@@ -76,7 +75,7 @@ impl RpcPool {
 
     /// Returns a connection to the pool. Its last reply must have been read completely.
     pub fn keep(&self, connection: DataConnection) {
-        let mut by_node = lock(&self.by_node);
+        let mut by_node = self.by_node.lock();
         let kept = by_node.entry(connection.node_id).or_default();
         if kept.len() < self.kept_max {
             kept.push(connection);

@@ -30,12 +30,12 @@ mod write;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use walrus_common::platform::disk::{Disk, RealDisk};
-use walrus_common::platform::lock::lock;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{DirectoryStamp, Durability, Epoch, Member, SegmentUid};
 
@@ -192,7 +192,7 @@ pub(crate) struct Shared {
 impl Shared {
     /// Returns true if the page cache may hold data of this file that is not on the device, as after a failed fsync.
     fn is_suspect(&self, uid: SegmentUid) -> bool {
-        lock(&self.suspect_files).contains(&uid) || self.fences.get(uid).is_some_and(|entry| entry.suspect)
+        self.suspect_files.lock().contains(&uid) || self.fences.get(uid).is_some_and(|entry| entry.suspect)
     }
 
     /// Returns `Some` if the pool has space. Otherwise wakes a writer, because the pool may be full of batches that no
@@ -397,7 +397,7 @@ impl Store {
 impl Running {
     /// Stops the threads. `graceful` is false if the store is merely dropped, for example after a failed startup.
     fn stop(&self, graceful: bool) {
-        let Some(threads) = lock(&self.threads).take() else { return };
+        let Some(threads) = self.threads.lock().take() else { return };
         let flushed = threads.stop(&self.shared);
         // The threads fsynced only this incarnation's writes. Those of a crashed predecessor may still be dirty.
         let all_flushed = || graceful && recovery::fsync_all(&self.shared.files, &*self.shared.disk).is_ok();

@@ -1,11 +1,11 @@
 //! A condition variable that both async tasks and threads can wait on.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 
 /// A list of wakers, woken all at once.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ impl Waiters {
             return Poll::Ready(value);
         }
         {
-            let mut wakers = lock(&self.wakers);
+            let mut wakers = self.wakers.lock();
             if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
                 wakers.push(cx.waker().clone());
             }
@@ -47,7 +47,7 @@ impl Waiters {
 
     /// Wakes all waiters. Call this after changing the condition.
     pub fn wake_all(&self) {
-        let wakers = std::mem::take(&mut *lock(&self.wakers));
+        let wakers = std::mem::take(&mut *self.wakers.lock());
         for waker in wakers {
             waker.wake();
         }
@@ -63,7 +63,7 @@ struct Wait<'w> {
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
         let Some(waker) = self.waker.take() else { return };
-        let mut wakers = lock(&self.waiters.wakers);
+        let mut wakers = self.waiters.wakers.lock();
         if let Some(at) = wakers.iter().position(|known| known.will_wake(&waker)) {
             wakers.swap_remove(at);
             drop(wakers);

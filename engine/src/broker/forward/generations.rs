@@ -8,10 +8,9 @@
 //! rejected for this reason, it retries the write.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
-use walrus_common::platform::lock;
-use walrus_common::platform::lock::lock;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use walrus_common::types::NodeId;
 
 /// The sender's side: the current generation of the writes to each node.
@@ -32,7 +31,7 @@ pub struct PendingWrite<'a> {
 impl Generations {
     /// Begins a write to a node.
     pub fn begin(&self, node_id: NodeId) -> PendingWrite<'_> {
-        let generation = lock(&self.by_node).get(&node_id).copied().unwrap_or(0);
+        let generation = self.by_node.lock().get(&node_id).copied().unwrap_or(0);
         PendingWrite { generations: self, node_id, generation, answered: false }
     }
 }
@@ -47,7 +46,7 @@ impl PendingWrite<'_> {
 impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         if !self.answered {
-            let mut by_node = lock(&self.generations.by_node);
+            let mut by_node = self.generations.by_node.lock();
             let current = by_node.entry(self.node_id).or_default();
             // Another abandoned write may have ended this generation already.
             *current = (*current).max(self.generation + 1);
@@ -70,7 +69,7 @@ pub struct Sender {
 impl Senders {
     /// Returns the entry that all connections of this incarnation share.
     pub fn get(&self, node_id: NodeId, incarnation_id: u64) -> Arc<Sender> {
-        Arc::clone(lock(&self.by_incarnation).entry((node_id, incarnation_id)).or_default())
+        Arc::clone(self.by_incarnation.lock().entry((node_id, incarnation_id)).or_default())
     }
 }
 
@@ -79,12 +78,12 @@ impl Sender {
     /// newer generation has been seen, so that the write may have been abandoned.
     pub fn enter(&self, generation: u64) -> Option<RwLockReadGuard<'_, u64>> {
         loop {
-            let newest = lock::read(&self.newest);
+            let newest = self.newest.read();
             if *newest >= generation {
                 return (*newest == generation).then_some(newest);
             }
             drop(newest);
-            let mut newest = lock::write(&self.newest);
+            let mut newest = self.newest.write();
             *newest = (*newest).max(generation);
         }
     }

@@ -1,12 +1,12 @@
 //! Commits cursor positions to the metadata in batches, at most five times per second.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::{Command, CursorCommit, CursorMove, Outcome, SegmentAt};
 
@@ -87,7 +87,7 @@ impl Committer {
     }
 
     pub(crate) fn enqueue(&self, partition: &Arc<Partition>) {
-        let mut moved = lock(&self.moved);
+        let mut moved = self.moved.lock();
         if moved.is_empty() {
             self.wanted.notify_one();
         }
@@ -115,7 +115,7 @@ type CommitTarget = (Arc<Partition>, SegmentAt);
 
 /// Commits all moved cursors, at most [`MOVES_MAX`] per command.
 pub async fn commit_moved(groups: &Arc<Groups>) {
-    let partitions = std::mem::take(&mut *lock(&groups.committer.moved));
+    let partitions = std::mem::take(&mut *groups.committer.moved.lock());
     let mut moved = Vec::with_capacity(partitions.len());
     for partition in partitions.into_values() {
         let segment = partition.last_at();

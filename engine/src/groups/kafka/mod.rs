@@ -20,11 +20,11 @@ mod records;
 mod state;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use walrus_common::platform::lock::lock;
 use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
 
 pub use self::coordinator::Coordinator;
@@ -177,6 +177,6 @@ impl Coordinators {
     /// Returns the coordinator of an internal partition. See [`Coordinators::of`].
     pub fn for_partition(&self, partition: &Arc<Partition>) -> Arc<Coordinator> {
         let new = || Arc::new(Coordinator::new(Arc::clone(&self.log), Arc::clone(partition), Arc::clone(&self.memory)));
-        Arc::clone(lock(&self.by_partition_id).entry(partition.id).or_insert_with(new))
+        Arc::clone(self.by_partition_id.lock().entry(partition.id).or_insert_with(new))
     }
 }

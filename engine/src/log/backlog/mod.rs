@@ -17,9 +17,8 @@
 //! that needs a replica on every node.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::Mutex;
 
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
 
@@ -41,27 +40,27 @@ impl Backlog {
                 .filter(|info| !led_by_this_process(info) && concerns(state, partition, info, me));
             segments.extend(due.map(|info| uid(partition, info)));
         }
-        let previous = lock(&self.0).replace(segments);
+        let previous = self.0.lock().replace(segments);
         assert!(previous.is_none(), "the backlog is initialized once");
     }
 
     /// Records that the local replica of a segment is incomplete.
     pub fn insert(&self, uid: SegmentUid) {
-        if let Some(segments) = &mut *lock(&self.0) {
+        if let Some(segments) = &mut *self.0.lock() {
             segments.insert(uid);
         }
     }
 
     /// Records that nothing is left to fetch for a segment.
     pub fn remove(&self, uid: SegmentUid) {
-        if let Some(segments) = &mut *lock(&self.0) {
+        if let Some(segments) = &mut *self.0.lock() {
             segments.remove(&uid);
         }
     }
 
     /// Returns whether a segment is in the backlog.
     pub fn contains(&self, uid: SegmentUid) -> bool {
-        lock(&self.0).as_ref().is_some_and(|segments| segments.contains(&uid))
+        self.0.lock().as_ref().is_some_and(|segments| segments.contains(&uid))
     }
 
     /// Returns the ids of the partitions in which this node lacks data.
@@ -70,7 +69,7 @@ impl Backlog {
         if state.nodes.len() <= 1 {
             return BTreeSet::new();
         }
-        let backlog = lock(&self.0);
+        let backlog = self.0.lock();
         let lacks = |partition: &PartitionInfo, info: &SegmentInfo| {
             if backlog.as_ref().is_none_or(|segments| segments.contains(&uid(partition, info))) {
                 concerns(state, partition, info, me)
@@ -88,7 +87,7 @@ impl Backlog {
     /// Drops the segments that are gone or no longer concern this node. Returns the open segments that remain, or
     /// `None` if the backlog is empty.
     pub(super) fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
-        let mut backlog = lock(&self.0);
+        let mut backlog = self.0.lock();
         let mut open = Vec::new();
         let Some(segments) = &mut *backlog else { return Some(open) };
         segments.retain(|uid| {

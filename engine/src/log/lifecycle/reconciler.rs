@@ -14,13 +14,13 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State};
@@ -368,7 +368,7 @@ fn open_replicas(log: &Arc<Log>, mut replicas: Vec<SegmentSpec>) {
     let replicas = Arc::new(Mutex::new(replicas));
     for _ in 0..threads {
         let (log, replicas) = (Arc::clone(log), Arc::clone(&replicas));
-        let next = move || lock(&replicas).pop();
+        let next = move || replicas.lock().pop();
         exec::spawn_blocking(move || {
             while let Some(spec) = next() {
                 // A failure has been logged, and the next use of the replica retries.
@@ -404,7 +404,7 @@ fn prepare(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo) -> O
 
 /// Returns the replication queue for a node, and starts its sender on first use.
 fn queue_for(log: &Arc<Log>, node_id: NodeId) -> Arc<ReplicaQueue> {
-    let mut queues = lock(&log.queues);
+    let mut queues = log.queues.lock();
     let queue = queues.entry(node_id).or_insert_with(|| {
         let queue = Arc::new(ReplicaQueue::new(node_id, log.config.write_buffer_bytes));
         let (led, peers) = (Arc::clone(&log.led), log.peers.clone());

@@ -1,14 +1,14 @@
 //! The in-memory cursors of a partition, which its leader holds between commits. [`crate::groups`] moves them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::PartitionId;
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{CursorInfo, CursorMove, PartitionInfo};
@@ -112,7 +112,7 @@ impl Cursors {
 
     /// Returns a group's cursor if it exists.
     pub fn find(&self, group: &str) -> Option<Arc<Cursor>> {
-        lock(&self.groups).get(group).cloned()
+        self.groups.lock().get(group).cloned()
     }
 
     /// Returns a group's cursor, creating it at offset 0 if needed. The shared cursor is exempt from [`GROUPS_MAX`].
@@ -121,7 +121,7 @@ impl Cursors {
             return Ok(cursor);
         }
         let (at, _) = in_metadata(metadata, partition_id, group).unwrap_or_default();
-        let mut groups = lock(&self.groups);
+        let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && group != SHARED_GROUP && !groups.contains_key(group) {
             let text = format!(
                 "a partition can have at most {GROUPS_MAX} groups; delete some (GROUPS, DELETE-GROUP), or wait until unused \
@@ -138,7 +138,7 @@ impl Cursors {
         if in_metadata(metadata, partition_id, group).is_some_and(|(_, is_new)| !is_new) {
             return;
         }
-        let mut groups = lock(&self.groups);
+        let mut groups = self.groups.lock();
         let is_unused = |cursor: &Arc<Cursor>| {
             let unmoved = || cursor.position.try_lock().is_ok_and(|position| position.uncommitted_since.is_none());
             Arc::strong_count(cursor) == 1 && unmoved()
@@ -150,7 +150,7 @@ impl Cursors {
 
     /// Applies [`Cursors::forget_new`] to every group that is not in the metadata.
     pub fn forget_unused(&self, metadata: &Metadata, partition_id: PartitionId) {
-        let groups: Vec<Arc<str>> = lock(&self.groups).keys().map(Arc::clone).collect();
+        let groups: Vec<Arc<str>> = self.groups.lock().keys().map(Arc::clone).collect();
         let is_new = |info: &PartitionInfo, group: &str| !info.cursors.contains_key(group);
         let new = metadata.view(|state| {
             let info = state.partition_by_id(partition_id).map(|(_, info)| info);
@@ -169,7 +169,7 @@ impl Cursors {
 
     /// Returns all cursors in arbitrary order.
     pub fn all(&self) -> Vec<Arc<Cursor>> {
-        lock(&self.groups).values().cloned().collect()
+        self.groups.lock().values().cloned().collect()
     }
 
     /// Returns the uncommitted positions, to be committed with the seal of the segment. The caller must have stopped

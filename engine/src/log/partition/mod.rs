@@ -8,11 +8,11 @@ pub mod reader;
 pub mod registry;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
-use walrus_common::platform::lock;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::Segment;
@@ -199,13 +199,13 @@ impl Partition {
 
     /// Returns the current topic configuration.
     pub fn config(&self) -> Arc<TopicConfig> {
-        Arc::clone(&lock::read(&self.config))
+        Arc::clone(&self.config.read())
     }
 
     /// Updates the topic configuration.
     pub fn configure(&self, config: &TopicConfig) {
         if *self.config() != *config {
-            *lock::write(&self.config) = Arc::new(config.clone());
+            *self.config.write() = Arc::new(config.clone());
             self.partitions.store(config.partitions, Ordering::Relaxed);
         }
     }
@@ -218,7 +218,7 @@ impl Partition {
     /// Locks the chain for reading. Hold the guard briefly, and never take two at once, even within one expression: a
     /// writer that queues between them causes a deadlock.
     pub fn chain(&self) -> RwLockReadGuard<'_, Chain> {
-        lock::read(&self.chain)
+        self.chain.read()
     }
 
     /// Changes the chain and wakes all tasks that wait for a change.
@@ -253,12 +253,12 @@ impl Partition {
 
     /// Returns the cursors. They are valid only while this node leads.
     pub fn cursors(&self) -> Arc<Cursors> {
-        Arc::clone(&lock::read(&self.cursors))
+        Arc::clone(&self.cursors.read())
     }
 
     /// Locks the state of idempotent producers. The lock is held during each idempotent append.
     pub fn producers(&self) -> MutexGuard<'_, Producers> {
-        lock::lock(&self.producers)
+        self.producers.lock()
     }
 
     /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
@@ -278,7 +278,7 @@ impl Partition {
 
     /// Reloads the cursors from the metadata when this node becomes the leader.
     pub fn take_cursors(&self, info: &PartitionInfo) {
-        *lock::write(&self.cursors) = Arc::new(Cursors::new(&info.cursors));
+        *self.cursors.write() = Arc::new(Cursors::new(&info.cursors));
     }
 
     /// Returns the id and epoch of the last segment, for conditional metadata commands.
@@ -338,7 +338,7 @@ impl Partition {
     }
 
     fn chain_mut(&self) -> RwLockWriteGuard<'_, Chain> {
-        lock::write(&self.chain)
+        self.chain.write()
     }
 }
 

@@ -6,12 +6,11 @@
 //! caller that exceeds the budget scans all tables and evicts the least recently used quarter, so the cost per new
 //! producer is constant when amortized.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::allocator::release_free_pages;
-use walrus_common::platform::lock::lock;
 
 use super::producer_state::{PRODUCER_BYTES, RETRY_WINDOW};
 use super::registry::PartitionRegistry;
@@ -51,7 +50,7 @@ impl ProducerBudget {
 
     #[cold]
     fn evict(&self, partitions: &PartitionRegistry) {
-        let _evicting = lock(&self.evicting);
+        let _evicting = self.evicting.lock();
         let charged = self.charged.load(Ordering::Relaxed);
         if charged <= self.producers_max {
             return;

@@ -1,9 +1,9 @@
 //! The registry of all partitions that this node knows.
 
 use std::collections::HashMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
-use walrus_common::platform::lock;
+use parking_lot::RwLock;
 use walrus_common::types::{PartitionId, partition_name};
 use walrus_store::Segment;
 
@@ -24,7 +24,7 @@ struct Index {
 impl PartitionRegistry {
     /// Returns the partition with this name. A topic name without a partition number refers to partition 0.
     pub fn get(&self, name: &str) -> Option<Arc<Partition>> {
-        let index = lock::read(&self.index);
+        let index = self.index.read();
         index.by_name.get(name).or_else(|| index.by_name.get(name.strip_suffix("/0")?)).cloned()
     }
 
@@ -46,23 +46,23 @@ impl PartitionRegistry {
     }
 
     pub fn by_id(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        lock::read(&self.index).by_id.get(&id).cloned()
+        self.index.read().by_id.get(&id).cloned()
     }
 
     /// Returns all partitions in arbitrary order.
     pub fn all(&self) -> Vec<Arc<Partition>> {
-        lock::read(&self.index).by_id.values().cloned().collect()
+        self.index.read().by_id.values().cloned().collect()
     }
 
     pub fn insert(&self, partition: &Arc<Partition>) {
-        let mut index = lock::write(&self.index);
+        let mut index = self.index.write();
         index.by_name.insert(Arc::clone(&partition.name), Arc::clone(partition));
         index.by_id.insert(partition.id, Arc::clone(partition));
     }
 
     /// Removes a deleted partition. A newer partition with the same name stays.
     pub fn remove(&self, partition: &Partition) {
-        let mut index = lock::write(&self.index);
+        let mut index = self.index.write();
         index.by_id.remove(&partition.id);
         if index.by_name.get(&partition.name).is_some_and(|found| found.id == partition.id) {
             index.by_name.remove(&partition.name);

@@ -3,7 +3,6 @@
 //! does not starve the others.
 
 use walrus_common::platform::exec;
-use walrus_common::platform::lock::lock;
 
 use super::leader::Next;
 use super::queue::Item;
@@ -16,7 +15,7 @@ const CATCH_UP_BYTES: usize = 512 << 10;
 impl Sender {
     /// Runs one catch-up step for each lagging segment, until the queue is full.
     pub(super) async fn catch_up_lagging(&self) {
-        let turns = lock(&self.queue.waiting).lagging.len();
+        let turns = self.queue.waiting.lock().lagging.len();
         for _ in 0..turns {
             if self.queue.waiting_bytes() >= ROUND_BYTES {
                 // The sender calls this again after it has sent the queued batches.
@@ -28,7 +27,7 @@ impl Sender {
 
     /// Reads the next batches of the first lagging segment from its file, and queues them.
     async fn catch_up_step(&self) {
-        let Some(uid) = lock(&self.queue.waiting).lagging.pop_front() else { return };
+        let Some(uid) = self.queue.waiting.lock().lagging.pop_front() else { return };
         let Some((segment, leading)) = self.led.get(uid) else { return };
         let Next::From(from) = leading.next_for(self.queue.node_id()) else { return };
         let reader = segment.clone();
@@ -37,7 +36,7 @@ impl Sender {
             Ok(Ok(raw)) => raw,
             Ok(Err(error)) => {
                 tracing::error!(segment = %uid, node = %self.queue.node_id(), %error, "failed to read batches for a lagging follower");
-                lock(&self.queue.waiting).to_ask.insert(uid);
+                self.queue.waiting.lock().to_ask.insert(uid);
                 return;
             }
             Err(_) => return,
@@ -45,7 +44,7 @@ impl Sender {
         let mut again = true;
         if raw.bytes.is_empty() {
             // The next batch is being written; its completion wakes this task.
-            lock(&self.queue.waiting).lagging.push_back(uid);
+            self.queue.waiting.lock().lagging.push_back(uid);
             return;
         } else if raw.base_index <= from {
             self.queue.push(Item::Stored { segment, at: leading.at, batches: raw.bytes });

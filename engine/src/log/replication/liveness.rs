@@ -6,11 +6,10 @@
 //! [`Liveness::long_unreachable`] allows a recovery to proceed without a node's records.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::NodeId;
 
 use super::local_replicas::LOST_AFTER;
@@ -36,7 +35,7 @@ impl Liveness {
     }
 
     fn record_at(&self, node_id: NodeId, answered: bool, now: Instant) {
-        let mut failing = lock(&self.0);
+        let mut failing = self.0.lock();
         if answered {
             failing.remove(&node_id);
             return;
@@ -51,12 +50,12 @@ impl Liveness {
 
     /// Returns true if the latest request to the node failed within [`RECENT`].
     pub fn failed_recently(&self, node_id: NodeId) -> bool {
-        lock(&self.0).get(&node_id).is_some_and(|span| span.last.elapsed() < RECENT)
+        self.0.lock().get(&node_id).is_some_and(|span| span.last.elapsed() < RECENT)
     }
 
     /// Returns the nodes whose requests have failed continuously for [`LOST_AFTER`].
     pub fn long_unreachable(&self) -> Vec<NodeId> {
-        let failing = lock(&self.0);
+        let failing = self.0.lock();
         failing.iter().filter(|(_, span)| span.last - span.first >= LOST_AFTER).map(|(node_id, _)| *node_id).collect()
     }
 }

@@ -3,13 +3,13 @@
 
 use std::collections::hash_map::Entry as Slot;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::platform::exec;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::{Batch, Observer, Segment, SegmentSpec, Store, StoreError};
@@ -85,18 +85,18 @@ impl LocalReplicas {
 
     /// Records that a read found corruption at `index`, for repair to fix.
     pub fn record_corruption(&self, uid: SegmentUid, index: u64) {
-        lock(&self.corrupt).insert((uid, index));
+        self.corrupt.lock().insert((uid, index));
     }
 
     /// Takes the corruption reports that have accumulated since the last call.
     pub fn take_corruption(&self) -> HashSet<(SegmentUid, u64)> {
-        std::mem::take(&mut lock(&self.corrupt))
+        std::mem::take(&mut self.corrupt.lock())
     }
 
     /// Returns a segment's local replica. The first call recovers any existing file, and may block.
     pub fn open(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
         let entry = Arc::clone(
-            lock(&self.by_uid).entry(spec.uid).or_insert_with(|| Arc::new(Entry { opened: OnceLock::new() })),
+            self.by_uid.lock().entry(spec.uid).or_insert_with(|| Arc::new(Entry { opened: OnceLock::new() })),
         );
         // Open outside the lock, so that scanning a large file does not block other segments.
         let opened = entry.opened.get_or_init(|| {
@@ -106,7 +106,7 @@ impl LocalReplicas {
                 Err(_) if self.is_salvage_due(spec.uid) => {
                     tracing::error!(segment = %spec.uid, "discarding the unreadable part of a replica to salvage the rest");
                     let salvaged = self.store.salvage(spec.uid);
-                    lock(&self.salvages).insert(spec.uid, Instant::now());
+                    self.salvages.lock().insert(spec.uid, Instant::now());
                     salvaged.and_then(|()| open())?
                 }
                 opened => opened?,
@@ -118,7 +118,7 @@ impl LocalReplicas {
         });
         if let Err(error) = opened {
             // Remove the failed entry so that the next caller retries, unless it has already been replaced.
-            let mut by_uid = lock(&self.by_uid);
+            let mut by_uid = self.by_uid.lock();
             let is_current = by_uid.get(&spec.uid).is_some_and(|found| Arc::ptr_eq(found, &entry));
             if is_current {
                 by_uid.remove(&spec.uid);
@@ -126,13 +126,13 @@ impl LocalReplicas {
             drop(by_uid);
             // Otherwise another caller has recorded the failure, or the segment has been removed.
             if is_current {
-                lock(&self.unreadable).entry(spec.uid).or_insert_with(|| {
+                self.unreadable.lock().entry(spec.uid).or_insert_with(|| {
                     tracing::error!(segment = %spec.uid, %error, "failed to open the local replica; will retry");
                     Instant::now()
                 });
             }
         } else {
-            let unreadable = lock(&self.unreadable).remove(&spec.uid);
+            let unreadable = self.unreadable.lock().remove(&spec.uid);
             if unreadable.is_some() {
                 tracing::info!(segment = %spec.uid, "the local replica is readable again");
             }
@@ -142,43 +142,43 @@ impl LocalReplicas {
 
     /// Returns true if the replica has been unreadable for [`LOST_AFTER`].
     pub fn is_lost(&self, uid: SegmentUid) -> bool {
-        lock(&self.unreadable).get(&uid).is_some_and(|since| since.elapsed() >= LOST_AFTER)
+        self.unreadable.lock().get(&uid).is_some_and(|since| since.elapsed() >= LOST_AFTER)
     }
 
     /// Returns true if the last attempt to open the replica failed.
     pub fn is_unreadable(&self, uid: SegmentUid) -> bool {
-        lock(&self.unreadable).contains_key(&uid)
+        self.unreadable.lock().contains_key(&uid)
     }
 
     fn is_salvage_due(&self, uid: SegmentUid) -> bool {
-        self.is_lost(uid) && lock(&self.salvages).get(&uid).is_none_or(|tried| tried.elapsed() >= LOST_AFTER)
+        self.is_lost(uid) && self.salvages.lock().get(&uid).is_none_or(|tried| tried.elapsed() >= LOST_AFTER)
     }
 
     /// Returns the sorted ids of the replicas that failed to open.
     pub fn unreadable(&self) -> Vec<SegmentUid> {
-        let mut unreadable: Vec<SegmentUid> = lock(&self.unreadable).keys().copied().collect();
+        let mut unreadable: Vec<SegmentUid> = self.unreadable.lock().keys().copied().collect();
         unreadable.sort_unstable();
         unreadable
     }
 
     /// Protects a replica from removal while a proposal to add it to the replica set is in flight.
     pub fn offer(&self, uid: SegmentUid) {
-        lock(&self.offered).insert(uid);
+        self.offered.lock().insert(uid);
     }
 
     /// Ends the protection of [`LocalReplicas::offer`] once the proposal's outcome is applied.
     pub fn withdraw(&self, uid: SegmentUid) {
-        lock(&self.offered).remove(&uid);
+        self.offered.lock().remove(&uid);
     }
 
     /// Returns true if the replica must be kept even though the local metadata does not list it.
     pub fn is_offered(&self, uid: SegmentUid) -> bool {
-        lock(&self.offered).contains(&uid)
+        self.offered.lock().contains(&uid)
     }
 
     /// Returns a segment's local replica if it is already open.
     pub fn get(&self, uid: SegmentUid) -> Option<LocalReplica> {
-        lock(&self.by_uid).get(&uid)?.opened.get()?.clone().ok()
+        self.by_uid.lock().get(&uid)?.opened.get()?.clone().ok()
     }
 
     /// Registers the handle of a segment that this node will lead, so that fences reach it. Returns false if a recovery
@@ -186,7 +186,7 @@ impl LocalReplicas {
     pub fn insert(&self, segment: &Segment) -> bool {
         let replica = LocalReplica { segment: segment.clone(), reports: Arc::default() };
         let entry = Entry { opened: OnceLock::from(Ok(replica)) };
-        match lock(&self.by_uid).entry(segment.spec().uid) {
+        match self.by_uid.lock().entry(segment.spec().uid) {
             Slot::Occupied(_) => false,
             Slot::Vacant(slot) => {
                 slot.insert(Arc::new(entry));
@@ -197,13 +197,13 @@ impl LocalReplicas {
 
     /// Forgets the replica of a sealed or deleted segment.
     pub fn remove(&self, uid: SegmentUid) -> Option<LocalReplica> {
-        lock(&self.unreadable).remove(&uid);
+        self.unreadable.lock().remove(&uid);
         self.close(uid)
     }
 
     /// Like [`LocalReplicas::close`], but only if the current handle has failed. Another caller may have replaced it.
     pub fn close_failed(&self, uid: SegmentUid) {
-        let mut by_uid = lock(&self.by_uid);
+        let mut by_uid = self.by_uid.lock();
         let opened = by_uid.get(&uid).and_then(|entry| entry.opened.get()?.as_ref().ok());
         if opened.is_some_and(|replica| replica.segment.failure().is_some()) {
             by_uid.remove(&uid);
@@ -212,7 +212,7 @@ impl LocalReplicas {
 
     /// Drops the handle, so that the next use reopens the file.
     pub fn close(&self, uid: SegmentUid) -> Option<LocalReplica> {
-        lock(&self.by_uid).remove(&uid)?.opened.get()?.clone().ok()
+        self.by_uid.lock().remove(&uid)?.opened.get()?.clone().ok()
     }
 }
 
@@ -233,7 +233,7 @@ impl Reports {
     /// Directs future progress reports to `outbox`, unless a newer stream is already connected. An abandoned stream can
     /// get here late if it was still opening the replica. `stream` increases with each accepted stream.
     pub fn connect(&self, at: SegmentAt, outbox: &Arc<Outbox>, stream: u64) {
-        let mut to = lock(&self.to);
+        let mut to = self.to.lock();
         if to.as_ref().is_none_or(|to| to.at != at || to.stream <= stream) {
             *to = Some(Reported { at, outbox: Arc::clone(outbox), stream });
         }
@@ -241,7 +241,7 @@ impl Reports {
 
     /// Returns true if the leader of this epoch has connected to the replica.
     pub fn is_connected(&self, at: SegmentAt) -> bool {
-        lock(&self.to).as_ref().is_some_and(|to| to.at == at)
+        self.to.lock().as_ref().is_some_and(|to| to.at == at)
     }
 }
 
@@ -252,7 +252,7 @@ impl Observer for Reports {
         // Read the local end before the fence epoch. Records stored before the fence are included in the fence
         // response. Later records may come from the recovery, and the old leader must not count them.
         let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
-        if let Some(Reported { at, outbox, .. }) = &*lock(&self.to)
+        if let Some(Reported { at, outbox, .. }) = &*self.to.lock()
             && fence_epoch <= at.epoch
         {
             outbox.stored(*at, stored);
@@ -270,7 +270,7 @@ pub struct Outbox {
 
 impl Outbox {
     fn stored(&self, at: SegmentAt, index: u64) {
-        let mut stored = lock(&self.stored);
+        let mut stored = self.stored.lock();
         let was_empty = stored.is_empty();
         // Threads can report out of order, so keep the maximum.
         stored.entry(at).and_modify(|pending| *pending = index.max(*pending)).or_insert(index);
@@ -282,7 +282,7 @@ impl Outbox {
 
     /// Takes all pending acknowledgements.
     pub fn take(&self) -> HashMap<SegmentAt, u64> {
-        std::mem::take(&mut *lock(&self.stored))
+        std::mem::take(&mut *self.stored.lock())
     }
 }
 

@@ -10,13 +10,13 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use walrus_common::platform::lock::lock;
 use walrus_common::platform::net::TcpStream;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
@@ -136,7 +136,7 @@ impl ReplicaQueue {
 
     /// Returns how long the follower has been disconnected, or `None` if it is connected.
     pub fn disconnected_for(&self) -> Option<Duration> {
-        lock(&self.disconnected_since).map(|since| since.elapsed())
+        self.disconnected_since.lock().map(|since| since.elapsed())
     }
 
     /// Queues a message for immediate sending. Returns false, and drops the message, if there is no connection.
@@ -148,7 +148,7 @@ impl ReplicaQueue {
 
     /// Like [`ReplicaQueue::push_message`], for any item.
     pub(super) fn push(&self, item: Item) -> bool {
-        let mut queue = lock(&self.waiting);
+        let mut queue = self.waiting.lock();
         let connected = queue.connected;
         if connected {
             queue.push(item, Duration::ZERO);
@@ -161,7 +161,7 @@ impl ReplicaQueue {
     /// Queues a batch. If `is_awaited`, the next [`ReplicaQueue::send_due`] sends it; otherwise it may be delayed.
     /// Returns false, without queuing it, if the queue is disconnected or full.
     pub fn push_batch(&self, segment: &Segment, at: SegmentAt, batch: &Arc<Batch>, is_awaited: bool) -> bool {
-        let mut queue = lock(&self.waiting);
+        let mut queue = self.waiting.lock();
         let full = queue.bytes > 0 && queue.bytes + batch.total_bytes() > self.waiting_bytes_max;
         if !queue.connected || full {
             return false;
@@ -178,7 +178,7 @@ impl ReplicaQueue {
 
     /// Makes all queued items due now.
     pub fn hurry(&self) {
-        let mut queue = lock(&self.waiting);
+        let mut queue = self.waiting.lock();
         if !queue.items.is_empty() {
             queue.due = Some(Instant::now());
             drop(queue);
@@ -188,12 +188,12 @@ impl ReplicaQueue {
 
     /// Returns the deadline for sending, or `None` if the queue is empty.
     pub(super) fn due(&self) -> Option<Instant> {
-        lock(&self.waiting).due
+        self.waiting.lock().due
     }
 
     /// Returns the size of the queued batches.
     pub(super) fn waiting_bytes(&self) -> usize {
-        lock(&self.waiting).bytes
+        self.waiting.lock().bytes
     }
 
     fn is_due(&self) -> bool {
@@ -206,12 +206,8 @@ impl ReplicaQueue {
         if !self.is_due() {
             return;
         }
-        let mut outgoing = match self.outgoing.try_lock() {
-            Ok(outgoing) => outgoing,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            // The lock holder checks the deadline again after unlocking.
-            Err(TryLockError::WouldBlock) => return,
-        };
+        // If the lock is taken, its holder checks the deadline again after unlocking.
+        let Some(mut outgoing) = self.outgoing.try_lock() else { return };
         let sent_all = self.send_through(&mut outgoing).unwrap_or(false);
         drop(outgoing);
         if !sent_all || self.is_due() {
@@ -222,40 +218,40 @@ impl ReplicaQueue {
     /// Like [`ReplicaQueue::send_due`], for the sender task. Returns false if the socket is full. The caller must check
     /// [`ReplicaQueue::due`] afterwards, because other threads may have left items to it.
     pub(super) fn send(&self) -> io::Result<bool> {
-        let mut outgoing = lock(&self.outgoing);
+        let mut outgoing = self.outgoing.lock();
         let is_half_sent = outgoing.as_ref().is_some_and(|outgoing| !outgoing.is_empty());
         if is_half_sent || self.is_due() { self.send_through(&mut outgoing) } else { Ok(true) }
     }
 
     fn send_through(&self, outgoing: &mut Option<Outgoing>) -> io::Result<bool> {
         let Some(outgoing) = outgoing else { return Err(io::ErrorKind::NotConnected.into()) };
-        outgoing.collect(&mut lock(&self.waiting));
+        outgoing.collect(&mut self.waiting.lock());
         outgoing.send()
     }
 
     /// Starts sending on a new connection.
     pub(super) fn connect(&self, stream: &Arc<TcpStream>) {
-        *lock(&self.outgoing) = Some(Outgoing::new(Arc::clone(stream)));
-        lock(&self.waiting).connected = true;
-        *lock(&self.disconnected_since) = None;
+        *self.outgoing.lock() = Some(Outgoing::new(Arc::clone(stream)));
+        self.waiting.lock().connected = true;
+        *self.disconnected_since.lock() = None;
     }
 
     /// Drops the connection and everything that was queued for it.
     pub(super) fn disconnect(&self) {
-        *lock(&self.outgoing) = None;
-        *lock(&self.waiting) = Waiting::default();
-        lock(&self.disconnected_since).get_or_insert_with(Instant::now);
+        *self.outgoing.lock() = None;
+        *self.waiting.lock() = Waiting::default();
+        self.disconnected_since.lock().get_or_insert_with(Instant::now);
     }
 
     /// Schedules a segment for catch-up from its file.
     pub fn push_lagging(&self, uid: SegmentUid) {
-        lock(&self.waiting).lagging.push_back(uid);
+        self.waiting.lock().lagging.push_back(uid);
         self.wake();
     }
 
     /// Schedules a `Commit` message, which is skipped if a batch carries the high watermark first.
     pub fn push_commit(&self, at: SegmentAt) {
-        let mut queue = lock(&self.waiting);
+        let mut queue = self.waiting.lock();
         let first = queue.commits.is_empty();
         queue.commits.insert(at);
         drop(queue);
@@ -286,7 +282,7 @@ mod tests {
 
     impl Observer for Keep {
         fn submitted(&self, _: &Segment, batch: &Arc<Batch>) {
-            *lock(&self.0) = Some(Arc::clone(batch));
+            *self.0.lock() = Some(Arc::clone(batch));
         }
         fn progressed(&self, _: &Segment) {}
     }
@@ -307,7 +303,7 @@ mod tests {
         let segment = store.create_observed(spec, Arc::<Keep>::clone(&keep));
         segment.try_append(&[b"x"], SplitPolicy::AllOrNone).expect("appended");
         segment.wait_local_end_blocking(1).expect("written");
-        let batch = lock(&keep.0).take().expect("submitted");
+        let batch = keep.0.lock().take().expect("submitted");
         (dir, store, segment, batch)
     }
 

@@ -1,11 +1,11 @@
 //! Ensures that this node runs at most one recovery per segment and epoch.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::platform::lock::lock;
 use walrus_metadata::state::SegmentAt;
 
 /// The recoveries in progress. A second recovery in the same epoch could hear from different replicas and choose a
@@ -16,7 +16,7 @@ pub struct Recoveries(Arc<Mutex<HashSet<SegmentAt>>>);
 impl Recoveries {
     /// Claims a segment in an epoch. Returns `None` if its recovery is already running.
     pub fn begin(&self, at: SegmentAt) -> Option<RecoveryGuard> {
-        let is_new = lock(&self.0).insert(at) || injected_bugs::is_on(Bug::RecoveredTwice);
+        let is_new = self.0.lock().insert(at) || injected_bugs::is_on(Bug::RecoveredTwice);
         is_new.then(|| RecoveryGuard { at, all: Arc::clone(&self.0) })
     }
 }
@@ -30,6 +30,6 @@ pub struct RecoveryGuard {
 
 impl Drop for RecoveryGuard {
     fn drop(&mut self) {
-        lock(&self.all).remove(&self.at);
+        self.all.lock().remove(&self.at);
     }
 }

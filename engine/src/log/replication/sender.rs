@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
-use walrus_common::platform::lock::lock;
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpStream;
 use walrus_common::types::Epoch;
@@ -105,13 +104,13 @@ impl Sender {
                     return Err(io::ErrorKind::NotConnected.into());
                 }
             }
-            if lock(&self.queue.waiting).to_ask.is_empty() {
+            if self.queue.waiting.lock().to_ask.is_empty() {
                 asking_due = None;
             } else if *asking_due.get_or_insert_with(|| Instant::now() + RETRY_DELAY) <= Instant::now() {
                 self.ask_again();
                 asking_due = None;
             }
-            if lock(&self.queue.waiting).commits.is_empty() {
+            if self.queue.waiting.lock().commits.is_empty() {
                 commits_due = None;
             } else if *commits_due.get_or_insert_with(|| Instant::now() + COMMIT_DELAY) <= Instant::now() {
                 // Checked on every iteration, so that a busy stream cannot starve it.
@@ -147,7 +146,7 @@ impl Sender {
     /// Requests the follower's position again for segments that had a transient failure. Segments that are no longer
     /// led here are left to repair.
     fn ask_again(&self) {
-        let to_ask = std::mem::take(&mut lock(&self.queue.waiting).to_ask);
+        let to_ask = std::mem::take(&mut self.queue.waiting.lock().to_ask);
         for (segment, leading) in to_ask.into_iter().filter_map(|uid| self.led.get(uid)) {
             leading.reconnected(&segment, self.queue.node_id());
         }
@@ -155,7 +154,7 @@ impl Sender {
 
     /// Sends the high watermarks that no batch has carried.
     fn send_commits(&self) {
-        let commits = std::mem::take(&mut lock(&self.queue.waiting).commits);
+        let commits = std::mem::take(&mut self.queue.waiting.lock().commits);
         let mut bytes = Vec::new();
         for at in commits {
             if let Some((segment, leading)) = self.led.get(at.uid)
@@ -216,7 +215,7 @@ impl Sender {
             }
             Message::Later { .. } => {
                 leading.pause_follower(self.queue.node_id());
-                lock(&self.queue.waiting).to_ask.insert(at.uid);
+                self.queue.waiting.lock().to_ask.insert(at.uid);
             }
             _ => {}
         }

@@ -7,7 +7,6 @@ pub mod clock;
 pub mod disk;
 pub mod exec;
 pub mod fd_limit;
-pub mod lock;
 pub mod net;
 pub mod random;
 

@@ -5,9 +5,10 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -47,13 +48,13 @@ thread_local! {
 impl DiskTime {
     /// Changes the pace.
     pub fn set(&self, pace: Pace) {
-        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = pace;
+        *self.0.0.lock() = pace;
         self.0.1.notify_waiters();
     }
 
     /// Returns the current pace.
     pub fn get(&self) -> Pace {
-        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.0.lock()
     }
 
     /// Attaches this disk to the simulated machine that runs the calling task.

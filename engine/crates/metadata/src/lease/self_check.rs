@@ -9,15 +9,15 @@
 //! every proposal. It does so only if a majority of the voters has space, since no other leader could do better
 //! otherwise.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::Instant;
-use walrus_common::platform::lock::lock;
 use walrus_store::Health;
 
 use crate::lease;
@@ -42,7 +42,7 @@ impl SelfCheck {
 
     /// Records that a grant takes effect once `index` is applied.
     fn record_pending(&self, index: u64, applied: u64, now: Instant) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         // A lower index comes from a new leader, whose log lacks the entries that the old one named.
         if pending.is_none_or(|(oldest, _)| oldest <= applied || index < oldest) {
             *pending = Some((index, now));
@@ -51,12 +51,12 @@ impl SelfCheck {
 
     /// Forgets the pending index after a leader change, because that entry may never commit.
     pub(crate) fn clear_pending(&self) {
-        *lock(&self.pending) = None;
+        *self.pending.lock() = None;
     }
 
     /// Returns true if an index named by a grant has stayed unapplied for a full lease length.
     fn is_behind(&self, applied: u64, now: Instant) -> bool {
-        let pending = *lock(&self.pending);
+        let pending = *self.pending.lock();
         pending.is_some_and(|(index, since)| index > applied && now.since(since) >= lease::LENGTH)
     }
 }

@@ -14,16 +14,16 @@ pub(crate) mod state_machine;
 pub(crate) mod types;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::ServerState;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::Clock;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Incoming};
@@ -123,7 +123,7 @@ impl RaftNode {
     }
 
     pub(crate) fn granter(&self) -> MutexGuard<'_, Granter> {
-        lock(&self.granter)
+        self.granter.lock()
     }
 
     /// Proposes a command through the Raft leader, with retries, and waits until it is applied locally.
@@ -212,7 +212,7 @@ impl RaftNode {
     /// Waits until everything committed before the call is applied locally.
     pub(crate) async fn catch_up(&self) -> Result<(), MetadataError> {
         let (sender, done) = oneshot::channel();
-        lock(&self.catching_up).push(sender);
+        self.catching_up.lock().push(sender);
         self.catch_up_wanted.notify_one();
         done.await.unwrap_or(Err(MetadataError::Stopped))
     }
@@ -221,7 +221,7 @@ impl RaftNode {
     pub(crate) async fn serve_catch_up(self: Arc<Self>) {
         loop {
             self.catch_up_wanted.notified().await;
-            let waiting = std::mem::take(&mut *lock(&self.catching_up));
+            let waiting = std::mem::take(&mut *self.catching_up.lock());
             if waiting.is_empty() {
                 continue;
             }

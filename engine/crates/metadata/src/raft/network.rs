@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
@@ -12,7 +12,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::{AnyError, BasicNode};
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
@@ -38,7 +38,7 @@ impl RaftConnections {
 
     /// Returns the connection to a node. Must be called on the Raft thread's runtime.
     pub(crate) fn control(&self, node_id: NodeId) -> Control {
-        let mut controls = lock(&self.controls);
+        let mut controls = self.controls.lock();
         controls.entry(node_id).or_insert_with(|| Control::spawn(self.peers.clone(), node_id)).clone()
     }
 }

@@ -1,13 +1,13 @@
 //! Batches Raft `ReadIndex` rounds, in which a quorum confirms that this node is still the leader. One round serves all
 //! callers that arrived before it began.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::LogIdOptionExt;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
-use walrus_common::platform::lock::lock;
 
 use super::RaftNode;
 use crate::rpc::Rejection;
@@ -29,13 +29,13 @@ impl ReadIndexBatcher {
     /// has applied an entry of its own term.
     pub(crate) async fn confirm(&self) -> Result<u64, Rejection> {
         let (sender, confirmed) = oneshot::channel();
-        lock(&self.waiting).push(sender);
+        self.waiting.lock().push(sender);
         self.wanted.notify_one();
         confirmed.await.unwrap_or(Err(Rejection::NotLeader))
     }
 
     fn take(&self) -> Vec<Waiting> {
-        std::mem::take(&mut lock(&self.waiting))
+        std::mem::take(&mut self.waiting.lock())
     }
 }
 

@@ -1,16 +1,16 @@
 //! The simulation's backend. It does the work of the store's threads in async tasks, with simulated disk latency.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::lock::lock;
 use walrus_common::sim::disk_latency;
 
 use crate::segment::Inner;
@@ -41,12 +41,12 @@ pub(crate) struct InFlightWrites(Mutex<Vec<Write>>);
 impl InFlightWrites {
     /// Completes the segment's in-flight write immediately, for a caller that would otherwise block the only thread.
     pub(crate) fn end_of(&self, segment: &Arc<Inner>) {
-        let ended = lock(&self.0).extract_if(.., |write| Arc::ptr_eq(&write.segment, segment)).next();
+        let ended = self.0.lock().extract_if(.., |write| Arc::ptr_eq(&write.segment, segment)).next();
         ended.into_iter().for_each(end);
     }
 
     fn take(&self) -> Vec<Write> {
-        std::mem::take(&mut *lock(&self.0))
+        std::mem::take(&mut *self.0.lock())
     }
 }
 
@@ -123,7 +123,7 @@ async fn write(shared: Arc<Shared>, event_fd: EventFd) {
 /// Starts a write for every queued segment.
 fn begin_all(shared: &Shared) {
     while let Some(segment) = shared.queue.pop_or_sleep() {
-        lock(&shared.in_flight_writes.0).extend(prepare(segment));
+        shared.in_flight_writes.0.lock().extend(prepare(segment));
     }
 }
 
@@ -147,6 +147,6 @@ async fn work(shared: Arc<Shared>, tasks: Arc<Mutex<Receiver<Task>>>) {
 }
 
 fn perform_all(shared: &Shared, tasks: &Mutex<Receiver<Task>>) {
-    let tasks = lock(tasks).try_iter().collect();
+    let tasks = tasks.lock().try_iter().collect();
     background_fsync::perform(shared, tasks);
 }

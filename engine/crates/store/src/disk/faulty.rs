@@ -4,10 +4,9 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 
+use parking_lot::{Condvar, Mutex};
 use walrus_common::platform::disk::{Disk, RealDisk};
-use walrus_common::platform::lock::lock;
 
 /// A fault to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -54,7 +53,7 @@ pub struct FaultDisk {
 impl FaultDisk {
     /// Replaces the current fault.
     pub fn set(&self, fault: Fault) {
-        *lock(&self.fault) = fault;
+        *self.fault.lock() = fault;
         self.changed.notify_all();
     }
 
@@ -72,7 +71,9 @@ impl FaultDisk {
     /// Blocks while the disk is stalled, then returns the current fault.
     fn fault(&self) -> Fault {
         let is_stalled = |fault: &mut Fault| *fault == Fault::Hang;
-        *self.changed.wait_while(lock(&self.fault), is_stalled).unwrap_or_else(PoisonError::into_inner)
+        let mut fault = self.fault.lock();
+        self.changed.wait_while(&mut fault, is_stalled);
+        *fault
     }
 
     /// Returns the number of fsyncs so far, including synced writes.
@@ -141,7 +142,7 @@ impl Disk for FaultDisk {
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
         let range = position..position + buffer.len() as u64;
         // A stall blocks only writers.
-        let fault = *lock(&self.fault);
+        let fault = *self.fault.lock();
         if fault == Fault::Unreadable || matches!(fault, Fault::BadSector { position: bad } if range.contains(&bad)) {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }

@@ -6,14 +6,14 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, IoSlice};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock;
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::Durability;
 
 use super::segment_files;
@@ -71,12 +71,12 @@ impl Health {
 
     /// Returns the reason that writes are blocked, such as a full disk. Takes no lock while the disk is healthy.
     pub fn write_error(&self) -> Option<StoreError> {
-        if self.is_blocked.load(Ordering::Acquire) { lock(&self.block).error.clone() } else { None }
+        if self.is_blocked.load(Ordering::Acquire) { self.block.lock().error.clone() } else { None }
     }
 
     /// Records a failed write and blocks writes until a trial succeeds.
     pub(crate) fn record_failure(&self, error: &StoreError) {
-        let mut block = lock(&self.block);
+        let mut block = self.block.lock();
         if block.error.is_some() {
             return;
         }
@@ -90,13 +90,13 @@ impl Health {
 
     /// Returns true if writes are blocked and the backoff has expired.
     pub(crate) fn is_trial_due(&self) -> bool {
-        let block = lock(&self.block);
+        let block = self.block.lock();
         block.error.is_some() && block.trial.is_none_or(|trial| Instant::now() >= trial)
     }
 
     /// Records the outcome of a trial. Returns true if writes are unblocked.
     pub(crate) fn record_trial(&self, outcome: Result<(), StoreError>) -> bool {
-        let mut block = lock(&self.block);
+        let mut block = self.block.lock();
         let pause = if outcome.is_ok() { Duration::ZERO } else { block.pause };
         block.trial = Some(Instant::now() + pause);
         block.error = outcome.err();

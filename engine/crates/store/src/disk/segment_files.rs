@@ -5,13 +5,13 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 #[cfg(not(feature = "sim"))]
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use walrus_common::platform::atomic_file::sync_dir;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::{PartitionId, SegmentUid};
 
 /// Segment files by uid.
@@ -146,7 +146,7 @@ impl Files {
 
     /// Closes all cached descriptors. A deleted file keeps its space while it is open.
     pub fn close(&self) {
-        lock(&self.open).files.clear();
+        self.open.lock().files.clear();
     }
 
     /// Returns the path of a segment's file.
@@ -157,23 +157,23 @@ impl Files {
     /// Returns a segment's file. Fails with `NotFound` if it has none.
     pub fn get(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
         let removals = {
-            let mut open = lock(&self.open);
+            let mut open = self.open.lock();
             if let Some(file) = open.touch(uid) {
                 return Ok(file);
             }
             open.removals
         };
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true))?;
-        lock(&self.open).insert(uid, &file, removals);
+        self.open.lock().insert(uid, &file, removals);
         Ok(file)
     }
 
     /// Creates an empty file for a segment, truncating any existing one.
     pub fn create(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
-        let removals = lock(&self.open).removals;
+        let removals = self.open.lock().removals;
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true).create(true).truncate(true))?;
         self.dir_changed.store(true, Ordering::Release);
-        lock(&self.open).insert(uid, &file, removals);
+        self.open.lock().insert(uid, &file, removals);
         Ok(file)
     }
 
@@ -182,7 +182,7 @@ impl Files {
         let path = self.path(uid);
         let opened = match how.open(&path) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => {
-                let kept = std::mem::take(&mut lock(&self.open).files);
+                let kept = std::mem::take(&mut self.open.lock().files);
                 drop(kept);
                 how.open(&path)
             }
@@ -200,7 +200,7 @@ impl Files {
         let is_aside = is_large && fs::rename(&path, &aside).is_ok();
         let removed = if is_aside { Ok(()) } else { fs::remove_file(&path) };
         self.dir_changed.store(true, Ordering::Release);
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         open.removals += 1;
         let kept = open.files.remove(&uid).map(|(file, _)| file);
         drop(open);
@@ -224,7 +224,7 @@ impl Files {
 
     /// Fsyncs the directory if files were created or removed since the last call.
     pub fn sync_dir(&self) -> io::Result<()> {
-        let _syncing = lock(&self.syncing);
+        let _syncing = self.syncing.lock();
         if self.dir_changed.swap(false, Ordering::AcqRel) {
             sync_dir(&self.dir).inspect_err(|_| self.dir_changed.store(true, Ordering::Release))?;
         }
@@ -268,7 +268,7 @@ mod tests {
         for partition_id in (0..50).map(PartitionId) {
             files.create(SegmentUid { partition_id, number: 1 }).unwrap();
         }
-        assert!(lock(&files.open).files.len() <= 8);
+        assert!(files.open.lock().files.len() <= 8);
         let listed = files.list().unwrap();
         assert_eq!(listed.len(), 50);
         let aside = files.keep_aside(listed[7]).unwrap();

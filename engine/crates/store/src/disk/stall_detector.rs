@@ -11,12 +11,12 @@
 //! ```
 //! A slow disk is not stalled: any completed operation counts as progress.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use walrus_common::platform::clock::Instant;
-use walrus_common::platform::lock::lock;
 
 /// A disk is stalled if operations are in flight but none has completed for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -57,7 +57,7 @@ impl StallDetector {
     /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`] and none has completed in that time. Call
     /// it several times per timeout, because the polling interval limits its precision.
     pub fn is_stalled(&self, now: Instant) -> bool {
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         let (current, other) = (self.slot.load(Ordering::Relaxed), 1 - self.slot.load(Ordering::Relaxed));
         // Read the end counts first, so that a race can only make a completed operation look in flight.
         let ended = [0, 1].map(|slot| self.ended[slot].load(Ordering::Acquire));

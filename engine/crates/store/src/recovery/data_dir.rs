@@ -4,12 +4,11 @@ use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::atomic_file;
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::lock::lock;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::{DirectoryStamp, Member};
 
@@ -124,12 +123,12 @@ impl Identity {
 
     /// Returns the random id that was chosen when the directory was created.
     pub(crate) fn disk_id(&self) -> u128 {
-        u128::from_str_radix(&lock(&self.record).disk_id, 16).unwrap_or(0)
+        u128::from_str_radix(&self.record.lock().disk_id, 16).unwrap_or(0)
     }
 
     /// Returns the id of the current journal.
     pub(crate) fn journal_id(&self) -> u64 {
-        u64::from_str_radix(&lock(&self.record).journal_id, 16).unwrap_or(0)
+        u64::from_str_radix(&self.record.lock().journal_id, 16).unwrap_or(0)
     }
 
     /// Returns true if the last incarnation's journal may hold batches that its segment files lack.
@@ -144,24 +143,24 @@ impl Identity {
 
     /// Returns the current and the previous directory stamp.
     pub(crate) fn stamp(&self) -> DirectoryStamp {
-        let record = lock(&self.record);
+        let record = self.record.lock();
         DirectoryStamp { now: record.mark, before: record.earlier_mark.unwrap_or(record.mark) }
     }
 
     /// Returns the recorded creation times of the directories, unless the consistency check is disabled.
     pub(crate) fn creation_times(&self) -> Option<CreationTimes> {
-        let record = lock(&self.record);
+        let record = self.record.lock();
         record.creation_times.filter(|_| record.earlier_mark != Some(0))
     }
 
     /// Returns the node's last cluster membership.
     pub(crate) fn member(&self) -> Option<Member> {
-        lock(&self.record).member.clone()
+        self.record.lock().member.clone()
     }
 
     /// Returns true if a reboot or remount has discarded the last incarnation's page cache.
     pub(crate) fn rebooted(&self) -> bool {
-        lock(&self.record).is_of_another(&self.boot_id, self.mount_id)
+        self.record.lock().is_of_another(&self.boot_id, self.mount_id)
     }
 
     /// Returns true if the page cache was discarded without a clean shutdown, as in a power failure.
@@ -177,7 +176,7 @@ impl Identity {
     /// Returns the number of power failures so far. A page-cache replica that was last complete at a lower count is
     /// suspect.
     pub(crate) fn crashes(&self) -> u64 {
-        lock(&self.record).crashes
+        self.record.lock().crashes
     }
 
     /// Marks the directory as in use, with the current boot id and a new journal id. The same atomic write increments
@@ -201,7 +200,7 @@ impl Identity {
     /// Returns true if replicas may lack batches from an unreadable part of the journal. Reset by
     /// [`Identity::finish_stamping`].
     pub(crate) fn journal_is_torn(&self) -> bool {
-        lock(&self.record).journal_is_torn
+        self.record.lock().journal_is_torn
     }
 
     /// Records that every file now has this incarnation's stamp.
@@ -228,7 +227,7 @@ impl Identity {
     }
 
     fn change(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
-        let mut record = lock(&self.record);
+        let mut record = self.record.lock();
         change(&mut record);
         atomic_file::replace_text(&self.path, serde_json::to_vec_pretty(&*record)?)
     }

@@ -19,7 +19,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::{Durability, Epoch, SegmentUid};
 
 use crate::disk::segment_files::Files;
@@ -59,7 +58,7 @@ pub(crate) fn reopen(
         length: recovered.count,
         epoch: entry.map_or(Epoch::NONE, |entry| entry.fence_epoch),
     });
-    let mut state = lock(&segment.inner().state);
+    let mut state = segment.inner().state.lock();
     state.fence_epoch = entry.map_or(Epoch::NONE, |entry| entry.fence_epoch);
     state.clean = entry.is_some_and(|entry| entry.clean_length.is_some());
     drop(state);
@@ -88,7 +87,7 @@ fn find(
     let was_suspect = shared.is_suspect(spec.uid);
     if was_suspect {
         rewrite(&file, &*shared.disk).map_err(|error| StoreError::io(what(), error))?;
-        lock(&shared.suspect_files).remove(&spec.uid);
+        shared.suspect_files.lock().remove(&spec.uid);
     }
     if let Some(closed) = read_footer(&file, &*shared.disk, spec.uid).map_err(|error| StoreError::io(what(), error))? {
         if was_suspect {
@@ -190,7 +189,7 @@ fn missing(
 /// Loads the index of a sealed segment on first use, from the footer or by scanning the file.
 pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
     let count = {
-        let state = lock(&segment.state);
+        let state = segment.state.lock();
         match (state.loaded, state.sealed_count) {
             (false, Some(count)) if count > 0 => count,
             _ => return Ok(()),
@@ -209,7 +208,7 @@ pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
             scan(&file, shared, &segment.spec, count).map_err(failed)?.into_state()
         }
     };
-    let mut state = lock(&segment.state);
+    let mut state = segment.state.lock();
     state.index = loaded.index;
     state.durable_position = loaded.durable_position;
     state.corrupt_ranges = loaded.corrupt_ranges;

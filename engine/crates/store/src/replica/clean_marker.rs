@@ -14,11 +14,11 @@
 //! reordered.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 #[cfg(not(feature = "sim"))]
 use std::thread::{self, JoinHandle};
 
-use walrus_common::platform::lock::lock;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use walrus_common::types::{Durability, SegmentUid};
 
 use super::fences::EntryKind;
@@ -56,19 +56,19 @@ impl Queue {
 impl CleanMarkers {
     /// Takes the ordering lock. While it is held, no segment with the `clean` flag starts a write.
     pub(crate) fn lock_order(&self) -> MutexGuard<'_, ()> {
-        lock(&self.order)
+        self.order.lock()
     }
 
     /// Makes a newly opened segment a candidate for a marker, because it may never be written to.
     pub(crate) fn watch(&self, segment: &Arc<Inner>) {
-        lock(&self.candidates).push(Arc::clone(segment));
+        self.candidates.lock().push(Arc::clone(segment));
     }
 
     /// Handles a periodic fsync of `segments`. The previous candidates that have not been written to since are now
     /// idle.
     pub(crate) fn flushed(&self, shared: &Shared, segments: Vec<Arc<Inner>>) {
-        let mut idle = std::mem::replace(&mut *lock(&self.candidates), segments);
-        idle.retain(|segment| !lock(&segment.state).dirty);
+        let mut idle = std::mem::replace(&mut *self.candidates.lock(), segments);
+        idle.retain(|segment| !segment.state.lock().dirty);
         self.submit_idle(shared, idle);
     }
 
@@ -81,7 +81,7 @@ impl CleanMarkers {
         if cfg!(feature = "sim") {
             return mark_clean(shared, &idle);
         }
-        lock(&self.queue).idle.append(&mut idle);
+        self.queue.lock().idle.append(&mut idle);
         self.arrived.notify_one();
     }
 
@@ -90,14 +90,14 @@ impl CleanMarkers {
         if cfg!(feature = "sim") {
             return mark_fresh_clean(shared, std::slice::from_ref(fresh));
         }
-        lock(&self.queue).fresh.push(Arc::clone(fresh));
+        self.queue.lock().fresh.push(Arc::clone(fresh));
         self.arrived.notify_one();
     }
 
     /// Makes the thread exit once all requests are done.
     #[cfg(not(feature = "sim"))]
     pub(crate) fn stop(&self) {
-        lock(&self.queue).stopping = true;
+        self.queue.lock().stopping = true;
         self.arrived.notify_one();
     }
 }
@@ -108,7 +108,7 @@ impl CleanMarkers {
 /// there is no such thread, so the marker is removed here and the prepared write is returned.
 pub(crate) fn wake(segment: Arc<Inner>) -> Option<Write> {
     let clean_markers = &segment.shared.clean_markers;
-    let mut queue = lock(&clean_markers.queue);
+    let mut queue = clean_markers.queue.lock();
     if !cfg!(feature = "sim") && !queue.stopping {
         queue.waking.push(Arc::clone(&segment));
         clean_markers.arrived.notify_one();
@@ -128,9 +128,9 @@ pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
 #[cfg(not(feature = "sim"))]
 fn run(shared: &Shared) {
     loop {
-        let mut queue = lock(&shared.clean_markers.queue);
+        let mut queue = shared.clean_markers.queue.lock();
         while queue.is_empty() && !queue.stopping {
-            queue = shared.clean_markers.arrived.wait(queue).unwrap_or_else(std::sync::PoisonError::into_inner);
+            shared.clean_markers.arrived.wait(&mut queue);
         }
         if queue.is_empty() {
             return;
@@ -141,7 +141,7 @@ fn run(shared: &Shared) {
         // Remove markers first, because appends are waiting for that.
         if unmark_clean(shared, &waking) {
             for segment in waking {
-                lock(&segment.state).queued = true;
+                segment.state.lock().queued = true;
                 shared.queue.push(segment);
             }
         }
@@ -162,7 +162,7 @@ fn mark_clean(shared: &Shared, idle: &[Arc<Inner>]) {
 /// Registers newly opened segments as complete, empty and clean, unless an append has already started.
 fn mark_fresh_clean(shared: &Shared, fresh: &[Arc<Inner>]) {
     let _order_guard = shared.clean_markers.lock_order();
-    let empty = fresh.iter().filter(|segment| lock(&segment.state).next_index == 0);
+    let empty = fresh.iter().filter(|segment| segment.state.lock().next_index == 0);
     let flagged: Vec<(SegmentUid, EntryKind)> = empty
         .filter(|segment| flag_clean_if_idle(segment) == Some(0))
         .map(|segment| (segment.spec.uid, EntryKind::Clean))
@@ -173,18 +173,18 @@ fn mark_fresh_clean(shared: &Shared, fresh: &[Arc<Inner>]) {
 /// Sets the `clean` flag of an empty, idle segment. Returns true if the segment is empty and has the flag. The caller
 /// must persist the marker under the same [`CleanMarkers::lock_order`] guard.
 pub(crate) fn flag_clean_if_empty(segment: &Inner) -> bool {
-    if segment.spec.durability != Durability::PageCache || lock(&segment.state).next_index > 0 {
+    if segment.spec.durability != Durability::PageCache || segment.state.lock().next_index > 0 {
         return false;
     }
     flag_clean_if_idle(segment);
-    let state = lock(&segment.state);
+    let state = segment.state.lock();
     state.clean && state.next_index == 0
 }
 
 /// Sets the `clean` flag and returns the length, if the segment is idle and fully fsynced. From then on the next write
 /// removes the marker first.
 fn flag_clean_if_idle(segment: &Inner) -> Option<u64> {
-    let mut state = lock(&segment.state);
+    let mut state = segment.state.lock();
     let length = segment.local_end();
     let flushed = length == 0 || state.fsynced_position == state.durable_position;
     let busy = state.in_flight || state.dirty || !flushed || !state.pending.is_empty();
@@ -212,7 +212,7 @@ fn unmark_clean(shared: &Shared, waking: &[Arc<Inner>]) -> bool {
     for segment in waking {
         match &result {
             Ok(()) => {
-                let mut state = lock(&segment.state);
+                let mut state = segment.state.lock();
                 (state.clean, state.in_flight) = (false, false);
             }
             Err(StoreError::DiskFull) => {

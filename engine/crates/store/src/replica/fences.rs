@@ -13,15 +13,15 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::atomic_file;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps;
 #[cfg(feature = "sim")]
@@ -107,7 +107,7 @@ impl Fences {
 
     /// Returns the segment's entry, if it is registered.
     pub(crate) fn get(&self, uid: SegmentUid) -> Option<FenceEntry> {
-        lock(&self.inner).entries.get(&uid).copied()
+        self.inner.lock().entries.get(&uid).copied()
     }
 
     /// Returns true if the replica may have lost records that it acknowledged.
@@ -130,7 +130,7 @@ impl Fences {
         segments: impl IntoIterator<Item = SegmentUid>,
         change: impl Fn(&mut FenceEntry),
     ) -> Result<(), StoreError> {
-        let mut inner = lock(&self.inner);
+        let mut inner = self.inner.lock();
         let mut changed = Vec::new();
         for uid in segments {
             let known = inner.entries.get(&uid).copied();
@@ -153,7 +153,7 @@ impl Fences {
     /// Writes clean markers for idle, fully fsynced replicas with the given lengths. Skips suspect and unregistered
     /// ones.
     pub(crate) fn mark_clean(&self, lengths: &[(SegmentUid, u64)]) -> Result<(), StoreError> {
-        let mut inner = lock(&self.inner);
+        let mut inner = self.inner.lock();
         let clean = lengths.iter().filter_map(|(uid, length)| {
             let entry = inner.entries.get(uid).copied().filter(|entry| self.is_complete(entry))?;
             Some(FenceEntry { clean_length: Some(*length), ..entry })
@@ -164,7 +164,7 @@ impl Fences {
 
     /// Removes the clean markers before an append. If this fails, the caller must not write to the replicas.
     pub(crate) fn unmark_clean(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
-        let mut inner = lock(&self.inner);
+        let mut inner = self.inner.lock();
         // Do this even if no marker is set in memory, because a failed write may still have reached the device.
         inner.check()?;
         let known = segments.iter().filter_map(|uid| inner.entries.get(uid).copied());
@@ -181,14 +181,14 @@ impl Fences {
 
     /// Like [`Fences::is_registered`], and also prevents [`Fences::withdraw`] from removing the entry.
     pub(crate) fn rely_on(&self, uid: SegmentUid, fresh: bool) -> bool {
-        lock(&self.inner).relied_on.insert(uid);
+        self.inner.lock().relied_on.insert(uid);
         self.is_registered(uid, fresh)
     }
 
     /// Removes the entries of `segments` that are unfenced and unused by this incarnation. See
     /// [`crate::Store::withdraw`].
     pub(crate) fn withdraw(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
-        let mut inner = lock(&self.inner);
+        let mut inner = self.inner.lock();
         let is_unused = |entry: &FenceEntry| entry.fence_epoch == Epoch::NONE && !inner.relied_on.contains(&entry.uid);
         let entries = segments.iter().filter_map(|uid| inner.entries.get(uid).copied());
         let unused = entries.filter(is_unused).map(|entry| FenceEntry { forgotten: true, ..entry }).collect();
@@ -221,7 +221,7 @@ impl Fences {
 
     /// Returns all segments that have an entry.
     pub(crate) fn all(&self) -> Vec<SegmentUid> {
-        lock(&self.inner).entries.keys().copied().collect()
+        self.inner.lock().entries.keys().copied().collect()
     }
 
     /// Records that the replicas again hold every record that they acknowledged.
@@ -241,12 +241,12 @@ impl Fences {
     /// Removes the entries of segments that are deleted, or sealed and complete on this node.
     pub(crate) fn forget(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         let known: Vec<SegmentUid> = {
-            let inner = lock(&self.inner);
+            let inner = self.inner.lock();
             segments.iter().copied().filter(|uid| inner.entries.contains_key(uid)).collect()
         };
         #[cfg(feature = "sim")]
         for uid in &known {
-            walrus_common::sim::fence_check::forgotten(disk::address(&lock(&self.inner).disk), *uid);
+            walrus_common::sim::fence_check::forgotten(disk::address(&self.inner.lock().disk), *uid);
         }
         self.record(known, |entry| entry.forgotten = true)
     }
@@ -462,7 +462,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fences = open(dir.path(), 0);
         fences.record([uid(1)], |entry| entry.fence_epoch = Epoch(1)).unwrap();
-        lock(&fences.inner).capacity = 0;
+        fences.inner.lock().capacity = 0;
         let in_the_way = dir.path().join("fences.spare");
         fs::remove_file(&in_the_way).unwrap();
         fs::create_dir(&in_the_way).unwrap();

@@ -22,7 +22,6 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
-use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::fence_check;
 #[cfg(feature = "sim")]
@@ -84,7 +83,7 @@ impl Store {
         let (mut missing, mut watched, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
         let order_guard = shared.clean_markers.lock_order();
         for (segment, fresh) in segments {
-            if lock(&segment.inner().state).registered {
+            if segment.inner().state.lock().registered {
                 continue;
             }
             let uid = segment.spec().uid;
@@ -107,7 +106,7 @@ impl Store {
         // Only registered replicas can get a clean marker.
         watched.iter().for_each(|segment| shared.clean_markers.watch(segment.inner()));
         // Set this last, because a thread that sees it starts to acknowledge records.
-        segments.iter().for_each(|(segment, _)| lock(&segment.inner().state).registered = true);
+        segments.iter().for_each(|(segment, _)| segment.inner().state.lock().registered = true);
         Ok(ahead)
     }
 
@@ -194,7 +193,7 @@ impl Store {
     /// epoch, and is skipped if it has failed or has a newer fence epoch. Blocks for one fsync.
     pub fn clear_suspect(&self, replicas: &[(Segment, Epoch)]) -> Result<(), StoreError> {
         let is_intact = |(segment, epoch): &&(Segment, Epoch)| {
-            let state = lock(&segment.inner().state);
+            let state = segment.inner().state.lock();
             state.fence_epoch <= *epoch && !state.fsync_failed && state.failure.is_none()
         };
         let intact: Vec<&Segment> = replicas.iter().filter(is_intact).map(|(segment, _)| segment).collect();
@@ -221,14 +220,14 @@ impl Store {
 impl Segment {
     /// Returns the fence epoch, or 0 if the segment was never fenced.
     pub fn fence_epoch(&self) -> Epoch {
-        lock(&self.inner().state).fence_epoch
+        self.inner().state.lock().fence_epoch
     }
 }
 
 impl Inner {
     /// Starts to reject appends from epochs older than `epoch`.
     fn raise_fence_epoch(&self, epoch: Epoch) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.fence_epoch = state.fence_epoch.max(epoch);
     }
 
@@ -239,7 +238,7 @@ impl Inner {
         self.waiters.until_blocking(|| {
             // Repeat this on every check, because the previous writer may have left batches pending.
             segment.start_writing();
-            let state = lock(&self.state);
+            let state = self.state.lock();
             (state.pending.is_empty() && !state.in_flight).then_some(())
         });
     }
@@ -247,7 +246,7 @@ impl Inner {
     /// Builds the response to a fence request at `epoch`.
     fn fence_response(&self, epoch: Epoch) -> Result<FencedReplica, BatchError> {
         let suspect = self.shared.fences.suspect(self.spec.uid, self.spec.durability);
-        let state = lock(&self.state);
+        let state = self.state.lock();
         if state.fence_epoch > epoch {
             return Err(BatchError::Fenced { fence_epoch: state.fence_epoch });
         }

@@ -9,7 +9,6 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
-use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::fence_check;
 use walrus_common::types::{Durability, Epoch};
@@ -71,7 +70,7 @@ impl Segment {
     pub fn append_batches(&self, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
         let inner = self.inner();
         let batches = check(inner, epoch, bytes)?;
-        let mut state = lock(&inner.state);
+        let mut state = inner.state.lock();
         if state.fence_epoch > epoch && !injected_bugs::is_on(Bug::StaleEpochAccepted) {
             return Err(BatchError::Fenced { fence_epoch: state.fence_epoch });
         }
@@ -115,7 +114,7 @@ impl Segment {
             return;
         }
         let wake_writer = {
-            let mut state = lock(&inner.state);
+            let mut state = inner.state.lock();
             let wake_writer = state.wants_writer();
             state.queued |= wake_writer;
             wake_writer
@@ -133,7 +132,7 @@ impl Segment {
         let inner = self.inner();
         let Some(count) = self.sealed_count() else { return Ok(false) };
         let is_intact = {
-            let state = lock(&inner.state);
+            let state = inner.state.lock();
             !state.fsync_failed && (state.footer == FooterState::Written || !inner.shared.is_suspect(inner.spec.uid))
         };
         Ok(is_intact && self.local_end() >= count && recovery::is_complete(inner, count)?)
@@ -142,13 +141,13 @@ impl Segment {
     /// Returns true while the final fsync and footer are in progress. Until they succeed, a replica that looks complete
     /// may not be.
     pub fn is_being_finished(&self) -> bool {
-        lock(&self.inner().state).footer == FooterState::Requested
+        self.inner().state.lock().footer == FooterState::Requested
     }
 
     /// Returns the index ranges that were found corrupt when the file was opened. The first call blocks on I/O.
     pub fn corrupt_ranges(&self) -> Result<Vec<std::ops::Range<u64>>, StoreError> {
         recovery::load_if_sealed(self.inner())?;
-        Ok(lock(&self.inner().state).corrupt_ranges.clone())
+        Ok(self.inner().state.lock().corrupt_ranges.clone())
     }
 
     /// Overwrites corrupt batches with the same batches from another replica. Replicas are byte-identical, so no other
@@ -162,13 +161,13 @@ impl Segment {
         let failed = |error| StoreError::io(format!("repairing segment {}", inner.spec.uid), error);
         let file = inner.shared.files.get(inner.spec.uid).map_err(failed)?;
         let position = position_of(inner, &file, range.start).map_err(failed)?;
-        if position + bytes.len() as u64 > lock(&inner.state).durable_position {
+        if position + bytes.len() as u64 > inner.state.lock().durable_position {
             return Err(BatchError::Bad("the batches extend past the end of the file".into()));
         }
         // This write's fsync may receive the kernel's only report of an earlier lost page.
         let write = || inner.shared.disk.write(&file, position, &mut [IoSlice::new(bytes)], true);
         with_sticky_failure(inner, write).map_err(failed)?;
-        let mut state = lock(&inner.state);
+        let mut state = inner.state.lock();
         state.corrupt_ranges = state.corrupt_ranges.iter().flat_map(|damaged| without(damaged, &range)).collect();
         // Corruption past the sealed count does not matter, because it is truncated.
         let count = state.sealed_count.unwrap_or(u64::MAX);
@@ -187,7 +186,7 @@ impl Segment {
         let inner = self.inner();
         recovery::load_if_sealed(inner)?;
         let (start, end, limit) = {
-            let state = lock(&inner.state);
+            let state = inner.state.lock();
             let limit = state.sealed_count.unwrap_or(u64::MAX).min(inner.local_end());
             if from_index >= limit {
                 return Ok(EncodedBatches { base_index: from_index, end_index: from_index, bytes: Bytes::new() });
@@ -217,7 +216,7 @@ fn without(
 /// Returns the file position of the batch that starts with record `index`, even if that batch is corrupt.
 fn position_of(inner: &Inner, file: &File, index: u64) -> io::Result<u64> {
     let (mut position, end) = {
-        let state = lock(&inner.state);
+        let state = inner.state.lock();
         if let Some(position) = state.index.position_of(index) {
             // Prefer the index, because the batch's own header may be corrupt.
             return Ok(position);

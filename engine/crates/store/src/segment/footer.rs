@@ -1,9 +1,9 @@
 //! Writes the index and footer of sealed segments.
 
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 
 use super::Inner;
 use super::state::FooterState;
@@ -15,17 +15,17 @@ use crate::write::background_fsync::{each, flush, with_sticky_failure};
 pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
     let ended = Mutex::new(Vec::with_capacity(segments.len()));
     each(segments, |segment| {
-        let count = lock(&segment.state).sealed_count.unwrap_or(0);
+        let count = segment.state.lock().sealed_count.unwrap_or(0);
         // An empty segment is removed from its partition, and its file is deleted.
         if count == 0 {
             return segment.end_footer(FooterState::Skipped);
         }
         match write(segment, count) {
-            Ok(()) => lock(&ended).push(segment.spec.uid),
+            Ok(()) => ended.lock().push(segment.spec.uid),
             // No data is lost: without a footer, the next open rebuilds the index by scanning.
             Err(error) => {
                 tracing::warn!(segment = %segment.spec.uid, %error, "failed to write the segment footer");
-                if lock(&segment.state).fsync_failed {
+                if segment.state.lock().fsync_failed {
                     // Failing the handle makes its owner reopen the replica.
                     segment.fail(&error, "fsync");
                 }
@@ -34,7 +34,7 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
         }
     });
     // The footer now rejects stale leaders, so the fence entries can go. One fsync covers all of them.
-    if let Err(error) = shared.fences.forget(&lock(&ended)) {
+    if let Err(error) = shared.fences.forget(&ended.lock()) {
         tracing::warn!(%error, "failed to remove the fence entries of finished segments");
     }
 }
@@ -43,7 +43,7 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
 fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     segment.drain();
     let (mut index, flushed) = {
-        let state = lock(&segment.state);
+        let state = segment.state.lock();
         if state.corrupt_ranges.iter().any(|range| range.start < count) {
             // A footer would make the replica look complete.
             return Err(io::Error::other("corrupt records must be repaired first"));
@@ -67,7 +67,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;
     with_sticky_failure(segment, || shared.disk.flush(&file))?;
-    let mut state = lock(&segment.state);
+    let mut state = segment.state.lock();
     state.durable_position = data_end;
     state.index.cut(data_end);
     state.footer = FooterState::Written;
@@ -79,7 +79,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
 /// Returns the file position at which the batches below `count` end.
 fn data_end(segment: &Inner, count: u64) -> io::Result<u64> {
     let (mut position, end) = {
-        let state = lock(&segment.state);
+        let state = segment.state.lock();
         if segment.local_end() == count {
             return Ok(state.durable_position);
         }

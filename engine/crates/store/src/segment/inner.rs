@@ -1,11 +1,11 @@
 //! The data that all handles of a segment share, and its transitions on append, write completion and failure.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 #[cfg(feature = "sim")]
 use walrus_common::platform::disk;
-use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps;
 #[cfg(feature = "sim")]
@@ -54,7 +54,7 @@ pub(crate) struct Inner {
 impl Inner {
     /// Locks the state, or fails if the segment does not accept local appends.
     pub(super) fn lock_open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         if let Some(failure) = &state.failure {
             return Err(failure.clone());
         }
@@ -150,7 +150,7 @@ impl Inner {
 
     /// Requests the footer if the segment is sealed, this replica is complete, and no request is outstanding.
     pub(crate) fn finish_if_complete(self: &Arc<Self>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_complete = state.sealed_count.is_some_and(|count| self.local_end() >= count);
         if is_complete && matches!(state.footer, FooterState::NotRequested | FooterState::Failed) {
             state.footer = FooterState::Requested;
@@ -168,7 +168,7 @@ impl Inner {
 
     /// Clears `in_flight`. Returns true if the caller must enqueue the segment because batches are pending.
     pub(crate) fn release_write_slot(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.in_flight = false;
         let more = state.wants_writer();
         state.queued |= more;
@@ -177,14 +177,14 @@ impl Inner {
 
     /// Records why no footer was written and wakes the waiters.
     pub(crate) fn end_footer(&self, outcome: FooterState) {
-        lock(&self.state).footer = outcome;
+        self.state.lock().footer = outcome;
         self.waiters.wake_all();
     }
 
     /// Advances the local end to `end_index` after a successful write and wakes the waiters. Returns true if the caller
     /// must enqueue the segment again.
     pub(crate) fn advance(self: &Arc<Self>, batch_bytes: u64, base_index: u64, end_index: u64) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         assert!(state.in_flight, "invariant 1: segment {} completed a write that was not in flight", self.spec.uid);
         state.in_flight = false;
         if state.failure.is_some() {
@@ -238,7 +238,7 @@ impl Inner {
 
     /// Returns true if the file has records that no background fsync has covered.
     fn has_unflushed(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.fsynced_position < state.durable_position
     }
 
@@ -246,7 +246,7 @@ impl Inner {
     pub(crate) fn mark_suspect(&self) {
         let (fences, uid) = (&self.shared.fences, self.spec.uid);
         // Record it in memory first, because the disk may reject the fence entry too.
-        lock(&self.shared.suspect_files).insert(uid);
+        self.shared.suspect_files.lock().insert(uid);
         let has_entry = self.observer.is_some() || fences.get(uid).is_some();
         if has_entry && let Err(error) = fences.record([uid], |entry| entry.suspect = true) {
             tracing::error!(segment = %uid, %error, "failed to persist the replica's suspect flag");
@@ -269,7 +269,7 @@ impl Inner {
         }
         #[cfg(feature = "sim")]
         self.trace_step(Step::Failed);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.failure.get_or_insert(failure);
         state.next_index = self.local_end();
         state.pending_bytes = 0;

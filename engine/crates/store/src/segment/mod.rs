@@ -17,12 +17,12 @@ pub(crate) mod read;
 pub(crate) mod state;
 mod time_search;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::platform::lock::lock;
 use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
@@ -152,13 +152,13 @@ impl Segment {
 
     /// Returns the index that the next record will get. It is never below [`Segment::local_end`].
     pub fn next_index(&self) -> u64 {
-        lock(&self.inner.state).next_index
+        self.inner.state.lock().next_index
     }
 
     /// Returns the file size in bytes up to the local end. This is 0 if there is no file yet, and for a handle from
     /// [`crate::Store::sealed`] until its first read.
     pub fn size_bytes(&self) -> u64 {
-        lock(&self.inner.state).durable_position
+        self.inner.state.lock().durable_position
     }
 
     /// Creates the file of an empty page-cache segment before its first write, because ext4 can take a long time to
@@ -195,7 +195,7 @@ impl Segment {
     /// Fails the commit waits for all records appended so far with [`StoreError::Undecided`], unless they are
     /// committed.
     pub fn fail_waiters(&self) {
-        let mut state = lock(&self.inner.state);
+        let mut state = self.inner.state.lock();
         state.undecided_below = state.next_index;
         drop(state);
         self.inner.waiters.wake_all();
@@ -217,7 +217,7 @@ impl Segment {
             if self.committed() >= index {
                 return Some(Ok(()));
             }
-            let state = lock(&inner.state);
+            let state = inner.state.lock();
             match state.sealed_count {
                 Some(count) if count >= index => return Some(Ok(())),
                 // Takes precedence over `Cut`: an abandoned segment may have been sealed with these records.
@@ -250,7 +250,7 @@ impl Segment {
             if self.local_end() >= index {
                 return Some(Ok(()));
             }
-            lock(&inner.state).failure.clone().map(Err)
+            inner.state.lock().failure.clone().map(Err)
         })
     }
 
@@ -272,19 +272,19 @@ impl Segment {
 
     /// Returns the error that failed the segment, if any.
     pub fn failure(&self) -> Option<StoreError> {
-        lock(&self.inner.state).failure.clone()
+        self.inner.state.lock().failure.clone()
     }
 
     /// Rejects further appends. Pending batches are still written.
     pub fn close(&self) {
-        lock(&self.inner.state).closed = true;
+        self.inner.state.lock().closed = true;
     }
 
     /// Seals a closed or failed segment at `count`, like [`Segment::end_at`]. Call it when no write is in flight. Fails
     /// with [`StoreError::Closed`] if the segment is still open or `count` is past the local end.
     pub fn seal(&self, count: u64) -> Result<(), StoreError> {
         {
-            let state = lock(&self.inner.state);
+            let state = self.inner.state.lock();
             if !state.closed && state.failure.is_none() || count > self.local_end() {
                 return Err(StoreError::Closed);
             }
@@ -296,7 +296,7 @@ impl Segment {
     /// Applies a seal at `count` from the metadata. Later records are rejected or truncated, and commit waiters get
     /// their outcome. The index and footer are written in the background once the replica is complete. Idempotent.
     pub fn end_at(&self, count: u64) {
-        let mut state = lock(&self.inner.state);
+        let mut state = self.inner.state.lock();
         state.closed = true;
         if state.sealed_count.replace(count).is_some() {
             return;
@@ -325,7 +325,7 @@ impl Segment {
         self.inner.finish_if_complete();
         self.inner
             .waiters
-            .until(|| match lock(&self.inner.state).footer {
+            .until(|| match self.inner.state.lock().footer {
                 FooterState::NotRequested | FooterState::Requested => None,
                 FooterState::Written => Some(true),
                 FooterState::Failed | FooterState::Skipped => Some(false),
@@ -335,7 +335,7 @@ impl Segment {
 
     /// Returns the final number of records if the segment is sealed.
     pub fn sealed_count(&self) -> Option<u64> {
-        lock(&self.inner.state).sealed_count
+        self.inner.state.lock().sealed_count
     }
 
     /// Returns the end of the records that may be acknowledged: the sealed count if known, or else the high watermark.
@@ -354,7 +354,7 @@ impl Segment {
         self.inner
             .waiters
             .until(|| {
-                let state = lock(&self.inner.state);
+                let state = self.inner.state.lock();
                 let over = self.readable_end() > index || state.failure.is_some() || state.sealed_count.is_some();
                 over.then_some(())
             })

@@ -1,9 +1,7 @@
 //! Reads records by index. Batches are returned verbatim after their checksums are verified.
 
-use std::sync::{Condvar, Mutex, PoisonError};
-
 use bytes::{Bytes, BytesMut};
-use walrus_common::platform::lock::lock;
+use parking_lot::{Condvar, Mutex};
 use walrus_common::records::{RecordFormat, kafka};
 
 use super::Inner;
@@ -23,9 +21,10 @@ pub(crate) struct Readers {
 impl Readers {
     /// Blocks until a read of `bytes` may start. Dropping the returned guard releases the memory.
     fn start(&self, bytes: usize) -> Reading<'_> {
-        let reading = lock(&self.reading_bytes);
+        let mut reading = self.reading_bytes.lock();
         let waits = |reading: &mut usize| *reading > 0 && *reading + bytes > READING_BYTES_MAX;
-        *self.done.wait_while(reading, waits).unwrap_or_else(PoisonError::into_inner) += bytes;
+        self.done.wait_while(&mut reading, waits);
+        *reading += bytes;
         Reading { readers: self, bytes }
     }
 }
@@ -38,7 +37,7 @@ struct Reading<'a> {
 
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
-        *lock(&self.readers.reading_bytes) -= self.bytes;
+        *self.readers.reading_bytes.lock() -= self.bytes;
         self.readers.done.notify_all();
     }
 }
@@ -52,7 +51,7 @@ pub(crate) fn read(
 ) -> Result<Vec<ReadBatch>, StoreError> {
     recovery::load_if_sealed(segment)?;
     let (limit, start, end) = {
-        let state = lock(&segment.state);
+        let state = segment.state.lock();
         let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
         if let Some(range) = state.corrupt_ranges.iter().find(|range| range.contains(&from)) {
             return Err(corrupt(segment, from, range.end, "detected when the segment was opened"));
@@ -110,7 +109,7 @@ fn compact(mut batches: Vec<ReadBatch>, read_bytes: usize) -> Vec<ReadBatch> {
 fn check_batch(segment: &Inner, bytes: &Bytes, cut: &Cut) -> Result<(BatchHeader, bool), StoreError> {
     let next = cut.next_index();
     let corrupt_from_here = |reason: &dyn std::fmt::Display| {
-        let end = lock(&segment.state).index.next_index(next).unwrap_or(cut.limit);
+        let end = segment.state.lock().index.next_index(next).unwrap_or(cut.limit);
         corrupt(segment, next, end, &reason.to_string())
     };
     let header = BatchHeader::decode(bytes).map_err(|error| corrupt_from_here(&error))?;
@@ -262,6 +261,6 @@ mod tests {
         drop(large);
         heard.recv().unwrap();
         thread.join().unwrap();
-        assert_eq!(*lock(&readers.reading_bytes), 0);
+        assert_eq!(*readers.reading_bytes.lock(), 0);
     }
 }

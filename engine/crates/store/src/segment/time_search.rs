@@ -3,8 +3,6 @@
 
 use std::io;
 
-use walrus_common::platform::lock::lock;
-
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader};
 use crate::{Segment, StoreError, recovery};
 
@@ -37,7 +35,7 @@ impl Segment {
 
     fn index_entries(&self) -> Result<Vec<IndexEntry>, StoreError> {
         recovery::load_if_sealed(self.inner())?;
-        Ok(lock(&self.inner().state).index.entries().to_vec())
+        Ok(self.inner().state.lock().index.entries().to_vec())
     }
 
     /// Returns the position in `index_entries` of the last entry before which all batches are older than `time_ms`.

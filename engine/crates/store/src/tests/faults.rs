@@ -17,7 +17,7 @@ fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
 
 /// Stops the store's threads, so that the test can perform their steps in a chosen order.
 fn without_threads(store: &Store) -> &Shared {
-    let threads = lock(&store.running.threads).take().unwrap();
+    let threads = store.running.threads.lock().take().unwrap();
     assert!(threads.stop(&store.running.shared));
     &store.running.shared
 }
@@ -120,7 +120,7 @@ fn a_write_that_completes_after_a_failed_fsync_is_not_acknowledged() {
     let result = write.run();
     group_commit::complete(write, result);
     assert_eq!((segment.local_end(), segment.committed(), segment.next_index()), (5, 5, 5));
-    assert!(!lock(&segment.inner().state).in_flight);
+    assert!(!segment.inner().state.lock().in_flight);
     assert!(block_on(|cx| segment.poll_committed(10, cx)).is_err());
 }
 

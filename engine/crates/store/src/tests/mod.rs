@@ -87,7 +87,7 @@ fn expect(segment: &Segment, indices: std::ops::Range<u64>) {
 
 /// Simulates a killed process: releases the directory lock without a clean shutdown.
 fn crash(store: Store) {
-    let threads = lock(&store.running.threads).take();
+    let threads = store.running.threads.lock().take();
     store.running.shared.queue.stop();
     store.running.shared.journal.stop();
     if let Some(threads) = threads {

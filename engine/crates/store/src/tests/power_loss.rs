@@ -54,7 +54,7 @@ pub(super) fn only_replicas_without_a_clean_marker_are_suspect_after_power_loss(
     store.record_replicas(&segments.clone().map(|segment| (segment, true)), None).unwrap();
     let is_clean = |segment: &Segment| {
         let entry = store.running.shared.fences.get(segment.spec().uid).unwrap();
-        entry.clean_length == Some(segment.local_end()) && lock(&segment.inner().state).clean
+        entry.clean_length == Some(segment.local_end()) && segment.inner().state.lock().clean
     };
     assert!(segments.iter().all(is_clean), "the segments are still empty");
     for segment in &segments {

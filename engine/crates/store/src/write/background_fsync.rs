@@ -4,17 +4,17 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 #[cfg(not(feature = "sim"))]
 use std::iter;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 #[cfg(not(feature = "sim"))]
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 #[cfg(not(feature = "sim"))]
 use std::thread::{self, JoinHandle};
 #[cfg(not(feature = "sim"))]
 use std::time::{Duration, Instant};
 
-use walrus_common::platform::lock::lock;
+use parking_lot::Mutex;
 
 use crate::Shared;
 use crate::format::{FlushedMark, MARK_POSITION};
@@ -91,7 +91,7 @@ impl Background {
 
     /// Schedules an fsync of the segment within the flush interval.
     pub(crate) fn list_dirty(&self, segment: &Arc<Inner>) {
-        lock(&self.dirty).push(Arc::clone(segment));
+        self.dirty.lock().push(Arc::clone(segment));
     }
 }
 
@@ -178,7 +178,7 @@ pub(crate) fn fsync_dirty(shared: &Shared) -> bool {
         tracing::warn!(%error, "failed to fsync the segment directory");
         shared.fsync_failed.store(true, Ordering::Relaxed);
     }
-    let dirty = std::mem::take(&mut *lock(&shared.background.dirty));
+    let dirty = std::mem::take(&mut *shared.background.dirty.lock());
     each(&dirty, fsync_or_fail);
     let busy = !dirty.is_empty();
     shared.clean_markers.flushed(shared, dirty);
@@ -229,14 +229,14 @@ pub(crate) fn flush(segment: &Inner) -> io::Result<()> {
 
 /// Runs `flush`, an fsync of the segment's file, unless an earlier one failed. A failure marks the replica suspect.
 pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    let _one_at_a_time = lock(&segment.flushing);
-    if lock(&segment.state).fsync_failed {
+    let _one_at_a_time = segment.flushing.lock();
+    if segment.state.lock().fsync_failed {
         return Err(io::Error::other("an earlier fsync failed"));
     }
     flush().inspect_err(|error| {
         // A segment that was deleted in the meantime needs no fsync.
         if error.kind() != io::ErrorKind::NotFound {
-            lock(&segment.state).fsync_failed = true;
+            segment.state.lock().fsync_failed = true;
             segment.shared.fsync_failed.store(true, Ordering::Relaxed);
             segment.mark_suspect();
         }
@@ -245,7 +245,7 @@ pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::R
 
 fn flush_and_mark(segment: &Inner) -> io::Result<()> {
     let mark = {
-        let mut state = lock(&segment.state);
+        let mut state = segment.state.lock();
         state.dirty = false;
         let lag_bytes = state.durable_position.saturating_sub(state.writeback_position);
         state.writeback_position = state.durable_position;
@@ -268,12 +268,12 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
 
 /// Advances the flushed mark to the end of a file that is already durable.
 pub(crate) fn mark(segment: &Inner) -> io::Result<()> {
-    let mark = FlushedMark { position: lock(&segment.state).durable_position, index: segment.local_end() };
+    let mark = FlushedMark { position: segment.state.lock().durable_position, index: segment.local_end() };
     write_mark(segment, &*segment.shared.files.get(segment.spec.uid)?, mark)
 }
 
 fn write_mark(segment: &Inner, file: &File, mark: FlushedMark) -> io::Result<()> {
-    lock(&segment.state).fsynced_position = mark.position;
+    segment.state.lock().fsynced_position = mark.position;
     // The mark needs no fsync of its own, because a stale mark only understates what is durable.
     segment.shared.disk.write(file, MARK_POSITION, &mut [IoSlice::new(&mark.encode())], false)
 }

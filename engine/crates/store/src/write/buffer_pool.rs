@@ -4,9 +4,8 @@
 //! pool applies backpressure to producers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
-use walrus_common::platform::lock::lock;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::arena::{Chunk, Region};
 use crate::StoreError;
@@ -83,7 +82,7 @@ impl Pool {
         if count == 0 {
             return true;
         }
-        let mut free = lock(&self.inner);
+        let mut free = self.inner.lock();
         let needed = count.min(self.max_request());
         if self.lent() + needed > self.total {
             free.largest_rejected = free.largest_rejected.max(needed);
@@ -103,7 +102,7 @@ impl Pool {
         if chunks.is_empty() {
             return;
         }
-        let mut free = lock(&self.inner);
+        let mut free = self.inner.lock();
         self.lent.fetch_sub(chunks.len(), Ordering::Relaxed);
         free.chunks.append(chunks);
         self.wake_if_available(free);
@@ -111,7 +110,7 @@ impl Pool {
 
     /// Stops counting `count` leaked chunks as in use, so that new chunks can replace them.
     pub fn write_off(&self, count: usize) {
-        let free = lock(&self.inner);
+        let free = self.inner.lock();
         self.lent.fetch_sub(count, Ordering::Relaxed);
         self.wake_if_available(free);
     }
@@ -131,7 +130,7 @@ impl Pool {
     /// [`Pool::is_awaited`].
     pub fn has_space(&self) -> bool {
         self.awaited.store(true, Ordering::SeqCst);
-        self.has_capacity(&lock(&self.inner))
+        self.has_capacity(&self.inner.lock())
     }
 
     fn has_capacity(&self, free: &Free) -> bool {

@@ -12,13 +12,13 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::disk;
-use walrus_common::platform::lock::lock;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Durability;
 
@@ -83,7 +83,7 @@ impl Ready {
 /// Returns true if a listed segment still has pending batches. Otherwise clears its `listed` flag.
 fn has_work(segment: &Arc<Inner>) -> bool {
     segment.listed.store(false, Ordering::Relaxed);
-    let has_work = !lock(&segment.state).pending.is_empty();
+    let has_work = !segment.state.lock().pending.is_empty();
     segment.listed.store(has_work, Ordering::Relaxed);
     has_work
 }
@@ -96,7 +96,7 @@ impl Queue {
 
     /// Adds a segment and wakes a writer thread. The caller has set the segment's `queued` flag.
     pub(crate) fn push(&self, segment: Arc<Inner>) {
-        let mut ready = lock(&self.ready);
+        let mut ready = self.ready.lock();
         ready.add(segment);
         self.wake_if(ready.sleepers > 0, ready);
     }
@@ -106,13 +106,13 @@ impl Queue {
     pub(crate) fn push_quietly(&self, segment: Arc<Inner>) {
         // The segment is usually still listed, because inline writes do not remove it.
         if !segment.listed.load(Ordering::Relaxed) {
-            lock(&self.ready).add(segment);
+            self.ready.lock().add(segment);
         }
     }
 
     /// Wakes a writer thread if any segment is queued.
     pub(crate) fn write_pending(&self) {
-        let ready = lock(&self.ready);
+        let ready = self.ready.lock();
         self.wake_if(ready.sleepers > 0 && !ready.segments.is_empty(), ready);
     }
 
@@ -122,25 +122,25 @@ impl Queue {
         match event_fd {
             _ if !needed => {}
             Some(event_fd) => event_fd.notify(),
-            None => self.arrived.notify_one(),
+            None => _ = self.arrived.notify_one(),
         }
     }
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        lock(&self.ready).segments.len()
+        self.ready.lock().segments.len()
     }
 
     /// Switches wakeups from the eventfd to the condition variable that [`Queue::pop_blocking`] waits on.
     pub(crate) fn disable_event_fd(&self) {
-        let mut ready = lock(&self.ready);
+        let mut ready = self.ready.lock();
         ready.event_fd_disabled = true;
         ready.sleepers = 0;
     }
 
     /// Waits for the next segment. Returns `None` once the queue is stopped and empty.
     pub(crate) fn pop_blocking(&self) -> Option<Arc<Inner>> {
-        let mut ready = lock(&self.ready);
+        let mut ready = self.ready.lock();
         loop {
             if let Some(segment) = ready.take() {
                 return Some(segment);
@@ -149,14 +149,14 @@ impl Queue {
                 return None;
             }
             ready.sleepers += 1;
-            ready = self.arrived.wait(ready).unwrap_or_else(std::sync::PoisonError::into_inner);
+            self.arrived.wait(&mut ready);
             ready.sleepers -= 1;
         }
     }
 
     /// Returns the next segment without blocking. If there is none, the next push notifies the eventfd.
     pub(crate) fn pop_or_sleep(&self) -> Option<Arc<Inner>> {
-        let mut ready = lock(&self.ready);
+        let mut ready = self.ready.lock();
         let next = ready.take();
         ready.sleepers = usize::from(next.is_none());
         next
@@ -164,7 +164,7 @@ impl Queue {
 
     /// Makes the writer threads exit once the queue is empty.
     pub(crate) fn stop(&self) {
-        lock(&self.ready).stopping = true;
+        self.ready.lock().stopping = true;
         self.arrived.notify_all();
         if let Some(event_fd) = &self.event_fd {
             event_fd.notify();
@@ -172,7 +172,7 @@ impl Queue {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        lock(&self.ready).stopping
+        self.ready.lock().stopping
     }
 }
 
@@ -226,7 +226,7 @@ impl Write {
 /// is nothing to write now, or if the reservation failed and with it the segment.
 pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
     let (mut batch, position, reserved_end) = {
-        let mut state = lock(&segment.state);
+        let mut state = segment.state.lock();
         state.queued = false;
         // The current writer requeues the segment if more is pending when it finishes.
         if state.in_flight {
@@ -391,7 +391,7 @@ pub(crate) fn written(segment: &Arc<Inner>, position: u64, bytes: u64, records: 
 fn start_writeback(segment: &Arc<Inner>, end: u64, written: u64) {
     let background = &segment.shared.background;
     let is_late = background.record_written(written);
-    let mut state = lock(&segment.state);
+    let mut state = segment.state.lock();
     let newly_dirty = !std::mem::replace(&mut state.dirty, true);
     let from = state.writeback_position;
     let start = is_late && end >= from + WRITEBACK_STEP_BYTES;

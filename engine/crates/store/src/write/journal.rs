@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 #[cfg(not(feature = "sim"))]
 use std::thread::{self, JoinHandle};
 
+use parking_lot::{Condvar, Mutex};
 use walrus_common::platform::atomic_file::sync_parent;
 use walrus_common::platform::disk::Disk;
-use walrus_common::platform::lock::lock;
 use walrus_common::types::SegmentUid;
 
 use super::background_fsync;
@@ -77,19 +77,19 @@ impl Journal {
 
     /// Queues a write. The result is delivered to its segment through [`complete`].
     pub(crate) fn submit(&self, write: Write) {
-        lock(&self.queue).writes.push(write);
+        self.queue.lock().writes.push(write);
         self.arrived.notify_one();
     }
 
     /// Returns true if no write is queued.
     #[cfg(feature = "sim")]
     pub(crate) fn is_idle(&self) -> bool {
-        lock(&self.queue).writes.is_empty()
+        self.queue.lock().writes.is_empty()
     }
 
     /// Makes the thread exit once all queued writes are done.
     pub(crate) fn stop(&self) {
-        lock(&self.queue).stopping = true;
+        self.queue.lock().stopping = true;
         self.arrived.notify_all();
     }
 
@@ -99,9 +99,9 @@ impl Journal {
     /// If an fsync fails, the journal may hold the only durable version of those batches. It is then held unchanged for
     /// replay at the next startup, and every later batch is fsynced on its own.
     pub(crate) fn release(&self, half: usize) {
-        let Some(segments) = lock(&self.to_flush[half]).take() else { return };
+        let Some(segments) = self.to_flush[half].lock().take() else { return };
         background_fsync::each(&segments, background_fsync::fsync_or_fail);
-        if segments.iter().any(|segment| lock(&segment.state).fsync_failed) {
+        if segments.iter().any(|segment| segment.state.lock().fsync_failed) {
             self.held.store(true, Ordering::Release);
         } else {
             self.half_free[half].store(true, Ordering::Release);
@@ -112,7 +112,7 @@ impl Journal {
     /// Marks a half as full. It must not be overwritten until `segments` are fsynced.
     pub(crate) fn fill(&self, half: usize, segments: Vec<Arc<Inner>>) {
         self.half_free[half].store(false, Ordering::Release);
-        *lock(&self.to_flush[half]) = Some(segments);
+        *self.to_flush[half].lock() = Some(segments);
     }
 
     /// Returns true if the journal is preserved for replay and accepts no more writes.
@@ -122,15 +122,15 @@ impl Journal {
 
     fn wake_writer(&self) {
         // Taking the lock prevents a lost wakeup of a writer that is about to wait.
-        drop(lock(&self.queue));
+        drop(self.queue.lock());
         self.arrived.notify_all();
     }
 
     /// Waits for a write, then returns as many queued writes as fit in a round. Returns none once stopped.
     fn next_round(&self) -> Vec<Write> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         while queue.writes.is_empty() && !queue.stopping {
-            queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            self.arrived.wait(&mut queue);
         }
         let mut bytes = 0;
         let fitting = queue.writes.iter().take_while(|write| {
@@ -143,12 +143,12 @@ impl Journal {
 
     /// Waits until a half may be overwritten. Fails if the journal is held.
     fn wait_for_half(&self, half: usize) -> io::Result<()> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         while !self.half_free[half].load(Ordering::Acquire) {
             if self.is_held() {
                 return Err(io::Error::other("the journal is preserved for replay after a failed fsync"));
             }
-            queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            self.arrived.wait(&mut queue);
         }
         Ok(())
     }
@@ -250,7 +250,7 @@ impl Writer {
         }
         let journal = &self.shared.journal;
         for segment in &self.touched {
-            lock(&segment.state).journaled = false;
+            segment.state.lock().journaled = false;
         }
         journal.fill(half, std::mem::take(&mut self.touched));
         self.shared.background.send(Task::ReleaseJournal { half });
@@ -264,7 +264,7 @@ impl Writer {
     }
 
     fn touch(&mut self, segment: &Arc<Inner>) {
-        if !std::mem::replace(&mut lock(&segment.state).journaled, true) {
+        if !std::mem::replace(&mut segment.state.lock().journaled, true) {
             self.touched.push(Arc::clone(segment));
         }
     }
@@ -347,9 +347,9 @@ pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Re
         // Fail the startup: the error may be transient, and only the journal has these batches.
         let failed = |error| StoreError::io(format!("replaying the journal into segment {uid}"), error);
         let result = replay_segment(*uid, parts, files, disk).map_err(failed);
-        lock(&results).push(result.map(|written| written.then_some(*uid)));
+        results.lock().push(result.map(|written| written.then_some(*uid)));
     });
-    let results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let results = results.into_inner();
     let segments = results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
     Ok(Replayed { segments, is_torn: !is_complete })
 }
@@ -466,7 +466,7 @@ mod tests {
         let (segment, sealed) = (store.create(spec(1)), store.create(spec(2)));
         let inner = Arc::clone(sealed.inner());
         {
-            let mut state = lock(&inner.state);
+            let mut state = inner.state.lock();
             (state.sealed_count, state.in_flight) = (Some(1), true);
         }
         let shared = Arc::clone(&store.running.shared);
@@ -482,7 +482,7 @@ mod tests {
             done.send(()).unwrap();
         });
         let waited = filled.recv_timeout(std::time::Duration::from_mins(1));
-        lock(&inner.state).in_flight = false;
+        inner.state.lock().in_flight = false;
         inner.waiters.wake_all();
         waited.expect("the halves are fsynced and reused");
     }

@@ -5,7 +5,6 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use walrus_common::platform::lock::lock;
 use walrus_common::types::Durability;
 
 use crate::SegmentSpec;
@@ -30,7 +29,7 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) ->
         return shared.files.get(uid);
     }
     let file = if reserved_end == 0 { create_file(segment)? } else { shared.files.get(uid)? };
-    let filled_in = lock(&segment.state).reserved_at.replace(Instant::now()).map(|before| before.elapsed());
+    let filled_in = segment.state.lock().reserved_at.replace(Instant::now()).map(|before| before.elapsed());
     let free_bytes = || segment_files::free_bytes(shared.files.dir());
     let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, free_bytes);
     let mut outcome = Ok(());
@@ -38,7 +37,7 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) ->
     for target in [next.max(end), end] {
         outcome = shared.disk.reserve(&file, reserved_end, target - reserved_end);
         if outcome.is_ok() {
-            lock(&segment.state).reserved_end = target;
+            segment.state.lock().reserved_end = target;
             break;
         }
     }
@@ -65,7 +64,7 @@ fn next_reservation(
 /// failure is ignored: the first write tries again, and a full disk may have space by then.
 pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
     {
-        let mut state = lock(&segment.state);
+        let mut state = segment.state.lock();
         if state.in_flight || state.closed || state.failure.is_some() || state.reserved_end > 0 {
             return;
         }
@@ -93,7 +92,7 @@ fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     if synced {
         shared.files.sync_dir()?;
     }
-    let mut state = lock(&segment.state);
+    let mut state = segment.state.lock();
     state.durable_position = DATA_START;
     state.reserved_end = DATA_START;
     Ok(file)

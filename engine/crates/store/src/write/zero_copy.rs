@@ -5,8 +5,9 @@
 //! the pending batch. Other threads see a zero-copy write as an ordinary in-flight batch.
 
 use std::io::{self, IoSlice};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::MutexGuard;
 use walrus_common::platform::clock::now_ms;
 
 use super::buffer_pool::Pool;

@@ -1,11 +1,10 @@
 //! Limits the bandwidth and the concurrency of repairs. Both depend on bytes, so small segments cause no extra pauses.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
-use walrus_common::platform::lock::lock;
 
 use crate::log::rpc::IDLE_MAX;
 
@@ -43,7 +42,7 @@ impl Limits {
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
         let now = Instant::now();
         let debt = {
-            let mut paid_until = lock(&self.paid_until);
+            let mut paid_until = self.paid_until.lock();
             *paid_until = now.max(*paid_until) + cost;
             *paid_until - now
         };

@@ -11,11 +11,11 @@
 //! from the segment file, and then becomes live again.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::platform::lock::lock;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
 use walrus_common::types::{NodeId, SegmentUid};
@@ -53,20 +53,20 @@ pub struct LedSegments {
 impl LedSegments {
     /// Adds a newly opened segment.
     pub fn insert(&self, segment: &Segment, leading: &Arc<LedSegment>) {
-        lock(&self.by_uid).insert(leading.at.uid, (segment.clone(), Arc::clone(leading)));
+        self.by_uid.lock().insert(leading.at.uid, (segment.clone(), Arc::clone(leading)));
     }
 
     pub fn get(&self, uid: SegmentUid) -> Option<(Segment, Arc<LedSegment>)> {
-        lock(&self.by_uid).get(&uid).cloned()
+        self.by_uid.lock().get(&uid).cloned()
     }
 
     /// Stops replicating a segment.
     pub fn remove(&self, uid: SegmentUid) {
-        lock(&self.by_uid).remove(&uid);
+        self.by_uid.lock().remove(&uid);
     }
 
     pub fn all(&self) -> Vec<(Segment, Arc<LedSegment>)> {
-        lock(&self.by_uid).values().cloned().collect()
+        self.by_uid.lock().values().cloned().collect()
     }
 }
 
@@ -158,7 +158,7 @@ impl LedSegment {
 
     /// Announces the segment to its followers. Must precede the first batch.
     pub fn announce(&self, segment: &Segment) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         for (follower, queue) in progress.followers.iter_mut().zip(&self.queues) {
             // A new segment is empty on every node, so there is no need to ask for positions.
             if queue.push_message(&self.open_message(segment, Some(0))) {
@@ -169,7 +169,7 @@ impl LedSegment {
 
     /// Asks a follower for its position, after a reconnect or a transient failure.
     pub fn reconnected(&self, segment: &Segment, node_id: NodeId) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         if let Some(index) = self.index_of(node_id) {
             progress.followers[index].state = FollowerState::Unavailable;
             self.queues[index].push_message(&self.open_message(segment, None));
@@ -184,7 +184,7 @@ impl LedSegment {
     /// suspect.
     pub fn position(&self, node_id: NodeId, next: u64, suspect_token: u64) {
         let Some(index) = self.index_of(node_id) else { return };
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
         (follower.next, follower.suspect_token, follower.complete_at, follower.failed_since) =
@@ -203,14 +203,14 @@ impl LedSegment {
     /// Stops sending to a follower until it reports a position again.
     pub fn pause_follower(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
-            lock(&self.progress).followers[index].state = FollowerState::Unavailable;
+            self.progress.lock().followers[index].state = FollowerState::Unavailable;
         }
     }
 
     /// Stops sending to a follower whose replica has failed, for example in a write or fsync.
     pub fn failed(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
-            let follower = &mut lock(&self.progress).followers[index];
+            let follower = &mut self.progress.lock().followers[index];
             follower.state = FollowerState::Unavailable;
             follower.failed_since.get_or_insert_with(Instant::now);
         }
@@ -218,14 +218,14 @@ impl LedSegment {
 
     /// Returns the longest time for which any follower's replica has been failed.
     pub fn failed_for(&self) -> Option<Duration> {
-        let progress = lock(&self.progress);
+        let progress = self.progress.lock();
         progress.followers.iter().filter_map(|follower| follower.failed_since).map(|since| since.elapsed()).max()
     }
 
     /// Returns what to send next to a lagging follower, and makes it live if it has caught up.
     pub fn next_for(&self, node_id: NodeId) -> Next {
         let Some(index) = self.index_of(node_id) else { return Next::Nothing };
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
         if follower.state != FollowerState::CatchingUp {
@@ -241,7 +241,7 @@ impl LedSegment {
     /// Records that the records `from..to` were sent from the file. Returns true if the follower is still behind.
     pub fn record_catch_up(&self, node_id: NodeId, from: u64, to: u64) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
         if follower.state != FollowerState::CatchingUp || follower.next != from {
@@ -258,7 +258,7 @@ impl LedSegment {
     /// the length and token to send back.
     pub fn stored(&self, segment: &Segment, node_id: NodeId, stored: u64) -> Option<(u64, u64)> {
         let index = self.index_of(node_id)?;
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         let follower = &mut progress.followers[index];
         follower.stored = follower.stored.max(stored);
         let complete = follower.suspect_token != 0 && follower.stored >= follower.complete_at;
@@ -274,12 +274,12 @@ impl LedSegment {
     /// Returns true if the follower must be sent the high watermark, and clears that flag.
     pub fn take_commit_due(&self, node_id: NodeId) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
-        std::mem::take(&mut lock(&self.progress).followers[index].commit_due)
+        std::mem::take(&mut self.progress.lock().followers[index].commit_due)
     }
 
     /// Retries a commit that an expired lease held back.
     pub fn lease_renewed(&self, segment: &Segment) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         if progress.held {
             self.count(&mut progress, segment);
         }
@@ -290,7 +290,7 @@ impl LedSegment {
     pub fn waiting(&self, segment: &Segment) -> Option<Duration> {
         let assigned = segment.next_index();
         let committed = segment.committed();
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         if assigned <= committed {
             progress.stuck = None;
             return None;
@@ -340,7 +340,7 @@ impl LedSegment {
             FollowerState::CatchingUp => follower.stored + SOON_BYTES / record_bytes < count,
             FollowerState::Unavailable => follower.stored < count,
         };
-        let progress = lock(&self.progress);
+        let progress = self.progress.lock();
         let followers = progress.followers.iter().zip(&self.queues);
         followers.filter(|(follower, _)| is_short(follower)).map(|(_, queue)| queue.node_id()).collect()
     }
@@ -348,7 +348,7 @@ impl LedSegment {
     /// Returns the followers that are disconnected, lack records from before they last connected, or are far behind.
     pub fn lagging(&self, segment: &Segment) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
-        let progress = lock(&self.progress);
+        let progress = self.progress.lock();
         let required = progress.submitted.saturating_sub(SOON_BYTES / record_bytes);
         let lags = |(follower, queue): &(&ReplicaProgress, &Arc<ReplicaQueue>)| {
             follower.state == FollowerState::Unavailable
@@ -360,7 +360,7 @@ impl LedSegment {
 
     /// Returns true if any follower lacks records below `count`.
     pub fn lacking(&self, count: u64) -> bool {
-        lock(&self.progress).followers.iter().any(|follower| follower.stored < count)
+        self.progress.lock().followers.iter().any(|follower| follower.stored < count)
     }
 
     fn index_of(&self, node_id: NodeId) -> Option<usize> {
@@ -398,7 +398,7 @@ impl LedSegment {
 
 impl Observer for LedSegment {
     fn submitted(&self, segment: &Segment, batch: &Arc<Batch>) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         // The batch starts earlier if it comes from another replica and replaces a failed write.
         assert!(batch.base_index <= progress.submitted, "invariant 1: gap in the batches of segment {}", self.at.uid);
         progress.submitted = batch.end_index();
@@ -425,7 +425,7 @@ impl Observer for LedSegment {
     fn progressed(&self, segment: &Segment) {
         // Read the local end before the fence epoch. `Reports::progressed` explains why.
         let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         assert!(stored <= progress.submitted, "invariant 1: segment {} stored an unsubmitted batch", self.at.uid);
         if fence_epoch <= self.at.epoch {
             // Another thread may already have reported a later end.

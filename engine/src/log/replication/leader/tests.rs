@@ -31,7 +31,7 @@ fn led(durability: Durability, needed: usize, last_node: u64) -> Fixture {
 #[test]
 fn only_the_fastest_quorum_gets_a_batch_immediately() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 4);
-    let awaited = || leading.awaited(&lock(&leading.progress));
+    let awaited = || leading.awaited(&leading.progress.lock());
     for node in (2..=4).map(NodeId) {
         leading.position(node, 0, 0);
     }
@@ -49,7 +49,7 @@ fn only_the_fastest_quorum_gets_a_batch_immediately() {
     assert!(leading.short_of(segment, 5).is_empty(), "node 4 is complete, and node 3 is live");
     assert_eq!(leading.short_of(segment, 6), [NodeId(4)]);
     let Fixture { leading, .. } = &led(Durability::PageCache, 4, 4);
-    assert_eq!(leading.awaited(&lock(&leading.progress)), 0b111, "all are needed");
+    assert_eq!(leading.awaited(&leading.progress.lock()), 0b111, "all are needed");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_reconnected_follower_is_sent_the_high_watermark_of_an_idle_segment() {
     leading.stored(segment, NodeId(2), 5);
     leading.position(NodeId(3), 5, 0);
     assert!(leading.take_commit_due(NodeId(3)));
-    assert!(lock(&leading.queues[1].waiting).commits.contains(&leading.at));
+    assert!(leading.queues[1].waiting.lock().commits.contains(&leading.at));
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn records_behind_a_stalled_write_count_as_waiting() {
 
     let hanging = disk.hang();
     segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
-    while lock(&leading.progress).submitted < 10 {
+    while leading.progress.lock().submitted < 10 {
         std::thread::yield_now();
     }
     leading.stored(segment, NodeId(2), 10);

@@ -1,7 +1,6 @@
 //! Lease renewal with slow, late and missing grants. The tests run on tokio's paused clock.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use tokio::time::{advance, sleep};
 
 use super::*;

@@ -17,14 +17,14 @@ use std::io;
 use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, LogId, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 use walrus_common::platform::clock::Instant;
-use walrus_common::platform::lock::lock;
 use walrus_store::StallDetector;
 
 use self::file::{Kind, LogFile};
@@ -92,7 +92,7 @@ impl RaftLog {
             writer: Mutex::new(None),
         });
         let writer = Writer { shared: Arc::clone(&shared), file };
-        *lock(&shared.writer) =
+        *shared.writer.lock() =
             writer.start().map_err(|error| MetadataError::io("start the writer of", path, error))?;
         Ok(RaftLog { shared })
     }
@@ -171,7 +171,7 @@ impl RaftLog {
     pub(crate) fn shutdown(&self) {
         self.log().stopping = true;
         self.shared.wake_writer();
-        let thread = lock(&self.shared.writer).take();
+        let thread = self.shared.writer.lock().take();
         if let Some(thread) = thread {
             // A panic on that thread has already been printed.
             let _ = thread.join();
@@ -179,7 +179,7 @@ impl RaftLog {
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
-        lock(&self.shared.log)
+        self.shared.log.lock()
     }
 }
 

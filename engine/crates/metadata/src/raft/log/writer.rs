@@ -1,12 +1,11 @@
 //! The thread that writes the Raft log to its file, using group commit.
 
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use openraft::storage::LogFlushed;
 use tokio::sync::oneshot;
-use walrus_common::platform::lock::lock;
 
 use super::Shared;
 use crate::raft::log::file::{LogFile, Operations};
@@ -50,7 +49,7 @@ impl Writer {
                 let guard = self.shared.writes.begin();
                 walrus_common::sim::disk_latency::write(3000).await;
                 drop(guard);
-                while !lock(&self.shared.log).waiting.is_empty() {
+                while !self.shared.log.lock().waiting.is_empty() {
                     self.write_next();
                 }
             }
@@ -67,7 +66,7 @@ impl Writer {
         let failed = result.as_ref().err().map(|error| (error.kind(), error.to_string()));
         if let Some((_, error)) = &failed {
             tracing::error!(%error, "failed to write the metadata log; restart the broker");
-            lock(&self.shared.log).failed = true;
+            self.shared.log.lock().failed = true;
         }
         for waiter in waiting.into_iter().chain(more) {
             waiter.notify(match &failed {
@@ -80,14 +79,14 @@ impl Writer {
 
     /// Blocks until there is a waiter, then takes all queued operations. Returns `None` on shutdown.
     fn next_group(&self) -> Option<(Operations, Vec<Waiter>)> {
-        let mut log = lock(&self.shared.log);
+        let mut log = self.shared.log.lock();
         // Operations without a waiter go out with the next write. They are not written at shutdown: persisting a purge
         // whose snapshot is not durable would prevent the node from starting again.
         while log.waiting.is_empty() {
             if log.stopping {
                 return None;
             }
-            log = self.shared.queued.wait(log).unwrap_or_else(PoisonError::into_inner);
+            self.shared.queued.wait(&mut log);
         }
         Some((std::mem::take(&mut log.queue), std::mem::take(&mut log.waiting)))
     }
@@ -95,7 +94,7 @@ impl Writer {
     /// Writes a group. If that needs a checkpoint, also returns the waiters that queued meanwhile, because the
     /// checkpoint covers them.
     fn write(&mut self, operations: &Operations) -> (io::Result<()>, Vec<Waiter>) {
-        if lock(&self.shared.log).failed {
+        if self.shared.log.lock().failed {
             let error = io::Error::other("the metadata log failed earlier; restart the broker");
             return (Err(error), Vec::new());
         }
@@ -105,13 +104,13 @@ impl Writer {
             Err(error) => return (Err(error), Vec::new()),
         }
         let (whole, waiting) = {
-            let mut log = lock(&self.shared.log);
+            let mut log = self.shared.log.lock();
             // The in-memory log already reflects the queued operations.
             log.queue = Operations::default();
             (log.whole(), std::mem::take(&mut log.waiting))
         };
         let result = whole.and_then(|whole| self.file.checkpoint(&whole));
-        lock(&self.shared.log).capacity_bytes = self.file.capacity_bytes() as usize;
+        self.shared.log.lock().capacity_bytes = self.file.capacity_bytes() as usize;
         (result, waiting)
     }
 }

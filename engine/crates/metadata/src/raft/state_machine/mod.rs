@@ -18,18 +18,18 @@ use std::fs;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::storage::RaftStateMachine;
 use openraft::{
     LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageError, StorageIOError, StoredMembership,
 };
+use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use walrus_common::platform::lock::lock;
-use walrus_common::platform::{atomic_file, exec, lock};
+use walrus_common::platform::{atomic_file, exec};
 
 use super::compression::{pack, unpack};
 use super::log::file::{VERSION, check_version, crc, u32_at, u64_at};
@@ -79,7 +79,7 @@ impl View {
         if cfg!(debug_assertions) {
             assert!(!IS_READING.replace(true), "nested `View::read` can deadlock");
         }
-        let result = read(&lock::read(&self.applied).state);
+        let result = read(&self.applied.read().state);
         if cfg!(debug_assertions) {
             IS_READING.set(false);
         }
@@ -113,7 +113,7 @@ impl View {
     }
 
     fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
-        let mut applied = lock::write(&self.applied);
+        let mut applied = self.applied.write();
         let result = change(&mut applied);
         // Publish under the lock, so that the index never runs ahead of the readable state.
         self.index.send_replace(applied.last.map_or(0, |id| id.index));
@@ -194,9 +194,9 @@ impl StateMachine {
 
     /// Makes a snapshot current and writes it to disk, unless a newer one exists.
     fn persist(&self, meta: &Meta, body: &[u8]) -> io::Result<()> {
-        let _guard = lock(&self.write_lock);
+        let _guard = self.write_lock.lock();
         {
-            let mut current = lock(&self.current);
+            let mut current = self.current.lock();
             if current.as_ref().is_some_and(|(kept, _)| kept.last_log_id > meta.last_log_id) {
                 return Ok(());
             }
@@ -231,7 +231,7 @@ impl StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<RaftId>> {
         let (meta, state) = {
-            let applied = lock::read(&self.view.applied);
+            let applied = self.view.applied.read();
             let index = applied.last.map_or(0, |id| id.index);
             let meta = Meta {
                 last_log_id: applied.last,
@@ -260,7 +260,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogId<RaftId>>, StoredMembership<RaftId, openraft::BasicNode>), StorageError<RaftId>> {
-        let applied = lock::read(&self.view.applied);
+        let applied = self.view.applied.read();
         Ok((applied.last, applied.membership.clone()))
     }
 
@@ -299,7 +299,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError<RaftId>> {
-        let current = lock(&self.current);
+        let current = self.current.lock();
         Ok(current
             .as_ref()
             .map(|(meta, body)| Snapshot { meta: meta.clone(), snapshot: Box::new(Cursor::new(body.clone())) }))
