@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use tempfile::TempDir;
-use walrus_common::types::{AckPolicy, DirectoryStamp, Durability, NodeId, Rotation};
-use walrus_metadata::state::{Command, Outcome, Placement, State, TopicConfig};
+use walrus_common::types::{DirectoryStamp, NodeId};
+use walrus_metadata::state::{Command, Outcome, State, fixtures};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_testkit::serial::{self, SerialGuard};
@@ -152,19 +152,7 @@ pub fn voters(node: &Metadata) -> Vec<u64> {
 }
 
 pub fn create(name: &str) -> Command {
-    let config = TopicConfig {
-        partitions: 1,
-        rotation: Rotation::Always,
-        compact: false,
-        replicas: 3,
-        durability: Durability::PageCache,
-        acks: AckPolicy::Quorum,
-        segment_entries: 10,
-        segment_bytes: 1000,
-        retention_bytes: None,
-        retention_ms: None,
-    };
-    Command::CreateTopic { name: name.into(), config, placement: Placement::default(), others: Vec::new(), at_ms: 1 }
+    fixtures::create_topic(name, 3)
 }
 
 /// Proposes `command`, retrying until its outcome is known.

@@ -91,7 +91,9 @@ impl ClientError {
             ClientError::Rejected { code, .. } => code.retry(),
             ClientError::Refused { .. } | ClientError::Connect { .. } => Retry::Safe,
             ClientError::TimedOut { .. } | ClientError::Closed { .. } | ClientError::Io { .. } => Retry::MayRepeat,
-            ClientError::Resolve { .. } | ClientError::NotWalrus { .. } | ClientError::BadRequest(_) => Retry::Useless,
+            ClientError::Resolve { .. } | ClientError::NotWalrus { .. } | ClientError::BadRequest(_) => {
+                Retry::FailsAgain
+            }
         }
     }
 

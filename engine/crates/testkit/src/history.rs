@@ -42,7 +42,7 @@ pub enum Outcome {
 pub fn outcome_of(code: ErrorCode) -> Outcome {
     match code.retry() {
         Retry::MayRepeat => Outcome::Unknown,
-        Retry::Safe | Retry::Useless => Outcome::Rejected,
+        Retry::Safe | Retry::FailsAgain => Outcome::Rejected,
     }
 }
 

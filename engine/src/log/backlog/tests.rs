@@ -1,9 +1,8 @@
 //! Tests of which partitions count as lagging, based on metadata alone.
 
-use walrus_metadata::state::{Command, NodeInfo, Placement};
+use walrus_metadata::state::{Command, NodeInfo, Placement, fixtures};
 
 use super::*;
-use crate::log::partition::tests::partition_named;
 
 /// The incarnation id under which every node is registered.
 pub(crate) const INCARNATION_ID: u64 = 7;
@@ -26,7 +25,7 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
     let replicas = open.iter().copied().map(replica).collect();
     let placement =
         Placement { leader: NodeId(open[0]), leader_incarnation: INCARNATION_ID, replicas, write_quorum: 2 };
-    let config = (*partition_named("t").config()).clone();
+    let config = fixtures::topic_config(3);
     state.apply(&Command::CreateTopic { name: "t".into(), config, placement, others: Vec::new(), at_ms: 1 });
     let segments = segments(&mut state);
     segments.push(SegmentInfo { number: 2, ..segments[0].clone() });

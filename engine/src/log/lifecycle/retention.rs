@@ -181,8 +181,7 @@ impl WallClock {
 
 #[cfg(test)]
 mod tests {
-    use walrus_common::types::{AckPolicy, Durability, Epoch, NodeId, Rotation};
-    use walrus_metadata::state::{SegmentInfo, TopicConfig};
+    use walrus_metadata::state::{SegmentInfo, TopicConfig, fixtures};
     use walrus_store::format::DATA_START;
 
     use super::*;
@@ -191,15 +190,9 @@ mod tests {
         SegmentInfo {
             number,
             base_offset: Offset((number - 1) * 10),
-            epoch: Epoch(number),
-            leader: NodeId(1),
-            leader_incarnation: 1,
-            replicas: Vec::new(),
-            write_quorum: 1,
             phase,
             opened_at_ms: 1000 * number,
-            ahead_ms: None,
-            incomplete: Vec::new(),
+            ..fixtures::partition().last().clone()
         }
     }
 
@@ -213,27 +206,9 @@ mod tests {
     fn partition(retention_bytes: Option<u64>, retention_ms: Option<u64>) -> PartitionInfo {
         let sealed = |at_ms| Phase::Sealed { count: 10, bytes: file(100), at_ms };
         PartitionInfo {
-            id: PartitionId(1),
-            config: TopicConfig {
-                partitions: 1,
-                rotation: Rotation::Always,
-                compact: false,
-                replicas: 1,
-                durability: Durability::PageCache,
-                acks: AckPolicy::Quorum,
-                segment_entries: 10,
-                segment_bytes: 1000,
-                retention_bytes,
-                retention_ms,
-            },
+            config: TopicConfig { retention_bytes, retention_ms, ..fixtures::topic_config(1) },
             segments: vec![segment(1, sealed(2000)), segment(2, sealed(3000)), segment(3, Phase::Open)],
-            cursors: std::collections::BTreeMap::new(),
-            first_generation: 0,
-            configured: 0,
-            log_start_offset: Offset::default(),
-            lost: Vec::new(),
-            losses: 0,
-            changed: 0,
+            ..fixtures::partition()
         }
     }
 

@@ -344,53 +344,13 @@ impl Partition {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::collections::BTreeMap;
-
-    use walrus_common::types::{AckPolicy, Durability, Rotation};
-    use walrus_metadata::state::{Phase, SegmentInfo};
+    use walrus_metadata::state::fixtures;
 
     use super::*;
 
     /// Returns a partition with id 1 and one open segment, which no node has started to lead.
     pub fn partition_named(name: &str) -> Arc<Partition> {
-        let config = TopicConfig {
-            partitions: 1,
-            rotation: Rotation::Always,
-            compact: false,
-            replicas: 3,
-            durability: Durability::PageCache,
-            acks: AckPolicy::default(),
-            segment_entries: 10,
-            segment_bytes: 1 << 20,
-            retention_bytes: None,
-            retention_ms: None,
-        };
-        let segment = SegmentInfo {
-            number: 1,
-            base_offset: Offset::default(),
-            epoch: Epoch(1),
-            leader: NodeId(1),
-            leader_incarnation: 1,
-            replicas: Vec::new(),
-            write_quorum: 2,
-            phase: Phase::Open,
-            opened_at_ms: 0,
-            ahead_ms: None,
-            incomplete: Vec::new(),
-        };
-        let info = PartitionInfo {
-            id: PartitionId(1),
-            config,
-            segments: vec![segment],
-            cursors: BTreeMap::new(),
-            first_generation: 0,
-            configured: 0,
-            log_start_offset: Offset::default(),
-            lost: Vec::new(),
-            losses: 0,
-            changed: 0,
-        };
-        Arc::new(Partition::new(name, &info))
+        Arc::new(Partition::new(name, &fixtures::partition()))
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub enum Retry {
     /// The request may have been executed, so a retry may store its records twice.
     MayRepeat,
     /// The same request will fail again until something else changes.
-    Useless,
+    FailsAgain,
 }
 
 impl fmt::Display for Retry {
@@ -20,7 +20,7 @@ impl fmt::Display for Retry {
         f.write_str(match self {
             Retry::Safe => "safe",
             Retry::MayRepeat => "may store twice",
-            Retry::Useless => "useless",
+            Retry::FailsAgain => "fails again",
         })
     }
 }
@@ -87,23 +87,25 @@ impl ErrorCode {
         match self {
             ErrorCode::BadRequest => (
                 "BadRequest",
-                Retry::Useless,
+                Retry::FailsAgain,
                 "The request is malformed: verb, arguments, topic name or record list. Nothing was stored.",
             ),
             ErrorCode::FrameTooLarge => (
                 "FrameTooLarge",
-                Retry::Useless,
+                Retry::FailsAgain,
                 "The frame exceeds `--max-frame-bytes`. Nothing was stored; the connection is closed.",
             ),
-            ErrorCode::UnknownTopic => ("UnknownTopic", Retry::Useless, "There is no such topic. `REGISTER` it first."),
+            ErrorCode::UnknownTopic => {
+                ("UnknownTopic", Retry::FailsAgain, "There is no such topic. `REGISTER` it first.")
+            }
             ErrorCode::TopicExists => (
                 "TopicExists",
-                Retry::Useless,
+                Retry::FailsAgain,
                 "The topic already exists with different settings. Nothing was changed.",
             ),
             ErrorCode::OffsetOutOfRange => (
                 "OffsetOutOfRange",
-                Retry::Useless,
+                Retry::FailsAgain,
                 "The offset is outside the log. The message begins with the first retained offset; resume from there.",
             ),
             ErrorCode::NotReady => {
@@ -119,7 +121,7 @@ impl ErrorCode {
             ),
             ErrorCode::Corrupt => (
                 "Corrupt",
-                Retry::Useless,
+                Retry::FailsAgain,
                 "The records are corrupt and no intact replica is available. They are never skipped silently.",
             ),
             ErrorCode::Overloaded => (

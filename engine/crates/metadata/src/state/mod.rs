@@ -11,6 +11,7 @@
 //! A segment begins where its predecessor ended, or after a gap if the predecessor lost records (see [`Loss`]).
 
 mod command;
+pub mod fixtures;
 mod gaps;
 mod nodes;
 pub mod seal_times;

@@ -1,22 +1,8 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::state::fixtures::topic_config;
 use crate::state::seal_times::Candidate;
-
-fn config() -> TopicConfig {
-    TopicConfig {
-        partitions: 1,
-        rotation: Rotation::Always,
-        compact: false,
-        replicas: 1,
-        durability: Durability::PageCache,
-        acks: AckPolicy::Quorum,
-        segment_entries: 10,
-        segment_bytes: 1000,
-        retention_bytes: None,
-        retention_ms: None,
-    }
-}
 
 fn placement() -> Placement {
     Placement {
@@ -28,7 +14,13 @@ fn placement() -> Placement {
 }
 
 pub(crate) fn create(name: &str) -> Command {
-    Command::CreateTopic { name: name.into(), config: config(), placement: placement(), others: Vec::new(), at_ms: 5 }
+    Command::CreateTopic {
+        name: name.into(),
+        config: topic_config(1),
+        placement: placement(),
+        others: Vec::new(),
+        at_ms: 5,
+    }
 }
 
 fn at(partition_id: u64, number: u64, epoch: u64) -> SegmentAt {
@@ -129,7 +121,7 @@ fn a_search_by_time_skips_segments_sealed_long_before() {
 #[test]
 fn partitions_have_distinct_ids_and_are_deleted_with_their_topic() {
     let other = Placement { leader: NodeId(2), ..placement() };
-    let config = TopicConfig { partitions: 5, ..config() };
+    let config = TopicConfig { partitions: 5, ..topic_config(1) };
     let several =
         Command::CreateTopic { name: "t".into(), config, placement: placement(), others: vec![other], at_ms: 5 };
     let (mut state, _) = run(&[create("a"), several, create("b")]);

@@ -1,7 +1,7 @@
 //! Tests of repair's bookkeeping and job order.
 
-use walrus_common::types::{AckPolicy, Durability, Epoch, Rotation, TopicSettings};
-use walrus_metadata::state::{Placement, TopicConfig};
+use walrus_common::types::{Durability, Epoch, TopicSettings};
+use walrus_metadata::state::fixtures;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
 
@@ -10,29 +10,10 @@ use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 #[test]
 fn deleted_partitions_are_pruned_from_the_repair_state() {
-    let config = TopicConfig {
-        partitions: 1,
-        rotation: Rotation::Always,
-        compact: false,
-        replicas: 1,
-        durability: Durability::PageCache,
-        acks: AckPolicy::Quorum,
-        segment_entries: 10,
-        segment_bytes: 1000,
-        retention_bytes: None,
-        retention_ms: None,
-    };
     let (mut state, mut memory) = (State::default(), RepairState::default());
     for number in 0..10_000 {
         let name = format!("t{number}");
-        let placement = Placement::default();
-        state.apply(&Command::CreateTopic {
-            name: name.clone(),
-            config: config.clone(),
-            placement,
-            others: Vec::new(),
-            at_ms: 1,
-        });
+        state.apply(&fixtures::create_topic(&name, 1));
         let id = state.partitions[&name].id;
         memory.verified.insert(SegmentUid { partition_id: id, number: 1 });
         memory.healthy.insert(id, 1);

@@ -1,7 +1,7 @@
-use walrus_common::types::{AckPolicy, Durability, Epoch, PartitionId, SegmentUid};
+use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 
 use super::*;
-use crate::state::{Closing, NodeInfo, TopicConfig};
+use crate::state::{Closing, NodeInfo, fixtures};
 
 /// Fills in a command that is alone in its entry.
 fn fill_in(
@@ -34,19 +34,7 @@ fn live(nodes: &[u64]) -> LiveNodes {
 }
 
 fn create(replicas: u32) -> Command {
-    let config = TopicConfig {
-        partitions: 1,
-        rotation: Rotation::Always,
-        compact: false,
-        replicas,
-        durability: Durability::PageCache,
-        acks: AckPolicy::Quorum,
-        segment_entries: 10,
-        segment_bytes: 1000,
-        retention_bytes: None,
-        retention_ms: None,
-    };
-    Command::CreateTopic { name: "t".into(), config, placement: Placement::default(), others: Vec::new(), at_ms: 0 }
+    fixtures::create_topic("t", replicas)
 }
 
 fn created(nodes: u64, alive: &[u64], replicas: u32, turn: u64) -> Result<Placement, Rejection> {
