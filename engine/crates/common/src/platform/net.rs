@@ -81,6 +81,10 @@ mod real {
 
     use super::unpace_loopback;
 
+    /// Number of connections that may wait to be accepted; the kernel caps it at `net.core.somaxconn`. With the default
+    /// of 128, a burst of clients overflows the queue, and each dropped attempt is retried only after a second.
+    const LISTEN_BACKLOG: i32 = 4096;
+
     /// A listener that is not registered with a runtime.
     pub type DetachedListener = std::net::TcpListener;
     /// A stream that is not registered with a runtime.
@@ -116,6 +120,7 @@ mod real {
     /// Listens at `host:port`.
     pub async fn bind(address: &str) -> io::Result<TcpListener> {
         let listener = TcpListener::bind(address).await?;
+        SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
         unpace_loopback(&listener, listener.local_addr()?.ip());
         keep_alive(&listener);
         Ok(listener)
