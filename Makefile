@@ -62,6 +62,7 @@ PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 QUOTED := $(filter reference full,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
+ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
 # An optimised build pays off only for many seeds.
 SIM_LONG = $(SIM) --profile sim
@@ -83,12 +84,13 @@ setup: ## Install what the benchmark needs besides Rust, or print the command th
 build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
 
-test: ## Run the unit tests and the single-node tests (needs only Rust)
-	$(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness
+test: ## Run the quick unit tests and single-node tests (needs only Rust)
+	$(ENGINE_TESTS)
 
-# engine/Cargo.toml sets `test = false` for these test programs, which keeps them out of `make test`.
-test-slow: ## Run the multi-node tests, the simulation and the small TLA+ models (needs Python 3.11 and Java)
-	$(PLAIN) test -p walrus-engine --test metadata --test cluster
+# `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
+test-slow: ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11 and Java)
+	$(ENGINE_TESTS) --lib --test broker -- --ignored
+	$(ENGINE_TESTS) --test metadata --test cluster
 	@$(MAKE) --no-print-directory test-sim
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi

@@ -39,6 +39,7 @@ mod tests {
     use crate::node::test_nodes::{Running, eventually};
 
     #[test]
+    #[ignore = "slow"]
     fn requests_to_a_stalled_single_node_wait_instead_of_being_rejected() {
         let dir = tempfile::tempdir().expect("temp dir");
         let node = Running::start(1, dir.path(), &[]);

@@ -15,6 +15,7 @@ const CONTEXT: RequestContext =
 
 /// The surviving nodes have no replica of the open segment, and would mistake its start for the high watermark.
 #[test]
+#[ignore = "slow"]
 fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
@@ -40,6 +41,7 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
 
 /// Guards against waiting for each leaderless partition in turn.
 #[test]
+#[ignore = "slow"]
 fn leaderless_partitions_do_not_delay_reads_from_the_others() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
@@ -94,6 +96,7 @@ impl TestCoordinator {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_group_log_is_compacted_even_if_no_incarnation_fills_a_segment() {
     let dir = tempfile::tempdir().expect("temp dir");
     for run in 0..4 {

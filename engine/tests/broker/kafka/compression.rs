@@ -140,6 +140,7 @@ fn a_varint_wider_than_32_bits_is_rejected_except_for_the_timestamp() {
 /// Measures a broker in its own process, so that other tests do not count.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow"]
 fn concurrent_readers_of_a_highly_compressed_record_stay_within_the_budgets() {
     use walrus_testkit::eventually;
     use walrus_testkit::process::Broker;

@@ -88,6 +88,7 @@ fn stalled_consumers_block_no_other_consumer_and_still_get_their_records() {
 /// A read ends at an entry of the segment's sparse index, unless it reaches the tail. After further appends, the same
 /// read therefore returns fewer records.
 #[test]
+#[ignore = "slow"]
 fn stalled_consumers_get_their_records_after_the_partition_has_grown() {
     let broker = start();
     broker.client().call("REGISTER a");
@@ -106,6 +107,7 @@ fn stalled_consumers_get_their_records_after_the_partition_has_grown() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_text_readers_block_no_other_reader_and_still_get_their_records() {
     let broker = start();
     let large = value(0, REPLY_BYTES);

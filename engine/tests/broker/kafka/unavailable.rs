@@ -21,6 +21,7 @@ const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const WRITE_WAIT: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow"]
 fn a_partition_in_recovery_fails_at_once_and_the_others_are_served() {
     let disk = Arc::new(FaultDisk::default());
     let mut nodes: Vec<TestBroker> = Vec::new();

@@ -7,6 +7,7 @@ use walrus_testkit::text::frame;
 use crate::support::TestBroker;
 
 #[test]
+#[ignore = "slow"]
 fn a_thousand_topics_recover_quickly_with_few_raft_entries() {
     let mut broker = TestBroker::start();
     std::thread::scope(|scope| {

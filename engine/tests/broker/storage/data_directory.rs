@@ -75,6 +75,7 @@ fn remove(path: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_inconsistent_directory_is_rejected_or_loses_nothing() {
     let root = tempfile::tempdir().expect("temp dir");
     let [data, older, foreign, aside] = ["data", "older", "foreign", "aside"].map(|name| root.path().join(name));

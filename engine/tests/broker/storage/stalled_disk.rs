@@ -30,6 +30,7 @@ fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partitions_fail_over_from_a_stalled_disk_and_the_node_recovers() {
     let nodes = cluster();
     let mut clients: Vec<_> = nodes.iter().map(|(_, broker)| broker.client()).collect();

@@ -78,6 +78,7 @@ fn delivery_continues_across_checkpoints_and_rollovers() {
 
 /// The cursors do not fit into a single metadata command.
 #[test]
+#[ignore = "slow"]
 fn thousands_of_cursors_with_long_names_are_checkpointed() {
     const GROUPS: usize = 9_900;
     let mut broker = TestBroker::start();
@@ -108,6 +109,7 @@ fn thousands_of_cursors_with_long_names_are_checkpointed() {
 /// Regression test. Cursors and segments have separate locks, and a reader that took one of them twice deadlocked with
 /// a rollover in between.
 #[test]
+#[ignore = "slow"]
 fn readers_and_rollovers_do_not_deadlock() {
     const RECORDS: usize = 500;
     const READERS: usize = 4;

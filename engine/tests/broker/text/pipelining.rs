@@ -8,6 +8,7 @@ use walrus_testkit::text::{append_body, frame};
 use crate::support::TestBroker;
 
 #[test]
+#[ignore = "slow"]
 fn one_stream_to_three_hundred_topics_keeps_the_order_of_each() {
     let broker = TestBroker::start();
     let mut client = broker.client();
@@ -25,6 +26,7 @@ fn one_stream_to_three_hundred_topics_keeps_the_order_of_each() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_to_many_topics_is_acknowledged_without_further_requests() {
     let broker = TestBroker::start();
     let mut client = broker.client();

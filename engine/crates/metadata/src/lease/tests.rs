@@ -218,6 +218,7 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
+    #[ignore = "slow"]
     fn only_the_owner_ever_believes_that_it_leads(steps in prop::collection::vec(any_step(), 0..80)) {
         let mut world = World::new();
         for step in &steps {

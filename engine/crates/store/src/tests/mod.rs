@@ -110,16 +110,16 @@ fn segment_file(store: &Store, uid: SegmentUid) -> std::fs::File {
 
 /// Runs each scenario on each backend.
 macro_rules! on_every_backend {
-    ($($name:ident),* $(,)?) => {
+    ($($(#[$attribute:meta])* $name:ident),* $(,)?) => {
         mod io_uring_backend {
-            $(#[test] fn $name() { super::with_backend(false, false, super::$name); })*
+            $(#[test] $(#[$attribute])* fn $name() { super::with_backend(false, false, super::$name); })*
         }
         // Behaves as if the kernel were throttling writers, so that the io_uring thread does every write.
         mod io_uring_backend_under_pressure {
-            $(#[test] fn $name() { super::with_backend(false, true, super::$name); })*
+            $(#[test] $(#[$attribute])* fn $name() { super::with_backend(false, true, super::$name); })*
         }
         mod blocking_backend {
-            $(#[test] fn $name() { super::with_backend(true, false, super::$name); })*
+            $(#[test] $(#[$attribute])* fn $name() { super::with_backend(true, false, super::$name); })*
         }
     };
 }
@@ -168,7 +168,9 @@ on_every_backend!(
     removed_segments_are_gone,
     a_second_process_and_an_unsupported_version_are_rejected,
     many_partitions_share_a_small_pool,
+    #[ignore = "slow"]
     inline_writes_do_not_grow_the_queue,
+    #[ignore = "slow"]
     thousands_of_partitions_have_records_pending_at_once,
     a_batch_with_more_chunks_than_the_iovec_limit_is_written,
     reads_start_anywhere_and_keep_their_limits,
@@ -183,6 +185,7 @@ on_every_backend!(
     a_seal_truncates_later_records_and_completes_waiters,
     an_incomplete_replica_serves_its_records_and_catches_up_to_the_seal,
     a_new_handle_inherits_the_fence_epoch,
+    #[ignore = "slow"]
     everything_pending_is_written_before_the_store_stops,
 );
 

@@ -13,6 +13,7 @@ use crate::node::test_nodes::{Running, eventually};
 
 /// The other two replicas continue, but would need the third if one of them failed.
 #[test]
+#[ignore = "slow"]
 fn a_failed_replica_is_restored_by_a_rollover() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
     let disk = Arc::new(FaultDisk::default());
@@ -51,6 +52,7 @@ fn a_failed_replica_is_restored_by_a_rollover() {
 
 /// Both replicas must hold every record, so the segment cannot be sealed until the failed one accepts writes again.
 #[test]
+#[ignore = "slow"]
 fn two_replicas_resume_soon_after_a_failed_fsync() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory")];
     let disk = Arc::new(FaultDisk::default());

@@ -24,6 +24,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_openraft_storage_suite_passes() {
     Suite::test_all(Builder).expect("every check passes");
 }
@@ -76,6 +77,7 @@ async fn a_purge_does_not_wait_for_its_snapshot() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_log_that_is_purged_as_it_grows_stays_in_its_file() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("log");
