@@ -31,7 +31,7 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
             }
         }
         (Command::RecordLoss { uid, left, .. }, Outcome::Applied(_)) => {
-            segment(NodeId::NONE, *uid, Step::Lost { left: *left })
+            segment(NodeId::NONE, *uid, Step::Lost { left: *left });
         }
         _ => {}
     }
