@@ -63,7 +63,7 @@ pub enum Durability {
 pub struct Setup {
     /// Empty directory for the system's data; the harness removes it afterwards.
     pub data_dir: PathBuf,
-    /// Topics, one partition each.
+    /// Names of the topics.
     pub topics: Vec<String>,
     #[serde(rename = "tier")]
     pub durability: Durability,
@@ -84,7 +84,20 @@ pub struct Setup {
     /// acknowledgement needs a majority of them.
     #[serde(default = "one")]
     pub nodes: u32,
+    /// Partitions per topic. Where the traits take a `topic` index, it counts the partitions of all topics in order.
+    #[serde(default = "one")]
+    pub partitions: u32,
+    /// Bytes that each partition must keep. Older segments are deleted.
+    #[serde(default)]
+    pub retention_bytes: Option<u64>,
+    /// Size at which a segment rolls over.
+    #[serde(default)]
+    pub segment_bytes: Option<u64>,
 }
+
+/// In a keyed setup, drivers send this many leading bytes of a record as its key, and rejoin key and value when they
+/// read. The record's checksum therefore covers both.
+pub const KEY_BYTES: usize = 16;
 
 fn one() -> u32 {
     1
@@ -94,6 +107,20 @@ impl Setup {
     /// Returns the replication factor.
     pub fn replicas(&self) -> u32 {
         self.nodes.min(3)
+    }
+
+    /// Returns true if records have keys, which spread every producer's records over all partitions. Such a setup needs
+    /// the Kafka protocol, and its producers are idempotent and compress with lz4.
+    pub fn is_keyed(&self) -> bool {
+        self.partitions > 1
+    }
+
+    /// Returns a unique name for each partition of each topic.
+    pub fn partition_names(&self) -> Vec<String> {
+        if !self.is_keyed() {
+            return self.topics.clone();
+        }
+        self.topics.iter().flat_map(|topic| (0..self.partitions).map(move |index| format!("{topic}/{index}"))).collect()
     }
 }
 
@@ -199,6 +226,17 @@ pub trait Session: Send + Sync {
     fn producer(&self, id: u32) -> Result<Box<dyn Producer + '_>, DriverError>;
     /// Creates a consumer at the start of a topic or, with `at_end`, at its current end.
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError>;
+    /// Returns the first offset that retention has not deleted.
+    fn start_offset(&self, _topic: usize) -> Result<u64, DriverError> {
+        Ok(0)
+    }
+    /// Joins a consumer group that reads all topics of the setup from their start.
+    fn join(&self, _group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
+        Err(DriverError::Unavailable {
+            cause: "consumer groups need the Kafka protocol and librdkafka".into(),
+            remedy: "leave this system out of the workload".into(),
+        })
+    }
     /// Deletes the setup's topics from a server that outlives the run (`System::needs_warmup`). Returns false if the
     /// system does not support that.
     fn remove_topics(&self) -> Result<bool, DriverError> {
@@ -245,6 +283,14 @@ pub trait Producer: Send {
 pub trait Consumer: Send {
     /// Calls `sink` for each of the next records and returns their number. Returns 0 if none arrives within `wait`.
     fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError>;
+}
+
+/// Reads the partitions that its consumer group assigns to it, and commits its offsets. Used by one thread.
+pub trait GroupMember: Send {
+    /// Like [`Consumer::fetch`], but also passes the index of each record's partition.
+    fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(usize, &[u8])) -> Result<usize, DriverError>;
+    /// Returns the number of partitions that are assigned to this member.
+    fn assigned(&self) -> usize;
 }
 
 /// Returns the size of a directory tree in bytes.

@@ -26,6 +26,9 @@ fn setup(data_dir: &Path) -> Setup {
         tools: Tools::default(),
         endpoint: None,
         nodes: 1,
+        partitions: 1,
+        retention_bytes: None,
+        segment_bytes: None,
     }
 }
 

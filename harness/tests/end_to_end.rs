@@ -90,7 +90,7 @@ fn resuming_a_run_repeats_nothing() {
 #[test]
 fn ctrl_c_leaves_what_was_measured_and_no_children() {
     let dir = scratch();
-    let mut child = harness(dir.path(), "writes-burst,writes", &["--seconds", "6"]).spawn().unwrap();
+    let mut child = harness(dir.path(), "writes-burst,writes-synced", &["--seconds", "6"]).spawn().unwrap();
     let (summary, page) = (dir.path().join("results/one/summary.csv"), dir.path().join("results/latest/index.html"));
     // The page is written after the first block.
     wait_for(&mut child, |pid| read(&summary).lines().count() == 4 && page.exists() && !children(pid).is_empty());
@@ -109,7 +109,7 @@ fn ctrl_c_leaves_what_was_measured_and_no_children() {
 #[test]
 fn sigkill_to_the_harness_also_kills_its_children() {
     let dir = scratch();
-    let mut child = harness(dir.path(), "writes", &["--seconds", "6"]).spawn().unwrap();
+    let mut child = harness(dir.path(), "writes-synced", &["--seconds", "6"]).spawn().unwrap();
     wait_for(&mut child, |pid| !children(pid).is_empty());
     let before = children(child.id());
     child.kill().unwrap();
@@ -157,13 +157,20 @@ fn assert_three_replicas_verified(rows: &str) {
 fn cluster_rows_are_verified_and_record_nodes_and_replicas() {
     let rows = three_nodes("cluster");
     assert_three_replicas_verified(&rows);
-    // A fixed rate and a burst, each in three modes: through any node, to the leader, and with all replicas.
-    let mut variants = column(&rows, "variant");
-    variants.sort_unstable();
-    assert_eq!(
-        variants,
-        ["put-all-tuned", "put-all-tuned", "put-direct-tuned", "put-direct-tuned", "put-tuned", "put-tuned"]
-    );
+    // Three modes: through any node, to the leader, and with all replicas.
+    assert_eq!(column(&rows, "variant"), ["put-tuned", "put-direct-tuned", "put-all-tuned"]);
+}
+
+#[test]
+fn retention_deletes_records_and_the_rest_is_verified() {
+    walrus();
+    for (system, workload) in [("walrus", "sustained"), ("walrus-kafka", "typical")] {
+        let dir = scratch();
+        let succeeded = harness_of(system, dir.path(), workload, &[]).status().unwrap().success();
+        let summary = read(&dir.path().join("results/one/summary.csv"));
+        let row = summary.lines().find(|row| row.contains(system)).unwrap();
+        assert!(succeeded && row.contains("ramp_s=") && row.contains("expired="), "{summary}");
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use rdkafka::{ClientConfig, bindings as sys};
 use super::kafka_error;
 use super::session::{c_name, client};
 use crate::protocol::push_ack;
-use crate::{Ack, DriverError, Producer};
+use crate::{Ack, DriverError, KEY_BYTES, Producer};
 
 /// A record's opaque pointer packs the producer id (16 bits) and the sequence number (48 bits).
 const SEQUENCE_BITS: u32 = 48;
@@ -182,6 +182,8 @@ pub(super) struct KafkaProducer<'a> {
     instance: Arc<Instance>,
     id: u32,
     names: &'a [String],
+    /// Partitions per topic.
+    partitions: usize,
     /// One handle per topic, null until its first record, because librdkafka's threads scan every handle in each
     /// iteration.
     handles: Vec<*mut sys::rd_kafka_topic_t>,
@@ -191,8 +193,8 @@ pub(super) struct KafkaProducer<'a> {
 unsafe impl Send for KafkaProducer<'_> {}
 
 impl<'a> KafkaProducer<'a> {
-    pub(super) fn new(instance: Arc<Instance>, id: u32, names: &'a [String]) -> KafkaProducer<'a> {
-        KafkaProducer { instance, id, names, handles: vec![ptr::null_mut(); names.len()] }
+    pub(super) fn new(instance: Arc<Instance>, id: u32, names: &'a [String], partitions: usize) -> KafkaProducer<'a> {
+        KafkaProducer { instance, id, names, partitions, handles: vec![ptr::null_mut(); names.len()] }
     }
 
     /// Creates the handle of a topic that has none yet.
@@ -240,6 +242,8 @@ impl Drop for KafkaProducer<'_> {
 
 impl Producer for KafkaProducer<'_> {
     fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
+        let (topic, partition) = (topic / self.partitions, topic % self.partitions);
+        let (key, value) = record.split_at(if self.partitions > 1 { KEY_BYTES } else { 0 });
         if self.handles[topic].is_null() {
             self.open_handle(topic)?;
         }
@@ -250,12 +254,12 @@ impl Producer for KafkaProducer<'_> {
             let status = unsafe {
                 sys::rd_kafka_produce(
                     self.handles[topic],
-                    0,
+                    partition as i32,
                     sys::RD_KAFKA_MSG_F_COPY as c_int,
-                    record.as_ptr().cast_mut().cast(),
-                    record.len(),
-                    ptr::null(),
-                    0,
+                    value.as_ptr().cast_mut().cast(),
+                    value.len(),
+                    if key.is_empty() { ptr::null() } else { key.as_ptr().cast() },
+                    key.len(),
                     opaque,
                 )
             };

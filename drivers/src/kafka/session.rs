@@ -12,17 +12,36 @@ use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::types::RDKafkaType;
 
-use super::consumer::{KafkaConsumer, watermarks};
+use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::{ADMIN_TIMEOUT, kafka_error};
-use crate::{Consumer, DriverError, Producer, Session, Setup};
+use crate::{Consumer, DriverError, GroupMember, Producer, Session, Setup};
+
+/// The producer of a keyed setup. It replaces the system's `producer.*` settings, so that every broker gets the same
+/// client. librdkafka sends a request per partition and linger, and a shorter linger would saturate two cores.
+const KEYED_PRODUCER: [(&str, &str); 3] =
+    [("enable.idempotence", "true"), ("compression.type", "lz4"), ("linger.ms", "10")];
+
+/// A member of a consumer group, likewise for every broker. Offsets are committed every 5 s, librdkafka's default.
+const GROUP_MEMBER: [(&str, &str); 4] = [
+    ("auto.offset.reset", "earliest"),
+    ("check.crcs", "true"),
+    // A member learns of a rebalance from a heartbeat, and the run starts only when the group is stable.
+    ("heartbeat.interval.ms", "1000"),
+    // By default a consumer whose queue was full pauses for a second.
+    ("fetch.queue.backoff.ms", "10"),
+];
 
 /// An open connection to a broker, shared by the threads of one worker.
 pub(crate) struct KafkaSession {
     endpoint: String,
     settings: Settings,
     topics: Vec<String>,
+    /// Partitions per topic.
+    partitions: usize,
+    /// Settings of new topics, by Kafka's names.
+    topic_config: Vec<(&'static str, String)>,
     producers: u32,
     /// Brokers of the cluster, with ids from 1.
     nodes: i32,
@@ -39,14 +58,29 @@ impl KafkaSession {
             .ok_or_else(|| DriverError::System("no address of a Kafka broker in the setup".into()))?;
         let settings = Settings::new(setup)?;
         let instances = settings.instances(setup.producers)?;
+        let limits = [("retention.bytes", setup.retention_bytes), ("segment.bytes", setup.segment_bytes)];
         Ok(KafkaSession {
             endpoint,
             settings,
             topics: setup.topics.clone(),
+            partitions: setup.partitions as usize,
+            topic_config: limits.into_iter().filter_map(|(name, bytes)| Some((name, bytes?.to_string()))).collect(),
             producers: setup.producers,
             nodes: setup.nodes.cast_signed(),
             instances: Mutex::new(vec![None; instances]),
         })
+    }
+
+    /// Returns the topic and the partition with this index.
+    fn partition(&self, index: usize) -> (&str, i32) {
+        (&self.topics[index / self.partitions], (index % self.partitions) as i32)
+    }
+
+    /// Returns the settings that all clients share, plus `fixed`.
+    fn config(&self, fixed: &[(&str, &str)]) -> ClientConfig {
+        let mut config = self.settings.client(&self.endpoint);
+        config.extend(fixed.iter().map(|&(name, value)| (name.into(), value.into())));
+        config
     }
 
     /// Waits until every topic of the setup has a leader.
@@ -77,7 +111,7 @@ impl KafkaSession {
         config.create().map_err(|error| kafka_error("creating the admin client", &error))
     }
 
-    /// Returns the replica sets that topics use in turn, leader first. This spreads leaders evenly, which Kafka's
+    /// Returns the replica sets that partitions use in turn, leader first. This spreads leaders evenly, which Kafka's
     /// random assignment does not do for a handful of topics.
     fn replica_sets(&self) -> Vec<Vec<i32>> {
         let (nodes, replicas) = (self.nodes, self.nodes.min(3));
@@ -91,8 +125,9 @@ impl KafkaSession {
         if let Some(instance) = &instances[slot] {
             return Ok(Arc::clone(instance));
         }
-        let made = Instance::new(&self.settings.producer(&self.endpoint), self.producers)?;
-        let made = Arc::new(made);
+        let config =
+            if self.partitions > 1 { self.config(&KEYED_PRODUCER) } else { self.settings.producer(&self.endpoint) };
+        let made = Arc::new(Instance::new(&config, self.producers)?);
         instances[slot] = Some(Arc::clone(&made));
         Ok(made)
     }
@@ -102,14 +137,14 @@ impl Session for KafkaSession {
     fn create_topics(&self) -> Result<(), DriverError> {
         let admin = self.admin()?;
         let sets = self.replica_sets();
-        let assignments: Vec<[&[i32]; 1]> = sets.iter().map(|set| [&set[..]]).collect();
+        let count = self.topics.len() * self.partitions;
+        let assignments: Vec<&[i32]> = sets.iter().map(Vec::as_slice).cycle().take(count).collect();
         let wanted: Vec<NewTopic<'_>> = (self.topics.iter().enumerate())
             .map(|(index, name)| {
-                let replication = match assignments.len() {
-                    0 => TopicReplication::Fixed(1),
-                    sets => TopicReplication::Variable(&assignments[index % sets]),
-                };
-                NewTopic::new(name, 1, replication)
+                let own = assignments.chunks(self.partitions).nth(index);
+                let replication = own.map_or(TopicReplication::Fixed(1), TopicReplication::Variable);
+                let topic = NewTopic::new(name, self.partitions as i32, replication);
+                self.topic_config.iter().fold(topic, |topic, (name, value)| topic.set(name, value))
             })
             .collect();
         let options = AdminOptions::new().operation_timeout(Some(ADMIN_TIMEOUT));
@@ -126,11 +161,11 @@ impl Session for KafkaSession {
         self.await_leaders(admin.inner())?;
         // Metadata names a leader shortly before it has opened the partition. A batch sent in between is rejected and
         // retried after later ones, which reorders records.
-        self.topics.iter().try_for_each(|topic| watermarks(admin.inner(), topic).map(drop))
+        (0..count).try_for_each(|index| watermarks(admin.inner(), self.partition(index)).map(drop))
     }
 
     fn producer(&self, id: u32) -> Result<Box<dyn Producer + '_>, DriverError> {
-        Ok(Box::new(KafkaProducer::new(self.instance(id)?, id, &self.topics)))
+        Ok(Box::new(KafkaProducer::new(self.instance(id)?, id, &self.topics, self.partitions)))
     }
 
     fn remove_topics(&self) -> Result<bool, DriverError> {
@@ -151,8 +186,21 @@ impl Session for KafkaSession {
     }
 
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
-        let config = self.settings.consumer(&self.endpoint);
-        Ok(Box::new(KafkaConsumer::new(&config, &self.topics[topic], at_end)?))
+        let mut config = self.settings.consumer(&self.endpoint);
+        // Fail instead of skipping to the end if retention overtakes the consumer.
+        config.set("auto.offset.reset", "error");
+        Ok(Box::new(KafkaConsumer::new(&config, self.partition(topic), at_end)?))
+    }
+
+    fn start_offset(&self, topic: usize) -> Result<u64, DriverError> {
+        let client = client(&self.config(&[]), RDKafkaType::RD_KAFKA_CONSUMER, 0)?;
+        Ok(watermarks(&client, self.partition(topic))?.0 as u64)
+    }
+
+    fn join(&self, group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
+        let mut config = self.config(&GROUP_MEMBER);
+        config.set("group.id", group);
+        Ok(Box::new(KafkaGroupMember::new(&config, &self.topics, self.partitions)?))
     }
 }
 
@@ -226,6 +274,9 @@ pub(super) mod tests {
             tools: Tools::default(),
             endpoint: None,
             nodes: 1,
+            partitions: 1,
+            retention_bytes: None,
+            segment_bytes: None,
         }
     }
 }

@@ -140,6 +140,9 @@ impl Settings {
         lines.insert("log.segment.delete.delay.ms".into(), "1000".into());
         // Otherwise nothing is deleted in the first 30 s, and the warm-up's topics are deleted in the middle of a run.
         lines.insert("log.initial.task.delay.ms".into(), "1000".into());
+        // By default retention runs every five minutes, and a new consumer group waits 3 s for more members.
+        lines.insert("log.retention.check.interval.ms".into(), "1000".into());
+        lines.insert("group.initial.rebalance.delay.ms".into(), "0".into());
         lines.insert("message.max.bytes".into(), MESSAGE_BYTES_MAX.to_string());
         if self.nodes > 1 {
             // `acks=all` waits for all in-sync replicas, and fails if fewer than two are in sync.

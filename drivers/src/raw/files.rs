@@ -23,6 +23,8 @@ pub(super) enum Layout {
     /// After the previous write, wrapping around in a prewritten file of this size. Overwriting changes no file size or
     /// extent, so only data goes to the device.
     Ring { bytes: u64 },
+    /// Like `Ring`, in a file that starts empty. This bounds the disk use as retention does.
+    Retained { bytes: u64 },
 }
 
 /// A file that is written from its start to its end.
@@ -55,7 +57,7 @@ impl LogFile {
 
     /// Reserves the next `length` bytes of the file for one write and returns their offset.
     pub(super) fn reserve(&self, length: u64) -> u64 {
-        if let Layout::Ring { bytes } = self.layout {
+        if let Layout::Ring { bytes } | Layout::Retained { bytes } = self.layout {
             return self.reserve_in_ring(length, bytes);
         }
         let start = self.end.fetch_add(length, Ordering::Relaxed);

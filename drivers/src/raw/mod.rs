@@ -129,7 +129,11 @@ impl Options {
         Ok(Options {
             writers: settings.size("writers", setup.producers as usize)?.max(1),
             buffer_bytes: settings.size("buffer_bytes", 1 << 20)?,
-            layout: if settings.flag("ring", false)? { Layout::Ring { bytes: RING_BYTES } } else { Layout::Append },
+            layout: match setup.retention_bytes {
+                Some(bytes) => Layout::Retained { bytes },
+                None if settings.flag("ring", false)? => Layout::Ring { bytes: RING_BYTES },
+                None => Layout::Append,
+            },
             mode: Mode {
                 flush,
                 direct: settings.flag("direct", false)?,

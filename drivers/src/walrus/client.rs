@@ -65,6 +65,8 @@ impl ClientSession {
             topic_settings: TopicSettings {
                 durability: Some(durability),
                 acks: has_word("all").then_some(AckPolicy::All),
+                segment_bytes: setup.segment_bytes,
+                retention_bytes: setup.retention_bytes,
                 ..TopicSettings::default()
             },
             style,
@@ -87,16 +89,15 @@ impl ClientSession {
         answers.fold(first, Result::or)
     }
 
-    /// Returns the high watermark that `STATE` reports.
-    fn next_offset(&self, topic: &str) -> Result<u64, DriverError> {
-        const FIELD: &str = "\"next_offset\":";
-        let mut client = self.client()?;
-        let state = client.state(topic).map_err(failed)?;
-        let digits = state.find(FIELD).map(|at| state[at + FIELD.len()..].trim_start());
-        let end = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        digits
-            .and_then(|text| text[..end(text)].parse().ok())
-            .ok_or_else(|| DriverError::System(format!("STATE {topic} names no next_offset")))
+    /// Returns the response to `STATE`.
+    fn state(&self, topic: &str) -> Result<serde_json::Value, DriverError> {
+        serde_json::from_str(self.client()?.state(topic).map_err(failed)?)
+            .map_err(|error| DriverError::System(format!("STATE {topic} is not valid JSON: {error}")))
+    }
+
+    /// Returns the offset that `STATE` reports in `field`.
+    fn offset(&self, topic: &str, field: &str) -> Result<u64, DriverError> {
+        self.state(topic)?[field].as_u64().ok_or_else(|| DriverError::System(format!("STATE {topic} names no {field}")))
     }
 }
 
@@ -121,10 +122,8 @@ impl Session for ClientSession {
     }
 
     fn reported_loss(&self) -> Result<Option<String>, DriverError> {
-        let mut client = self.client()?;
         for topic in &self.topics {
-            let state: serde_json::Value = serde_json::from_str(client.state(topic).map_err(failed)?)
-                .map_err(|error| DriverError::System(format!("STATE {topic} is not valid JSON: {error}")))?;
+            let state = self.state(topic)?;
             if state["losses"].as_u64() != Some(0) {
                 return Ok(Some(format!("STATE: possible_loss {}", state["possible_loss"])));
             }
@@ -132,11 +131,15 @@ impl Session for ClientSession {
         Ok(None)
     }
 
+    fn start_offset(&self, topic: usize) -> Result<u64, DriverError> {
+        self.offset(&self.topics[topic], "first_offset")
+    }
+
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
         let client = self.client()?;
         let node = self.nodes.iter().find(|node| node.addr == client.addr()).unwrap_or(&self.nodes[0]).clone();
         let topic = &self.topics[topic];
-        let offset = if at_end { self.next_offset(topic)? } else { 0 };
+        let offset = self.offset(topic, if at_end { "next_offset" } else { "first_offset" })?;
         let config = ReaderConfig { offset, max_bytes: self.fetch_bytes, wait: FETCH_WAIT, ..ReaderConfig::default() };
         Ok(Box::new(OffsetConsumer(Reader::open(node, topic, config).map_err(failed)?)))
     }

@@ -26,6 +26,9 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
         tools: Tools::default(),
         endpoint: None,
         nodes: 1,
+        partitions: 1,
+        retention_bytes: None,
+        segment_bytes: None,
     }
 }
 

@@ -47,6 +47,11 @@ impl Meter {
         }
     }
 
+    /// Discards the usage so far.
+    pub fn restart(&mut self) {
+        *self = Meter::start(self.worker_pid, self.server_pids.take(), self.device.take());
+    }
+
     /// Samples the CPU time of the client's threads, which have exited by the end of the run.
     pub fn sample(&mut self) {
         self.threads.extend(proc::thread_cpu(self.worker_pid));

@@ -8,7 +8,7 @@ pub mod proc;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::error::{RunError, check_stop};
@@ -17,8 +17,6 @@ use crate::error::{RunError, check_stop};
 const QUIET_BYTES: u64 = 64 << 20;
 /// Timeout for the device to become idle.
 const QUIET_TIMEOUT: Duration = Duration::from_mins(1);
-/// Interval in seconds at which a guest kernel reports free pages to its host (`PAGE_REPORTING_DELAY`).
-const REPORTING_INTERVAL_S: f64 = 2.0;
 /// Size of a burst as a percentage of the throttling point. The margin covers write amplification.
 const BURST_SHARE_PCT: u64 = 70;
 
@@ -70,7 +68,7 @@ pub fn warm_memory(dir: &Path, bytes: u64, file_bytes: u64) -> Result<(), RunErr
         blocks.push(vec![1; STEP]);
     }
     drop(blocks);
-    drop(warm_page_cache(dir, file_bytes, 0.0)?);
+    warm_page_cache(dir, file_bytes)?;
     quiesce()
 }
 
@@ -78,37 +76,16 @@ pub fn warm_memory(dir: &Path, bytes: u64, file_bytes: u64) -> Result<(), RunErr
 /// device I/O. Touching anonymous memory would not work, because the page cache allocates different pages.
 ///
 /// Call this right before a run. A guest with `page_reporting` returns freed pages to its host within seconds, and each
-/// of them then faults again. It reports a sixteenth of the free pages every two seconds, most recently used first, so
-/// a run of `seconds` needs correspondingly more warmed memory.
-///
-/// A long run that will use much of the free memory starts with a full page cache instead, like a server that has been
-/// up for a while. In that case the file is returned and must be kept during the run: its pages count as used, so the
-/// host cannot take them, and the kernel evicts them as needed.
-pub fn warm_page_cache(dir: &Path, bytes: u64, seconds: f64) -> Result<Option<WarmFile>, RunError> {
-    let free_bytes = proc::meminfo_bytes("MemFree");
-    let fills = seconds > 0.0 && bytes > free_bytes / 3;
-    let passes = 1.0 + (seconds / REPORTING_INTERVAL_S).floor();
-    let reported_bytes = bytes.min((passes * free_bytes as f64 / 16.0) as u64);
-    let bytes = if fills { free_bytes / 16 * 15 } else { bytes + reported_bytes };
-    let warm = WarmFile(dir.join("warm-up"));
-    File::create(&warm.0)?.set_len(bytes.min(proc::meminfo_bytes("MemAvailable") / 100 * 90))?;
-    let mut file = File::open(&warm.0)?;
+/// of them then faults again. It reports a sixteenth of the free pages every two seconds.
+pub fn warm_page_cache(dir: &Path, bytes: u64) -> Result<(), RunError> {
+    let bytes = bytes + bytes.min(proc::meminfo_bytes("MemFree") / 16);
+    let mut file = tempfile::tempfile_in(dir)?;
+    file.set_len(bytes.min(proc::meminfo_bytes("MemAvailable") / 100 * 90))?;
     let mut chunk = vec![0; 1 << 20];
     while file.read(&mut chunk)? > 0 {
         check_stop()?;
     }
-    Ok(fills.then_some(warm))
-}
-
-/// A sparse file whose pages fill the page cache; deleted when dropped.
-#[derive(Debug)]
-pub struct WarmFile(PathBuf);
-
-impl Drop for WarmFile {
-    fn drop(&mut self) {
-        // A leftover file is sparse and is removed with the run's directory.
-        let _ = fs::remove_file(&self.0);
-    }
+    Ok(())
 }
 
 /// Syncs all file systems and waits until the device is idle.
@@ -190,25 +167,6 @@ mod tests {
         assert!(throttle.burst_bytes(u64::MAX) < 2_200_000_000);
         assert_eq!(throttle.burst_bytes(1 << 30), 1 << 30);
         assert_eq!(Throttle::new(0, 0).burst_bytes(1 << 30), 16 << 20);
-    }
-
-    #[test]
-    fn warming_leaves_no_file_behind() {
-        let dir = tempfile::tempdir().unwrap();
-        let kept = warm_page_cache(dir.path(), 8 << 20, 1.0).unwrap();
-        assert!(kept.is_none(), "the size is a small fraction of free memory");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-    }
-
-    #[test]
-    fn the_warm_file_is_deleted_on_drop() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("warm-up");
-        File::create(&path).unwrap();
-        let kept = WarmFile(path.clone());
-        assert!(path.exists());
-        drop(kept);
-        assert!(!path.exists());
     }
 
     #[test]

@@ -10,8 +10,8 @@ pub mod settings;
 pub mod survival;
 pub mod workload;
 
-use walrus_drivers::Deployment;
 use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::{Deployment, Durability};
 
 use self::profile::{BlockTable, Profile, RowName};
 use self::workload::{Case, Kind};
@@ -24,6 +24,11 @@ use crate::worker::protocol::Load;
 pub const FAILOVER_S: f64 = 30.0;
 /// Seconds into a failover run at which the leader is killed.
 pub const KILL_AT_S: f64 = 10.0;
+
+/// Records per second on the quiet topic of a sustained run.
+const QUIET_PER_S: f64 = 100.0;
+/// Retention per partition of a keyed topic. It is small, because every run has to fill it first.
+const KEYED_RETENTION_BYTES: u64 = 64 << 20;
 
 /// Maximum replication factor.
 const REPLICAS_MAX: u32 = 3;
@@ -63,9 +68,14 @@ pub struct Block {
     pub repeats: u32,
     /// Whether the embedded `raw` runs before and after each repeat.
     pub has_ceilings: bool,
-    /// Number of earlier blocks with the same workload and case. Each measures its own ceilings, which need distinct
-    /// run ids.
-    pub earlier: usize,
+}
+
+impl Block {
+    /// Returns a key that is equal for the runs that can share a warm broker.
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, bool, bool) {
+        let case = &self.case;
+        (&row.system, case.durability, case.nodes, row.variant.contains("vanilla"), case.kind == Kind::Failover)
+    }
 }
 
 /// Everything that a run will execute.
@@ -97,6 +107,12 @@ impl Plan {
         for table in tables(&profile, &options.workloads)? {
             add_blocks(&table, &profile, options, &mut blocks)?;
         }
+        let burst_bytes = throttle.burst_bytes(profile.burst_bytes_max);
+        for Block { case, .. } in &mut blocks {
+            case.retention_bytes = retention_bytes(case, &profile, throttle);
+            // lz4 halves the backlog.
+            case.backlog_bytes = if case.kind == Kind::Backlog { 4 * profile.burst_bytes_max } else { 0 };
+        }
         let survival = survival_subjects(&profile, options)?;
         if blocks.is_empty() && survival.is_empty() {
             return Err("no rows match the selection; `harness systems` lists the systems".into());
@@ -106,7 +122,6 @@ impl Plan {
                         (walrus-embedded is compiled into the harness); add --systems walrus"
                 .into());
         }
-        let burst_bytes = throttle.burst_bytes(profile.burst_bytes_max);
         Ok(Plan { profile, burst_bytes, blocks, survival })
     }
 
@@ -129,12 +144,14 @@ impl Plan {
         let (seconds, payload_bytes) = match case.kind {
             // A cluster on one machine writes every byte once per replica.
             Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(REPLICAS_MAX)))),
-            // Every system must read the same volume, however long it takes to write.
-            Kind::ReadCold | Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes)),
-            Kind::Volume => (profile.closed_s_max, Some(profile.volume_bytes.min(self.burst_bytes))),
-            Kind::Sustained => (profile.sustained_s, payload_budget_bytes(profile.sustained_s, row)),
+            // Every system must read the same volume, however long it takes to write. A cold read needs more than a
+            // burst to last a second, whereas a warm read makes several passes.
+            Kind::ReadCold => (FIXTURE_S_MAX, Some(2 * self.burst_bytes)),
+            Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes)),
+            Kind::Sustained if row.system != "raw" => (profile.sustained_s, None),
+            Kind::Sustained | Kind::Saturation => (profile.sustained_s / 3.0, None),
             Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
-            Kind::Open | Kind::Steady | Kind::Tail => (profile.open_s, None),
+            Kind::Tail | Kind::Backlog => (profile.open_warmup_s + profile.open_s, None),
             Kind::Failover => (FAILOVER_S, None),
         };
         Load {
@@ -143,11 +160,25 @@ impl Plan {
             payload_bytes,
             rate_per_s: case.rate_per_s,
             warmup_s: if case.rate_per_s.is_some() { profile.open_warmup_s } else { 0.0 },
-            tail: case.kind == Kind::Tail,
+            tail: matches!(case.kind, Kind::Tail | Kind::Backlog),
+            groups: case.groups,
+            has_ramp: case.retention_bytes.is_some(),
+            quiet_per_s: (case.kind == Kind::Sustained && row.system != "raw").then_some(QUIET_PER_S),
             kill_at_s: (case.kind == Kind::Failover).then_some(KILL_AT_S),
             ack_log: None,
         }
     }
+}
+
+/// Returns the retention per partition. The minimums keep a segment larger than a batch.
+fn retention_bytes(case: &Case, profile: &Profile, throttle: Throttle) -> Option<u64> {
+    let bytes_max = profile.retention_bytes_max / case.replicas();
+    if case.kind == Kind::Sustained {
+        // Keep more than the kernel lets become dirty. Otherwise data could be deleted without ever reaching the disk.
+        let bytes = (throttle.dirty_bytes / case.replicas()).next_multiple_of(128 << 20);
+        return Some(bytes.min(bytes_max).max(64 << 20));
+    }
+    (case.partitions > 1).then(|| bytes_max.clamp(8 << 20, KEYED_RETENTION_BYTES))
 }
 
 /// Returns the payload limit that keeps a run of `seconds` within its disk budget.
@@ -162,35 +193,35 @@ fn payload_budget_bytes(seconds: f64, row: &RowName) -> Option<u64> {
 }
 
 /// Returns how many bytes of page cache to pre-fault for a run. Open loops and runs with one record in flight need
-/// none, because they are too slow for page faults to matter.
+/// none, because they are too slow for page faults to matter. A ramp faults its pages before the measurement.
 pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
     match case.kind {
-        Kind::Burst | Kind::Volume => load.payload_bytes.unwrap_or(0) * u64::from(case.nodes.clamp(1, REPLICAS_MAX)),
+        Kind::Burst => load.payload_bytes.unwrap_or(0) * u64::from(case.nodes.clamp(1, REPLICAS_MAX)),
         Kind::Timed if case.window_bytes.is_none() => 0,
-        Kind::Sustained | Kind::Timed => (load.seconds.unwrap_or(0.0) * SUSTAINED_BYTES_PER_S) as u64,
+        Kind::Timed => (load.seconds.unwrap_or(0.0) * SUSTAINED_BYTES_PER_S) as u64,
         _ => 0,
     }
 }
 
-/// Returns true if the case is compared with a ceiling, which applies to closed-loop writes on one node.
+/// Returns true if `raw` runs before and after the case, which applies to short closed loops on one node.
 fn has_ceilings(case: &Case) -> bool {
     // Three replicas on one device cannot be compared with a ceiling that writes once.
-    case.nodes == 1 && matches!(case.kind, Kind::Burst | Kind::Sustained | Kind::Timed | Kind::Volume)
+    case.nodes == 1 && matches!(case.kind, Kind::Burst | Kind::Timed)
 }
 
-/// Returns the profile's tables for the requested workloads. A workload that the profile lacks uses the rows of `full`.
+/// Returns the profile's tables for the requested workloads. Those that it lacks come from `reference`.
 fn tables(profile: &Profile, workloads: &[String]) -> Result<Vec<BlockTable>, String> {
     if workloads.is_empty() {
         return Ok(profile.block.clone());
     }
-    let full = profile::find("full")?;
+    let reference = profile::find("reference")?;
     let mut tables = Vec::new();
     for name in workloads.iter().filter(|name| *name != SURVIVAL) {
         workload::find(name, &[]).map_err(|error| error.to_string())?;
         let of = |profile: &Profile| -> Vec<BlockTable> {
             profile.block.iter().filter(|table| table.workload == *name).cloned().collect()
         };
-        let found = Some(of(profile)).filter(|own| !own.is_empty()).unwrap_or_else(|| of(&full));
+        let found = Some(of(profile)).filter(|own| !own.is_empty()).unwrap_or_else(|| of(&reference));
         if found.is_empty() {
             return Err(format!("no profile has rows for workload {name}"));
         }
@@ -206,7 +237,7 @@ fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<surv
         return Ok(Vec::new());
     }
     let table = match &profile.survival {
-        None if is_asked => profile::find("full")?.survival,
+        None if is_asked => profile::find("reference")?.survival,
         table => table.clone(),
     };
     Ok(table.map(|table| survival::subjects(&table, &options.systems)).unwrap_or_default())
@@ -223,13 +254,16 @@ fn add_blocks(
     add_custom_systems(&mut rows, profile, &options.systems);
     for case in workload.cases.into_iter().filter(|case| table.wants(case)) {
         let mut chosen: Vec<RowName> = rows.clone();
-        chosen.retain(|row| is_wanted(row, &case, &options.systems));
+        chosen.retain(|row| is_wanted(row, &case, options));
         let pairs = options.has_baseline.then_some(PAIRS);
         let repeats = options.repeats.or(pairs).or(table.repeats).unwrap_or(profile.repeats);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
         if has_ceilings {
             keep_needed_ceilings(&mut chosen);
-        } else {
+        } else if case.kind != Kind::Sustained
+            || options.has_baseline
+            || chosen.len() == 1 && options.systems != ["raw"]
+        {
             chosen.retain(|row| !matches!(row.system.as_str(), "raw" | "null"));
         }
         if options.has_baseline {
@@ -237,10 +271,10 @@ fn add_blocks(
         }
         let only_raw = options.systems.iter().any(|name| name == "raw") && has_ceilings;
         if !chosen.is_empty() || only_raw {
-            let workload = workload.name.clone();
-            let is_same = |block: &&Block| block.workload == workload && block.case.key() == case.key();
-            let earlier = blocks.iter().filter(is_same).count();
-            blocks.push(Block { workload, case, rows: chosen, repeats, has_ceilings, earlier });
+            if blocks.iter().any(|block| block.workload == workload.name && block.case.key() == case.key()) {
+                return Err(format!("workload {} is listed twice; put its rows into one block", workload.name));
+            }
+            blocks.push(Block { workload: workload.name.clone(), case, rows: chosen, repeats, has_ceilings });
         }
     }
     Ok(())
@@ -257,8 +291,10 @@ fn add_custom_systems(rows: &mut Vec<RowName>, profile: &Profile, systems: &[Str
 /// The systems that can run as a cluster. Only drivers written in Rust can start one.
 const CLUSTERED: [&str; 4] = ["walrus", "walrus-kafka", "kafka", "kafka-java"];
 
-fn is_wanted(row: &RowName, case: &Case, systems: &[String]) -> bool {
-    let is_asked = systems.is_empty() || systems.contains(&row.system) || row.system == "raw";
+fn is_wanted(row: &RowName, case: &Case, options: &RunOptions) -> bool {
+    let systems = &options.systems;
+    let is_paired = options.has_baseline && has_baseline_row(row) && systems.iter().any(|name| name == "walrus");
+    let is_asked = systems.is_empty() || systems.contains(&row.system) || row.system == "raw" || is_paired;
     let is_possible = case.nodes == 1 || CLUSTERED.contains(&row.system.as_str());
     is_asked && is_possible && (case.systems.is_empty() || case.systems.contains(&row.system))
 }
@@ -272,10 +308,15 @@ fn keep_needed_ceilings(rows: &mut Vec<RowName>) {
     rows.retain(|row| !is_raw(row) || (networked(row) && has_networked));
 }
 
-/// Appends a baseline row for each `walrus` row. Because the order rotates between repeats, each row then runs before
+/// Returns true if the baseline build can run this row: with the text protocol, or with the light client.
+fn has_baseline_row(row: &RowName) -> bool {
+    row.system == "walrus" || row.system == "walrus-kafka" && row.variant.contains("light")
+}
+
+/// Appends a baseline row for each Walrus row. Because the order rotates between repeats, each row then runs before
 /// its baseline in half of the repeats, and both follow the same row (if no other system runs).
 fn add_baseline(rows: &mut Vec<RowName>) {
-    let of_broker = rows.iter().filter(|row| row.system == "walrus");
+    let of_broker = rows.iter().filter(|row| has_baseline_row(row));
     let baseline_rows: Vec<RowName> = of_broker.map(|row| RowName { system: BASELINE.into(), ..row.clone() }).collect();
     rows.extend(baseline_rows);
 }
@@ -283,8 +324,6 @@ fn add_baseline(rows: &mut Vec<RowName>) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use walrus_drivers::Durability;
-
     use super::*;
 
     const THROTTLE: Throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
@@ -317,19 +356,20 @@ mod tests {
         };
         let burst = plan("reference", &["writes-burst"], &["walrus"]).burst_bytes >> 20;
         assert_eq!((filled("writes-burst"), filled("cluster")), (burst, burst));
-        assert!(filled("writes") > burst, "a sustained run writes more than a burst");
         assert!(filled("writes-synced") > 0, "synced writes also go through the page cache");
         assert_eq!(filled("latency"), 0);
     }
 
     #[test]
-    fn no_profile_runs_sustained_writes_for_less_than_a_minute() {
-        for profile in ["smoke", "quick", "baseline", "reference", "full"] {
-            // A workload that is requested by name is planned even if the profile does not list it.
-            let plan = plan(profile, &["writes"], &["walrus"]);
-            let Block { case, rows, .. } = &plan.blocks[0];
-            assert!(plan.load(case, &rows[0]).seconds >= Some(60.0), "{profile}");
+    fn sustained_writes_retain_more_than_can_be_dirty_and_last_long_enough() {
+        for (profile, seconds) in [("quick", 30.0), ("baseline", 30.0), ("reference", 120.0)] {
+            let plan = plan(profile, &["sustained"], &["walrus-kafka"]);
+            for Block { case, rows, .. } in &plan.blocks {
+                assert_eq!(plan.load(case, rows.last().unwrap()).seconds, Some(seconds), "{profile}");
+                assert!(case.retention_bytes.unwrap() * case.replicas() >= THROTTLE.dirty_bytes, "{profile}");
+            }
         }
+        assert_eq!(plan("quick", &["sustained"], &["kafka"]).blocks[0].rows[0].system, "raw");
     }
 
     #[test]
@@ -339,11 +379,8 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_that_the_profile_lacks_comes_from_full() {
-        let plan = plan("smoke", &["sizes"], &[]);
-        assert_eq!(plan.blocks.len(), 9);
-        let Block { case, rows, .. } = &plan.blocks[0];
-        assert_eq!(plan.load(case, &rows[0]).payload_bytes, Some(33_554_432));
+    fn every_workload_runs_in_every_profile_on_request() {
+        workload::names().for_each(|name| assert!(!plan("quick", &[name], &[]).blocks.is_empty(), "{name}"));
     }
 
     #[test]
@@ -357,7 +394,7 @@ mod tests {
     fn a_custom_system_runs_where_kafka_does() {
         let plan = plan("quick", &[], &["mine"]);
         let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
-        assert_eq!(names, ["writes-burst", "writes-synced", "writes-synced", "latency", "latency"]);
+        assert_eq!(names, ["writes-burst", "typical", "typical"]);
         assert!(plan.blocks.iter().all(|block| block.rows.iter().filter(|row| row.system == "mine").count() == 1));
     }
 
@@ -373,9 +410,9 @@ mod tests {
 
     #[test]
     fn chosen_workloads_keep_the_order_of_the_command_line() {
-        let plan = plan("quick", &["writes", "writes-burst"], &["walrus"]);
+        let plan = plan("quick", &["failover", "writes-burst"], &["walrus"]);
         let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
-        assert_eq!(names, ["writes", "writes-burst"]);
+        assert_eq!(names, ["failover", "writes-burst"]);
     }
 
     fn with_baseline(profile: &str, systems: &[&str]) -> Result<Plan, String> {
@@ -389,7 +426,7 @@ mod tests {
         for block in with_baseline("baseline", &["walrus"]).unwrap().blocks {
             assert_eq!(block.repeats, PAIRS);
             let count = block.rows.len();
-            for (new, row) in block.rows.iter().enumerate().filter(|(_, row)| row.system == "walrus") {
+            for (new, row) in block.rows.iter().enumerate().filter(|(_, row)| has_baseline_row(row)) {
                 let baseline_row = RowName { system: BASELINE.into(), ..row.clone() };
                 let old = block.rows.iter().position(|row| *row == baseline_row).unwrap();
                 // `Session` begins each repeat with the next row.
@@ -418,6 +455,6 @@ mod tests {
         let plan = with_baseline("baseline", &["walrus"]).unwrap();
         assert!(plan.blocks.iter().all(|block| !block.has_ceilings && block.rows.iter().all(|r| r.system != "raw")));
         let seconds = crate::run::estimate::of_plan(&plan).seconds;
-        assert!(seconds < 1500.0, "{seconds} s");
+        assert!(seconds < 2400.0, "{seconds} s");
     }
 }

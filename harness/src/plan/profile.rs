@@ -8,19 +8,12 @@ use walrus_drivers::Deployment;
 
 use crate::plan::workload::Case;
 
-const TEXTS: [(&str, &str); 5] = [
+const TEXTS: [(&str, &str); 4] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("quick", include_str!("../../profiles/quick.toml")),
     ("reference", include_str!("../../profiles/reference.toml")),
-    ("full", include_str!("../../profiles/full.toml")),
     ("baseline", include_str!("../../profiles/baseline.toml")),
 ];
-
-/// The kernel throttles a writer only once gigabytes of the page cache are dirty. A run of a few seconds ends before
-/// that, so it is a second burst and must not be reported as sustained throughput.
-fn default_sustained_s() -> f64 {
-    60.0
-}
 
 /// The contents of a profile file.
 #[derive(Debug, Clone, Deserialize)]
@@ -30,20 +23,17 @@ pub struct Profile {
     pub about: String,
     /// Repeats of every row.
     pub repeats: u32,
-    /// Maximum number of reruns of a noisy block.
-    pub block_reruns_max: u32,
     /// Maximum volume of a burst in bytes. Reduced if it would reach the kernel's throttling point.
     pub burst_bytes_max: u64,
-    /// Volume of a `volume` case in bytes.
-    pub volume_bytes: u64,
     /// Time limit in seconds for fixed-volume runs, since some systems need minutes for a burst.
     pub closed_s_max: f64,
-    /// Duration of a `sustained` case in seconds.
-    #[serde(default = "default_sustained_s")]
+    /// Maximum bytes that retention keeps over all partitions and replicas.
+    pub retention_bytes_max: u64,
+    /// Seconds that a `sustained` case is measured after its ramp. Its `raw` row and a `saturation` case get a third.
     pub sustained_s: f64,
     /// Duration of a `timed` case in seconds.
     pub timed_s: f64,
-    /// Duration of an open loop in seconds, including its warm-up.
+    /// Duration of an open loop in seconds, after its warm-up.
     pub open_s: f64,
     /// Initial seconds of an open loop whose latencies are discarded.
     pub open_warmup_s: f64,
@@ -81,9 +71,9 @@ pub struct BlockTable {
     /// Selects the cases with these topic counts. Empty means all.
     #[serde(default)]
     pub topics: Vec<u32>,
-    /// Selects the cases with these maximum record sizes. Empty means all.
+    /// Selects the cases with these node counts. Empty means all.
     #[serde(default)]
-    pub record_bytes: Vec<usize>,
+    pub nodes: Vec<u32>,
     /// Overrides the profile's number of repeats.
     pub repeats: Option<u32>,
     /// `system/variant` or `system@deployment/variant`.
@@ -93,9 +83,7 @@ pub struct BlockTable {
 impl BlockTable {
     /// Returns true if the table's filters select `case`.
     pub fn wants(&self, case: &Case) -> bool {
-        among(&self.producers, &case.producers)
-            && among(&self.topics, &case.topics)
-            && among(&self.record_bytes, &case.record_bytes.max)
+        among(&self.producers, &case.producers) && among(&self.topics, &case.topics) && among(&self.nodes, &case.nodes)
     }
 }
 

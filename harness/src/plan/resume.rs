@@ -31,14 +31,14 @@ fn checksum(bytes: &[u8]) -> Value {
     json!(format!("{:016x}", crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes)))
 }
 
-/// Describes the durations and volumes. The text is part of stored fingerprints, so it must not change.
+/// Describes the durations and volumes. The text is part of stored fingerprints.
 fn seconds(profile: &Profile) -> String {
     let Profile { closed_s_max, sustained_s, timed_s, open_s, open_warmup_s, .. } = profile;
-    let Profile { warmup_window_s, warmup_s_max, volume_bytes, burst_bytes_max, .. } = profile;
+    let Profile { warmup_window_s, warmup_s_max, retention_bytes_max, burst_bytes_max, .. } = profile;
     format!(
         "closed loops {closed_s_max} s at most, sustained {sustained_s} s, timed {timed_s} s, open {open_s} s after \
          {open_warmup_s} s; brokers warmed for {warmup_s_max} s at most, in windows of {warmup_window_s} s; \
-         {volume_bytes} bytes, bursts {burst_bytes_max} at most"
+         retention {retention_bytes_max} and bursts {burst_bytes_max} at most"
     )
 }
 

@@ -3,15 +3,17 @@
 //! ```toml
 //! about = "…"
 //! [[case]]                  # expands to one case per combination of the lists
-//! kind = "burst"            # burst, sustained, timed, volume, open, steady, tail, read-cold, read-warm
+//! kind = "burst"            # see `Kind`
 //! producers = [10]
 //! topics = [10]
 //! record_bytes = [{ min = 500, max = 1024 }]
-//! tier = "page-cache"
-//! in_flight = ["4MiB"]      # or "1": one record
-//! rates_per_s = [10000]     # open, steady and tail only
+//! tier = "page-cache"       # the default
+//! in_flight = ["4MiB"]      # the default; or "1": one record
+//! rates_per_s = [10000]     # tail, backlog and failover only
 //! systems = ["walrus"]      # only these (default: all)
 //! nodes = 3                 # a cluster, three replicas (default: 1)
+//! partitions = 16           # with keys, lz4, idempotence and retention (default: 1)
+//! groups = 1                # consumer groups that follow the writes (default: none)
 //! ```
 
 use serde::Deserialize;
@@ -19,22 +21,26 @@ use walrus_drivers::Durability;
 
 use crate::results::csv::LoadMode;
 use crate::worker::load::OPEN_LOOP_BYTES_MAX;
-use crate::worker::record::RecordBytes;
+use crate::worker::record::{COMPRESSION_RATIO, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 11] = [
+const TEXTS: [(&str, &str); 12] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
-    ("writes", include_str!("../../workloads/writes.toml")),
+    ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
-    ("scaling", include_str!("../../workloads/scaling.toml")),
-    ("sizes", include_str!("../../workloads/sizes.toml")),
+    ("typical", include_str!("../../workloads/typical.toml")),
+    ("typical-fanout", include_str!("../../workloads/typical-fanout.toml")),
+    ("typical-backlog", include_str!("../../workloads/typical-backlog.toml")),
+    ("typical-replicated", include_str!("../../workloads/typical-replicated.toml")),
     ("latency", include_str!("../../workloads/latency.toml")),
-    ("everyday", include_str!("../../workloads/everyday.toml")),
     ("read", include_str!("../../workloads/read.toml")),
+    ("scaling", include_str!("../../workloads/scaling.toml")),
     ("cluster", include_str!("../../workloads/cluster.toml")),
     ("failover", include_str!("../../workloads/failover.toml")),
-    ("failover-1000", include_str!("../../workloads/failover-1000.toml")),
 ];
+
+/// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
+const DELETION_DELAY_BYTES: u64 = 8_000_000_000;
 
 /// What a case measures and when it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -42,20 +48,18 @@ const TEXTS: [(&str, &str); 11] = [
 pub enum Kind {
     /// Closed loop that writes a fixed volume below the kernel's throttling point.
     Burst,
-    /// Closed loop over the profile's `sustained_s`.
+    /// Closed loop at the speed of the disk, beside a quiet topic, and measured after a ramp.
     Sustained,
+    /// Closed loop at the speed at which consumer groups keep up, measured after a ramp.
+    Saturation,
     /// Closed loop over the profile's `timed_s`.
     Timed,
-    /// Closed loop over the profile's `volume_bytes`.
-    Volume,
-    /// Open loop over the profile's `open_s`.
-    Open,
-    /// Like `Open`, after the broker has run at that rate until its CPU time per record is stable.
-    Steady,
     /// Open loop over 30 s, in which the leader of the first topic is killed after 10 s.
     Failover,
-    /// Open loop, with latency measured at consumers that follow the end of the log.
+    /// Open loop over the profile's `open_s`, with latency measured at consumers that follow the end of the log.
     Tail,
+    /// Like `Tail`, while another topic is read from its start and from the device.
+    Backlog,
     /// Reads the records back after evicting their files from the page cache.
     ReadCold,
     /// Reads the records back from the page cache.
@@ -66,16 +70,16 @@ impl Kind {
     /// Returns the value of the CSV column `load_mode`.
     pub fn load_mode(self) -> LoadMode {
         match self {
-            Kind::Burst | Kind::Sustained | Kind::Timed | Kind::Volume => LoadMode::Closed,
-            Kind::Open | Kind::Steady | Kind::Failover => LoadMode::Open,
-            Kind::Tail => LoadMode::Tail,
+            Kind::Burst | Kind::Sustained | Kind::Saturation | Kind::Timed => LoadMode::Closed,
+            Kind::Failover => LoadMode::Open,
+            Kind::Tail | Kind::Backlog => LoadMode::Tail,
             Kind::ReadCold | Kind::ReadWarm => LoadMode::Read,
         }
     }
 
-    /// Returns true for closed loops that end after a fixed time instead of a fixed volume.
-    pub fn is_closed_by_time(self) -> bool {
-        matches!(self, Kind::Sustained | Kind::Timed)
+    /// Returns true if the records are offered at a fixed rate.
+    pub fn has_rate(self) -> bool {
+        matches!(self.load_mode(), LoadMode::Open | LoadMode::Tail)
     }
 }
 
@@ -96,9 +100,44 @@ pub struct Case {
     pub systems: Vec<String>,
     /// Number of server processes.
     pub nodes: u32,
+    /// Partitions per topic.
+    pub partitions: u32,
+    /// Number of consumer groups.
+    pub groups: u32,
+    /// Bytes to keep per partition. Set by the plan, because it depends on the machine.
+    pub retention_bytes: Option<u64>,
+    /// Volume of the backlog, if there is one. Set by the plan.
+    pub backlog_bytes: u64,
 }
 
 impl Case {
+    /// Returns the number of partition replicas.
+    pub fn replicas(&self) -> u64 {
+        u64::from(self.topics * self.partitions * self.nodes.min(3))
+    }
+
+    /// Returns an eighth of the retention. Walrus would cap larger segments, and all brokers must roll over alike.
+    pub fn segment_bytes(&self) -> Option<u64> {
+        self.retention_bytes.map(|bytes| bytes / 8)
+    }
+
+    /// Returns the disk space that a run with retention may use before it is aborted.
+    pub fn disk_bytes_max(&self) -> Option<u64> {
+        Some((self.retention_bytes? + self.segment_bytes()?) * self.replicas() + DELETION_DELAY_BYTES)
+    }
+
+    /// Returns the mean size of a record after compression, without any framing.
+    pub fn stored_record_bytes(&self) -> f64 {
+        self.record_bytes.mean() / if self.partitions > 1 { COMPRESSION_RATIO as f64 } else { 1.0 }
+    }
+
+    /// Returns the number of records that retention must keep in a partition. Brokers count their framing as retained
+    /// bytes, and it weighs more at a fixed rate, where a batch may hold a single record.
+    pub fn kept_min(&self) -> Option<u64> {
+        let framing_bytes = if self.kind.has_rate() { 160.0 } else { 48.0 };
+        Some((self.retention_bytes? as f64 / (self.stored_record_bytes() + framing_bytes)) as u64)
+    }
+
     /// Returns a short key that is unique within the workload. It is part of the run id.
     pub fn key(&self) -> String {
         let kind = match self.kind {
@@ -176,8 +215,9 @@ struct Cases {
     producers: Vec<u32>,
     topics: Vec<u32>,
     record_bytes: Vec<RecordBytes>,
-    #[serde(rename = "tier")]
+    #[serde(rename = "tier", default = "page_cache")]
     durability: Durability,
+    #[serde(default = "window")]
     in_flight: Vec<String>,
     #[serde(default)]
     rates_per_s: Vec<f64>,
@@ -185,6 +225,18 @@ struct Cases {
     systems: Vec<String>,
     #[serde(default = "one")]
     nodes: u32,
+    #[serde(default = "one")]
+    partitions: u32,
+    #[serde(default)]
+    groups: u32,
+}
+
+fn page_cache() -> Durability {
+    Durability::PageCache
+}
+
+fn window() -> Vec<String> {
+    vec!["4MiB".into()]
 }
 
 fn one() -> u32 {
@@ -203,11 +255,8 @@ fn parse(name: &str, text: &str, rates_per_s: &[f64]) -> Result<Workload, String
 impl Cases {
     fn expand(&self, rates_per_s: &[f64], cases: &mut Vec<Case>) -> Result<(), String> {
         let own = if rates_per_s.is_empty() { &self.rates_per_s[..] } else { rates_per_s };
-        let rates: Vec<Option<f64>> = match self.kind {
-            Kind::Open | Kind::Steady | Kind::Failover => own.iter().copied().map(Some).collect(),
-            Kind::Tail => self.rates_per_s.iter().copied().map(Some).collect(),
-            _ => vec![None],
-        };
+        let rates: Vec<Option<f64>> =
+            if self.kind.has_rate() { own.iter().copied().map(Some).collect() } else { vec![None] };
         for &producers in &self.producers {
             for &topics in &self.topics {
                 for &record_bytes in &self.record_bytes {
@@ -223,6 +272,10 @@ impl Cases {
                                 rate_per_s,
                                 systems: self.systems.clone(),
                                 nodes: self.nodes,
+                                partitions: self.partitions,
+                                groups: self.groups,
+                                retention_bytes: None,
+                                backlog_bytes: 0,
                             });
                         }
                     }
@@ -269,15 +322,5 @@ mod tests {
             assert!(workload.cases.iter().all(|case| case.record_bytes.min >= 16));
         }
         assert!(find("wirtes", &[]).unwrap_err().to_string().contains("writes-burst"));
-    }
-
-    #[test]
-    fn the_writes_workload_keeps_its_parameters() {
-        let workload = find("writes", &[]).unwrap();
-        let case = &workload.cases[0];
-        assert_eq!((case.producers, case.topics), (10, 10));
-        assert_eq!((case.record_bytes.min, case.record_bytes.max), (500, 1024));
-        assert_eq!(case.in_flight(), "4MiB");
-        assert_eq!(find("latency", &[1000.0]).unwrap().cases[0].in_flight(), "64MiB");
     }
 }

@@ -76,7 +76,7 @@ pub struct SummaryRow {
     pub in_flight: String,
     /// Number of the repeat, from 1.
     pub repeat: u32,
-    /// Measured seconds: first send to last ack, without warm-up.
+    /// Measured seconds: first send (or end of the ramp) to last ack.
     pub duration_s: f64,
     /// Acknowledged records (read workloads: records read).
     pub records_acked: u64,
@@ -84,7 +84,8 @@ pub struct SummaryRow {
     pub records_per_s: f64,
     /// Acknowledged payload in MB (10^6 bytes) per second.
     pub payload_mb_per_s: f64,
-    /// Median latency in µs, from the send (in an open loop, the scheduled send) to the acknowledgement.
+    /// Median latency in µs, from the send (in an open loop, the scheduled send) to the acknowledgement, or
+    /// with the load mode `tail` to the consumer.
     pub p50_us: Option<f64>,
     /// 99th percentile.
     pub p99_us: Option<f64>,
@@ -142,8 +143,8 @@ impl SummaryRow {
         self.has_flag("disproved")
     }
 
-    /// Returns the run id without the repeat number and with `open` in place of the rate. Of the runs that share this
-    /// name, one is verified after SIGKILL on behalf of all.
+    /// Returns the run id without the repeat number and with `open` in place of the rate. A violation in one of the
+    /// runs that share this name excludes all of them.
     pub fn row_name(&self) -> String {
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
         let is_repeat = |part: &str| part.strip_prefix('r').or_else(|| part.strip_prefix("try")).is_some_and(is_number);

@@ -9,6 +9,7 @@ use walrus_drivers::{Deployment, Durability};
 use crate::plan::profile::{Profile, RowName};
 use crate::plan::workload::Kind;
 use crate::plan::{Block, Plan, page_cache_bytes};
+use crate::run::WARM_PASSES;
 use crate::run::warm_up::WarmUp;
 use crate::worker::protocol::Load;
 
@@ -19,10 +20,10 @@ const DEVICE_BYTES_PER_S: f64 = 600e6;
 const READ_BYTES_PER_S: f64 = 800e6;
 /// Rate of pre-faulting memory, when only some of the pages fault in the host.
 const WARMED_BYTES_PER_S: f64 = 1.5e9;
-/// Bytes of page cache filled before a sustained run.
-const FULL_CACHE_BYTES: f64 = 16e9;
-/// Seconds to start a JVM and remove its topics, excluding the warm-up.
-const JVM_START_S: f64 = 5.0;
+/// Seconds to start a JVM and to restart it after SIGKILL, excluding the warm-up.
+const JVM_START_S: f64 = 15.0;
+/// Payload rate of a keyed topic that is compressed and consumed at the same time.
+const KEYED_BYTES_PER_S: f64 = 200e6;
 
 /// The estimated cost of a plan or of one run.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -98,63 +99,63 @@ fn preparation_s(profile: &Profile) -> f64 {
 
 /// Estimates the cost of one run of one row.
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
-    let load = plan.load(&block.case, row);
-    let model = CostModel::of(row, block.case.durability, jvm_start_s(plan, block)).on(block.case.nodes);
-    let longest_s = load.seconds.unwrap_or(0.0);
-    let offered = load.rate_per_s.map_or(f64::MAX, |rate| rate * block.case.record_bytes.mean());
-    let bytes_per_s = model.bytes_per_s.min(offered);
-    let kind = block.case.kind;
-    let most = match (load.payload_bytes, kind) {
-        (_, Kind::Sustained) => CACHE_BYTES + DEVICE_BYTES_PER_S * longest_s,
-        (Some(bytes), _) => bytes as f64,
-        (None, _) => f64::MAX,
-    };
-    let bytes = (bytes_per_s * longest_s).min(most);
-    let load_s =
-        if load.payload_bytes.is_some() && !kind.is_closed_by_time() { bytes / bytes_per_s } else { longest_s };
-    let stored = if row.system == "null" { 0.0 } else { bytes };
-    let is_verified = !matches!(row.system.as_str(), "null" | "raw");
-    let verify_s = if is_verified { bytes / READ_BYTES_PER_S + 0.5 } else { 0.0 };
-    let writeback_s = stored.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
-    let warmed_bytes = match kind {
-        Kind::Sustained => FULL_CACHE_BYTES,
-        _ => page_cache_bytes(&block.case, &load) as f64,
-    };
+    let (case, load) = (&block.case, plan.load(&block.case, row));
+    let (replicas, longest_s) = (f64::from(case.nodes.min(3)), load.seconds.unwrap_or(0.0));
     let warm_up = WarmUp { window_s: plan.profile.warmup_window_s, s_max: plan.profile.warmup_s_max };
-    let needs_load_warm_up = load.rate_per_s.is_some() || block.case.window_bytes.is_none();
-    let load_warm_up_s = match kind {
-        Kind::Steady => warm_up.at_a_rate().likely_s(),
-        _ if needs_load_warm_up && row.system.starts_with("kafka") => warm_up.likely_s(),
-        _ => 0.0,
+    let model = CostModel::of(row, case.durability, jvm_start_s(plan, block, row)).on(case.nodes);
+    let compressed = case.stored_record_bytes() / case.record_bytes.mean();
+    let full_speed = match case.kind {
+        Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
+        _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
+        _ => model.bytes_per_s,
     };
-    let warming_s = warmed_bytes / WARMED_BYTES_PER_S + load_warm_up_s;
+    let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| rate * case.record_bytes.mean());
+    // The payload that retention keeps, which a ramp has to write first.
+    let kept = case.retention_bytes.map(|bytes| (bytes * case.replicas()) as f64 / replicas / compressed);
+    let ramp_bytes = kept.unwrap_or(0.0);
+    let bytes = ramp_bytes + (bytes_per_s * longest_s).min(load.payload_bytes.map_or(f64::MAX, |bytes| bytes as f64));
+    let backlog = case.backlog_bytes as f64;
+    let load_s = ramp_bytes / full_speed + (bytes - ramp_bytes) / bytes_per_s + backlog / KEYED_BYTES_PER_S;
+    let reads = match case.kind {
+        _ if matches!(row.system.as_str(), "null" | "raw") => 0.0,
+        Kind::ReadWarm => 1.0 + f64::from(WARM_PASSES) / 3.0,
+        Kind::ReadCold => 2.0,
+        _ => 1.0,
+    };
+    let read_s = reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
+    let written_bytes = (bytes + backlog) * compressed * model.amplification;
+    let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
+    let needs_load_warm_up = load.rate_per_s.is_some() || case.window_bytes.is_none();
+    let load_warm_up_s = if needs_load_warm_up && is_jvm(row) { warm_up.likely_s() } else { 0.0 };
+    let warming_s = page_cache_bytes(case, &load) as f64 / WARMED_BYTES_PER_S + load_warm_up_s;
+    let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {
-        seconds: model.start_s + warming_s + load_s + verify_s + writeback_s,
-        written_bytes: stored * model.amplification,
-        held_bytes: (payload_max(&load) * model.amplification).max(warm_up_max(warm_up, kind, row)),
+        seconds: model.start_s + warming_s + load_s + read_s + writeback_s,
+        written_bytes,
+        held_bytes: held_bytes.max(if is_jvm(row) { warm_up.disk_bytes() } else { 0.0 }),
     }
 }
 
-/// Returns the maximum payload of a load in bytes. Only `null` has no limit, and it stores nothing.
+fn is_jvm(row: &RowName) -> bool {
+    row.system.starts_with("kafka")
+}
+
+/// Returns the maximum payload of a load in bytes, or 0 if retention bounds it or the system is `null`.
 fn payload_max(load: &Load) -> f64 {
     let offered = load.rate_per_s.map(|rate| rate * load.record_bytes.mean() * load.seconds.unwrap_or(0.0));
     offered.or(load.payload_bytes.map(|bytes| bytes as f64)).unwrap_or(0.0)
 }
 
-/// Returns the maximum disk usage of the warm-up in bytes.
-fn warm_up_max(warm_up: WarmUp, kind: Kind, row: &RowName) -> f64 {
-    match kind {
-        Kind::Steady => warm_up.thorough().disk_bytes(),
-        _ if row.system.starts_with("kafka") => warm_up.disk_bytes(),
-        _ => 0.0,
+/// Returns the JVM start-up time per run. The first row that uses a broker pays for its start and warm-up, once for all
+/// repeats, except in a failover.
+fn jvm_start_s(plan: &Plan, block: &Block, row: &RowName) -> f64 {
+    let mut uses = plan.blocks.iter().flat_map(|block| block.rows.iter().map(move |row| (block, row)));
+    let first = uses.find(|(other, other_row)| other.broker(other_row) == block.broker(row));
+    if !first.is_some_and(|(first, first_row)| std::ptr::eq(first, block) && first_row == row) {
+        return 2.0;
     }
-}
-
-/// Returns the JVM start-up time per run. A broker is started and warmed once per block, but once per repeat in a
-/// failover.
-fn jvm_start_s(plan: &Plan, block: &Block) -> f64 {
     let starts = if block.case.kind == Kind::Failover { 1.0 } else { 1.0 / f64::from(block.repeats) };
-    1.0 + (JVM_START_S + plan.profile.warmup_s_max) * starts
+    2.0 + (JVM_START_S + plan.profile.warmup_s_max) * starts
 }
 
 impl CostModel {
@@ -182,8 +183,8 @@ impl CostModel {
         let (start_s, bytes_per_s, amplification) = match row.system.as_str() {
             "null" => (0.2, 4e9, 0.0),
             "raw" => (0.3, 1.3e9, 1.0),
-            "walrus" | "walrus-embedded" | BASELINE => (0.5, 900e6, 1.1),
-            "kafka" | "kafka-java" => (jvm_start_s, 250e6, 1.1),
+            "walrus" | "walrus-kafka" | "walrus-embedded" | BASELINE => (0.5, 900e6, 1.1),
+            "kafka" | "kafka-java" => (jvm_start_s, 550e6, 1.1),
             "rocksdb" if is_vanilla => (0.5, 60e6, 2.2),
             "rocksdb" => (0.5, 200e6, 2.2),
             _ => (0.5, 180e6, 1.2),
@@ -217,12 +218,11 @@ mod tests {
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 330.0, "{} s", estimate("smoke").seconds);
         assert!(estimate("reference").seconds < 6000.0, "{} s", estimate("reference").seconds);
-        assert!(estimate("full").seconds > 3600.0);
     }
 
     #[test]
     fn no_load_exceeds_the_estimated_disk_space() {
-        for profile in ["smoke", "quick", "reference", "full"] {
+        for profile in ["smoke", "quick", "reference"] {
             let plan = plan(profile);
             let estimated = of_plan(&plan).held_bytes;
             for (block, row) in plan.blocks.iter().flat_map(|block| block.rows.iter().map(move |row| (block, row))) {
@@ -230,15 +230,17 @@ mod tests {
                 let offered = load.rate_per_s.map(|rate| rate * load.seconds.unwrap() * load.record_bytes.mean());
                 let payload = load.payload_bytes.map(|bytes| bytes as f64).or(offered);
                 let replicas = f64::from(block.case.nodes.min(3));
-                assert!(row.system == "null" || payload.unwrap() * replicas <= estimated, "{profile}: {row:?}");
+                let held =
+                    block.case.disk_bytes_max().map(|bytes| bytes as f64).or(payload.map(|bytes| bytes * replicas));
+                assert!(row.system == "null" || held.unwrap() <= estimated, "{profile}: {row:?}");
             }
         }
     }
 
     #[test]
     fn every_profile_fits_on_a_small_disk() {
-        assert!(estimate("full").held_bytes < 60e9, "{}", estimate("full").held_bytes);
-        assert!(estimate("quick").held_bytes < 15e9);
+        assert!(estimate("reference").held_bytes < 25e9, "{}", estimate("reference").held_bytes);
+        assert!(estimate("quick").held_bytes < 16e9);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //!  summary row ◀─ stop, remove data, wait for the device ◀─ a new worker verifies the acked records
 //! ```
 
+mod backlog;
 pub mod estimate;
 pub mod noise;
 pub mod preflight;
@@ -28,15 +29,16 @@ use std::time::Duration;
 
 use walrus_drivers::{Durability, Server, Setup, System, Tools, registry};
 
+use self::backlog::Backlog;
 use self::warm_servers::{Running, WarmServers};
 use self::warm_up::{WarmUp, Warmed};
-use self::watch::{Fault, WORKER_TIMEOUT, wait_ready};
+use self::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::error::{RunError, check_stop};
 use crate::host::meter::Meter;
 use crate::host::proc::Device;
 use crate::plan::profile::RowName;
 use crate::plan::workload::{Case, Kind};
-use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
 use crate::worker::process::Worker;
 use crate::worker::protocol::{Drained, Event, Job, Load, Spec};
 use crate::worker::verify::{AckedSet, Verification};
@@ -44,6 +46,8 @@ use crate::{host, plan};
 
 /// A cold read fails if more than this percentage of its files is still in the page cache.
 const CACHED_PCT_MAX: f64 = 5.0;
+/// Passes of a warm read, in which one pass may take only a quarter of a second.
+pub const WARM_PASSES: u32 = 5;
 
 /// The environment shared by all runs.
 #[derive(Debug, Clone)]
@@ -87,6 +91,13 @@ pub struct Task {
     pub load: Load,
     /// The initial flags of the summary row.
     pub flags: Vec<String>,
+}
+
+impl Task {
+    /// Returns the load without the parts that only a measurement needs.
+    fn warm_up_load(&self) -> Load {
+        Load { has_ramp: false, quiet_per_s: None, ..self.load.clone() }
+    }
 }
 
 /// The CSV rows produced by a run.
@@ -144,7 +155,7 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
     let mut run = Run { env, task, system: system.as_ref(), setup, kill, warm_up: servers.warm_up };
     if run.setup.endpoint.is_some() {
         // An external server may hold other data, so use new topics.
-        run.setup.topics = servers.fresh_topics(task.case.topics);
+        run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
         return run.measure_external(outcome);
     }
     system.check(&env.tools)?;
@@ -154,9 +165,8 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         run.measure(&mut server, outcome)?;
         return server.map_or(Ok(()), |mut server| Ok(server.stop()?));
     }
-    run.setup.topics = servers.fresh_topics(task.case.topics);
-    let warm_up = if task.case.kind == Kind::Steady { servers.warm_up.thorough() } else { servers.warm_up };
-    let Some(running) = servers.take(run.system, &mut run.setup, &task.load, warm_up)? else {
+    run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
+    let Some(running) = servers.take(run.system, &mut run.setup, &task.warm_up_load(), servers.warm_up)? else {
         return run.measure_external(outcome);
     };
     let Running { key, server, data_dir, warmed } = running;
@@ -223,19 +233,17 @@ impl Run<'_> {
     /// code paths than large batches, and a JVM only compiles the paths it runs.
     fn needs_load_warm_up(&self) -> bool {
         let differs = self.setup.one_in_flight || self.task.load.rate_per_s.is_some();
-        self.task.case.kind == Kind::Steady || differs && self.system.needs_warmup()
+        differs && self.system.needs_warmup()
     }
 
     fn measure(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
         if let Some(server) = server.as_deref().filter(|_| self.needs_load_warm_up()) {
-            let is_steady = self.task.case.kind == Kind::Steady;
-            let warm_up = if is_steady { self.warm_up.at_a_rate() } else { self.warm_up };
             let has_rate = self.task.load.rate_per_s.is_some();
             let metric = if has_rate { warm_up::Metric::CpuPerRecord } else { warm_up::Metric::Records };
-            let warmed = warm_up.run(self.system, &self.setup, server, &self.task.load, metric)?;
+            let warmed = self.warm_up.run(self.system, &self.setup, server, &self.task.warm_up_load(), metric)?;
             record_warm_up(warmed, &mut outcome.summary);
         }
-        let reads = matches!(self.task.case.kind, Kind::ReadCold | Kind::ReadWarm);
+        let reads = self.task.case.kind.load_mode() == LoadMode::Read;
         let loaded = self.load(server, outcome, reads)?;
         if is_unverifiable(&self.task.row) {
             return if reads {
@@ -245,23 +253,20 @@ impl Run<'_> {
             };
         }
         let (verification, settled) = self.verify(loaded.acked_sets)?;
-        row::record_verification(&mut outcome.summary, &verification);
+        row::record_verification(&mut outcome.summary, &verification, &loaded.followed);
         let settle_s = settled?;
-        if !reads {
-            row::record_settle_time(&mut outcome.summary, settle_s);
-        }
         if reads {
-            if self.kill && self.system.needs_warmup() {
-                // The warm process was killed, and verification alone does not warm its successor.
-                record_warm_up(Warmed { hit_time_limit: true, ..Warmed::default() }, &mut outcome.summary);
-            }
-            self.read(server, loaded.records, outcome)?;
+            return self.read(server, loaded.records, outcome);
         }
+        row::record_settle_time(&mut outcome.summary, settle_s);
         Ok(())
     }
 
     /// Runs the write load. If `unmeasured`, as in a read case, its results are discarded.
     fn load(&self, server: &mut MaybeServer, outcome: &mut Outcome, unmeasured: bool) -> Result<Drained, RunError> {
+        let (case, load) = (&self.task.case, &self.task.load);
+        let mut backlog =
+            (case.kind == Kind::Backlog).then(|| Backlog::write(self, &mut outcome.summary)).transpose()?;
         let command = self.system.worker_command(&self.setup)?;
         let spec = self.spec(Job::Load(self.task.load.clone()));
         let mut worker = Worker::spawn(&spec, command)?;
@@ -269,22 +274,34 @@ impl Run<'_> {
         // Write back the warm-up's data now, so that its I/O does not fall into the measurement.
         host::quiesce()?;
         // Warm the page cache last, because the host soon reclaims free pages.
-        let (case, load) = (&self.task.case, &self.task.load);
-        // A burst ends before the host has reclaimed much.
-        let seconds = load.seconds.filter(|_| case.kind == Kind::Sustained).unwrap_or(0.0);
-        let page_cache_bytes = plan::page_cache_bytes(case, load);
-        let full_cache = host::warm_page_cache(&self.env.bench_dir, page_cache_bytes, seconds)?;
+        host::warm_page_cache(&self.env.bench_dir, plan::page_cache_bytes(case, load))?;
         let mut meter = self.go(&mut worker, server.as_deref())?;
         let mut scrap = Outcome { summary: outcome.summary.clone(), throughput: Vec::new(), latencies: Vec::new() };
-        let fault = (self.task.case.kind == Kind::Failover).then_some(server.as_mut()).flatten();
-        let fault = fault.zip(self.task.load.kill_at_s).map(|(server, at_s)| Fault {
-            server: server.as_mut(),
-            topic: &self.setup.topics[0],
-            at_ms: (at_s * 1e3) as u64,
-        });
-        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, fault)?;
-        drop(full_cache);
+        let (mut kill_at_s, mut held_bytes) = (load.kill_at_s, 0);
+        let mut on_sample = |t_ms: u64| {
+            let t_s = t_ms as f64 / 1e3;
+            if let (Some(_), Some(server)) = (kill_at_s.take_if(|at_s| t_s >= *at_s), server.as_mut()) {
+                server.kill_leader_of(&self.setup.topics[0])?;
+            }
+            if let Some(bytes_max) = case.disk_bytes_max() {
+                held_bytes = held_bytes.max(walrus_drivers::dir_bytes(&self.setup.data_dir));
+                if held_bytes > bytes_max {
+                    return Err(RunError::System(format!(
+                        "retention let the data grow to {} MB",
+                        held_bytes / 1_000_000
+                    )));
+                }
+            }
+            backlog.as_mut().map_or(Ok(()), |backlog| backlog.start_if_due(t_s))
+        };
+        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut on_sample)?;
         let mut reading = meter.read();
+        if held_bytes > 0 {
+            outcome.summary.add_flag(&format!("disk_mb={}", held_bytes / 1_000_000));
+        }
+        if let Some(backlog) = backlog {
+            backlog.finish(&mut outcome.summary)?;
+        }
         let mut settle_s = 0.0;
         if self.kill {
             if let Some(server) = server {
@@ -320,7 +337,7 @@ impl Run<'_> {
     /// Reads everything back in a new worker. Returns the verification result and, after a kill, the seconds that the
     /// system needed to finish its background work.
     fn verify(&self, acked_sets: Vec<AckedSet>) -> Result<(Verification, Result<f64, RunError>), RunError> {
-        let spec = self.spec(Job::Verify { acked_sets, threads: self.env.cores });
+        let spec = self.spec(Job::Verify { acked_sets, threads: self.env.cores, kept_min: self.task.case.kept_min() });
         let mut worker = Worker::spawn(&spec, None)?;
         let timeout = WORKER_TIMEOUT + Duration::from_mins(10);
         let Event::Verified { verification, .. } = worker.receive(timeout, "verifying the records")? else {
@@ -332,26 +349,37 @@ impl Run<'_> {
 
     fn read(&self, server: &mut MaybeServer, records: u64, outcome: &mut Outcome) -> Result<(), RunError> {
         let threads = self.task.case.topics.min(10);
-        let mut worker = Worker::spawn(&self.spec(Job::Read { records, threads }), None)?;
+        let passes = if self.task.case.kind == Kind::ReadWarm { WARM_PASSES } else { 1 };
+        let mut worker = Worker::spawn(&self.spec(Job::Read { records, threads, passes }), None)?;
         wait_ready(&worker)?;
         // Evict only now, because opening an embedded store may read its files.
         if self.task.case.kind == Kind::ReadCold {
-            let left_pct = host::drop_cache(&self.setup.data_dir)?;
-            outcome.summary.add_flag(&format!("cached_pct={left_pct:.1}"));
-            if left_pct > CACHED_PCT_MAX {
-                return Err(RunError::System(format!("{left_pct:.0} % of the files stayed in the page cache")));
-            }
+            self.evict(&mut outcome.summary)?;
         }
         let mut meter = self.go(&mut worker, server.as_deref())?;
-        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, None)?;
+        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut |_| Ok(()))?;
         let reading = meter.read();
         worker.quit()?;
         self.account(&drained, 0.0, &reading, outcome);
-        if drained.records < records {
-            let text = format!("read {} of {records} records", drained.records);
-            return Err(RunError::System(text));
+        all_read(&drained)
+    }
+
+    /// Evicts the system's files from the page cache.
+    fn evict(&self, row: &mut SummaryRow) -> Result<(), RunError> {
+        let left_pct = host::drop_cache(&self.setup.data_dir)?;
+        row.add_flag(&format!("cached_pct={left_pct:.1}"));
+        if left_pct > CACHED_PCT_MAX {
+            return Err(RunError::System(format!("{left_pct:.0} % of the files stayed in the page cache")));
         }
         Ok(())
+    }
+}
+
+/// Fails if a read job did not find all records.
+fn all_read(drained: &Drained) -> Result<(), RunError> {
+    match drained.rejected {
+        0 => Ok(()),
+        missing => Err(RunError::System(format!("read {} of {} records", drained.records, drained.records + missing))),
     }
 }
 

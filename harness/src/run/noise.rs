@@ -1,33 +1,14 @@
-//! Analyzes the rows of a block together: percentages of the ceiling, noise, and rates that a system cannot sustain.
+//! Analyzes the rows of a block together: percentages of the ceiling, and noise.
 
 use std::collections::HashSet;
 
 use walrus_drivers::Deployment;
 
-use crate::results::csv::{LoadMode, P99_MAX_US, SHARE_MIN, STEAL_PCT, SummaryRow};
+use crate::results::csv::{STEAL_PCT, SummaryRow};
 use crate::results::stats::Spread;
-use crate::run::Task;
 
 /// A repeat is noisy if `raw` changed by more than this percentage between its start and end.
 const RAW_MOVED_PCT: f64 = 10.0;
-
-/// Returns true if the row failed to sustain two lower rates in this repeat. A higher rate would only measure how long
-/// the queue grows.
-pub fn is_beyond_knee(rows: &[SummaryRow], task: &Task) -> bool {
-    let Some(rate) = task.case.rate_per_s else { return false };
-    let is_lower = |row: &&SummaryRow| {
-        row.load_mode == LoadMode::Open
-            && (&row.workload, &row.system, &row.variant) == (&task.workload, &task.row.system, &task.row.variant)
-            && (row.nodes, row.repeat) == (task.case.nodes, task.repeat)
-            && row.offered_per_s.is_some_and(|offered| offered < rate)
-    };
-    rows.iter().filter(is_lower).filter(|row| !row.has_flag("superseded") && !keeps_up(row)).count() >= 2
-}
-
-/// Returns true if the run achieved at least 99% of the offered rate with a p99 latency of at most 100 ms.
-fn keeps_up(row: &SummaryRow) -> bool {
-    row.share_in_time().is_some_and(|share| share >= SHARE_MIN) && row.p99_us.is_some_and(|p99| p99 <= P99_MAX_US)
-}
 
 fn of_block<'r>(rows: &'r [SummaryRow], ids: &HashSet<String>) -> Vec<&'r SummaryRow> {
     rows.iter().filter(|row| ids.contains(&row.run_id)).collect()
@@ -36,9 +17,11 @@ fn of_block<'r>(rows: &'r [SummaryRow], ids: &HashSet<String>) -> Vec<&'r Summar
 /// Fills in `ceiling_pct` for the rows in `ids`.
 pub(crate) fn fill_ceilings(rows: &mut [SummaryRow], ids: &HashSet<String>) {
     for deployment in [Deployment::Embedded, Deployment::Networked] {
+        // In a sustained run the disk limits both deployments.
+        let limits = |raw: &SummaryRow| raw.deployment == deployment || raw.has_flag("ramp_s");
         let raw: Vec<f64> = of_block(rows, ids)
             .iter()
-            .filter(|row| row.system == "raw" && row.deployment == deployment && row.error.is_empty())
+            .filter(|row| row.system == "raw" && limits(row) && row.error.is_empty())
             .map(|row| row.records_per_s)
             .collect();
         let Some(ceiling) = Spread::of(&raw).map(|spread| spread.median) else { continue };
@@ -114,20 +97,6 @@ mod tests {
         assert!(noise(&rows, &ids).unwrap().contains("stolen"));
         let (rows, ids) = block([1e6, 1.2e6]);
         assert!(noise(&rows, &ids).unwrap().contains("20 %"));
-    }
-
-    #[test]
-    fn the_last_acknowledgement_gets_a_grace_period() {
-        let row = |records_acked: u64, duration_s: f64, p99_us: f64| {
-            let mut row = plain_row("latency", "kafka", "tuned", records_acked as f64 / duration_s);
-            (row.offered_per_s, row.records_acked) = (Some(2e3), records_acked);
-            (row.duration_s, row.p99_us) = (duration_s, Some(p99_us));
-            row
-        };
-        assert!(keeps_up(&row(9_999, 5.05, 75e3)), "all records were acknowledged in time");
-        assert!(!keeps_up(&row(10_000, 5.3, 75e3)), "the run stalled");
-        assert!(!keeps_up(&row(9_700, 5.0, 75e3)), "some are missing");
-        assert!(!keeps_up(&row(9_999, 5.05, 101e3)));
     }
 
     #[test]

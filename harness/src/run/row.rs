@@ -9,7 +9,11 @@ use crate::plan::workload::Kind;
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
 use crate::worker::histogram;
 use crate::worker::protocol::{Drained, Load};
+use crate::worker::ramp::WAIT_S_MAX;
 use crate::worker::verify::Verification;
+
+/// A fixed-rate run saturates the machine if client and server together use more than this share of its cores.
+const SATURATED_SHARE: f64 = 0.85;
 
 impl Run<'_> {
     /// Fills in the summary row and the latency rows.
@@ -31,6 +35,15 @@ impl Run<'_> {
         if task.case.kind == Kind::Failover {
             // The killed node's counters are lost, so the totals before and after are not comparable.
             (row.cpu_s_per_million_server, row.disk_bytes_per_payload_byte, row.peak_rss_mb) = (None, None, None);
+        }
+        if is_saturated(row, self.env.cores) {
+            row.add_flag("saturated");
+        }
+        if let Some(ramp) = drained.ramp {
+            row.add_flag(&format!("ramp_s={:.1}", ramp.seconds));
+        }
+        if let Some(us) = drained.quiet_p99_us {
+            row.add_flag(&format!("quiet_p99_us={us:.0}"));
         }
         if let Some(flag) = limit(&task.load, task.case.kind, drained) {
             row.add_flag(flag);
@@ -77,19 +90,30 @@ impl Run<'_> {
     }
 }
 
-/// Fills in the record counts and the throughput.
+/// Returns true if a fixed-rate run left the machine so little idle time that its latency measures the scheduler.
+fn is_saturated(row: &SummaryRow, cores: u32) -> bool {
+    let client_cores = row.cpu_s_per_million_client.unwrap_or(0.0) * row.records_per_s / 1e6;
+    row.offered_per_s.is_some() && client_cores + row.server_cores().unwrap_or(0.0) > SATURATED_SHARE * f64::from(cores)
+}
+
+/// Fills in the record counts and the throughput of the part after the ramp.
 fn rates(row: &mut SummaryRow, drained: &Drained) {
-    row.duration_s = drained.duration_s;
-    row.records_acked = drained.records;
-    row.payload_bytes_total = drained.bytes;
+    let ramp = drained.ramp.unwrap_or_default();
+    row.duration_s = (drained.duration_s - ramp.seconds).max(0.0);
+    row.records_acked = drained.records - ramp.records;
+    row.payload_bytes_total = drained.bytes - ramp.bytes;
     let seconds = row.duration_s.max(1e-9);
     row.records_per_s = row.records_acked as f64 / seconds;
     row.payload_mb_per_s = row.payload_bytes_total as f64 / seconds / 1e6;
 }
 
-/// Returns a flag if a timed run hit its volume limit, or a fixed-volume run hit its time limit.
+/// Returns a flag if a timed run hit its volume limit, or a fixed volume or a ramp hit its time limit.
 fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<&'static str> {
-    if kind.is_closed_by_time() {
+    if let Some(ramp) = drained.ramp {
+        let extra_s = drained.duration_s - ramp.seconds - load.seconds.unwrap_or(0.0);
+        return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some("time-limit");
+    }
+    if kind == Kind::Timed {
         return load.seconds.is_some_and(|seconds| drained.duration_s < 0.95 * seconds).then_some("disk-limit");
     }
     load.payload_bytes.is_some_and(|bytes| drained.bytes < bytes / 100 * 95).then_some("time-limit")
@@ -122,8 +146,15 @@ fn peak(curve: &[ThroughputRow]) -> Option<f64> {
         .fold(None, |best: Option<f64>, rate| Some(best.map_or(rate, |best| best.max(rate))))
 }
 
-/// Records the verification result in the row.
-pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verification) {
+/// Records in the row what reading back found, and what the consumers that `followed` the load did.
+pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verification, followed: &Verification) {
+    if verification.expired > 0 {
+        row.add_flag(&format!("expired={}", verification.expired));
+    }
+    if let Err(why) = followed.verdict() {
+        row.error = format!("at the live consumers, {why}");
+        return row.add_flag("disproved");
+    }
     row.duplicates = verification.duplicates;
     if verification.unacked_stored > 0 {
         row.add_flag(&format!("unacked-stored={}", verification.unacked_stored));
@@ -184,7 +215,8 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::record::RecordBytes;
+    use crate::results::fixture::plain_row;
+    use crate::worker::ramp::Totals;
 
     fn sample(t_ms: u64, records_acked: u64) -> ThroughputRow {
         ThroughputRow { run_id: "r".into(), t_ms, records_acked, bytes_acked: 0, dirty_bytes: 0 }
@@ -192,27 +224,39 @@ mod tests {
 
     #[test]
     fn a_run_that_hits_the_wrong_limit_is_flagged() {
-        let load = Load {
-            record_bytes: RecordBytes { min: 500, max: 1024 },
-            seconds: Some(8.0),
-            payload_bytes: Some(1000),
-            rate_per_s: None,
-            warmup_s: 0.0,
-            tail: false,
-            kill_at_s: None,
-            ack_log: None,
-        };
+        let load = Load { seconds: Some(8.0), payload_bytes: Some(1000), ..Load::default() };
         let ended = |kind, bytes, duration_s| limit(&load, kind, &Drained { duration_s, bytes, ..Drained::default() });
-        assert_eq!(ended(Kind::Sustained, 1000, 5.0), Some("disk-limit"));
-        assert_eq!(ended(Kind::Sustained, 990, 8.0), None);
+        assert_eq!(ended(Kind::Timed, 1000, 5.0), Some("disk-limit"));
+        assert_eq!(ended(Kind::Timed, 990, 8.0), None);
         assert_eq!(ended(Kind::Burst, 900, 8.0), Some("time-limit"));
         assert_eq!(ended(Kind::Burst, 1000, 5.0), None);
     }
 
     #[test]
-    fn background_work_is_flagged_and_does_not_reduce_throughput() {
-        let mut row = crate::results::fixture::plain_row("writes", "rocksdb", "batch-tuned", 1.0);
-        rates(&mut row, &Drained { duration_s: 2.0, records: 1000, bytes: 4_000_000, ..Drained::default() });
+    fn only_a_fixed_rate_that_needs_nearly_all_cores_is_saturated() {
+        let mut row = plain_row("latency", "kafka", "tuned", 1e5);
+        (row.cpu_s_per_million_client, row.cpu_s_per_million_server) = (Some(6.0), Some(12.0));
+        assert!(!is_saturated(&row, 2), "a closed loop");
+        row.offered_per_s = Some(1e5);
+        assert!(is_saturated(&row, 2) && !is_saturated(&row, 4));
+    }
+
+    #[test]
+    fn a_fault_that_only_the_live_consumers_saw_fails_the_row() {
+        let mut row = SummaryRow { verified: false, ..plain_row("typical", "kafka", "tuned", 1.0) };
+        record_verification(
+            &mut row,
+            &Verification::default(),
+            &Verification { altered: 1, ..Verification::default() },
+        );
+        assert!(!row.is_valid() && row.is_disproved());
+    }
+
+    #[test]
+    fn neither_the_ramp_nor_background_work_counts_toward_throughput() {
+        let mut row = plain_row("sustained", "rocksdb", "batch-tuned", 1.0);
+        let ramp = Some(Totals { seconds: 1.0, records: 9000, bytes: 1_000_000 });
+        rates(&mut row, &Drained { duration_s: 3.0, records: 10_000, bytes: 5_000_000, ramp, ..Drained::default() });
         record_settle_time(&mut row, 3.0);
         assert_eq!((row.duration_s, row.records_per_s, row.payload_mb_per_s), (2.0, 500.0, 2.0));
         assert_eq!(row.flags, "settle_s=3.00");

@@ -1,10 +1,10 @@
-//! Executes a whole `harness run`: iterates over blocks and repeats, reruns noisy repeats and writes the CSV files.
+//! Executes a whole `harness run`: iterates over blocks and repeats, and writes the CSV files.
 //!
 //! ```text
 //!  for each block, for each repeat:
-//!      raw │ rows in rotated order (ABC, BCA, CAB) │ raw      ◀─┐ raw changed by more than 10%, or
-//!      └── each row is saved as soon as it finishes ───────────┘ steal above 2%: flag and rerun
-//!      then fill in each row's percentage of the ceiling
+//!      raw │ rows in rotated order (ABC, BCA, CAB) │ raw      each row is saved as soon as it finishes
+//!      then fill in each row's percentage of the ceiling, and flag the rows if the machine was noisy
+//!  then the crash tests
 //! ```
 
 use std::collections::HashSet;
@@ -12,19 +12,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use walrus_drivers::Deployment;
+use walrus_drivers::{Deployment, registry};
 
 use crate::error::{RunError, check_stop};
 use crate::plan::profile::RowName;
 use crate::plan::survival::Subject;
-use crate::plan::workload::Kind;
 use crate::plan::{Block, Plan};
-use crate::results::csv::{CsvError, LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::csv::{CsvError, LatencyRow, LoadMode, SummaryRow, ThroughputRow};
 use crate::results::survival::SurvivalRow;
 use crate::results::{csv, survival};
 use crate::run;
 use crate::run::estimate::Pace;
-use crate::run::noise::{fill_ceilings, flag_rows, is_beyond_knee, noise};
+use crate::run::noise::{fill_ceilings, flag_rows, noise};
 use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
 use crate::run::{Env, Outcome, Task, estimate, progress, provenance, tune};
@@ -91,9 +90,6 @@ impl<'a> Session<'a> {
             self.progress.set_length(ticks(left_s));
             self.log(&format!("about {:.0} min left", (left_s / 60.0).ceil()));
         }
-        if self.plan.blocks.is_empty() {
-            self.run_survival()?;
-        }
         for (index, block) in self.plan.blocks.iter().enumerate() {
             if block.has_ceilings && !self.env.raw_settings.contains_key(&block.case.ceiling_key()) {
                 self.progress.set_message("searching for the best raw settings");
@@ -110,11 +106,8 @@ impl<'a> Session<'a> {
                     Err(error) => self.log(&format!("failed to update the report: {error}")),
                 }
             }
-            // The report shows the crash tests next to the headline, so run them right after the first block.
-            if index == 0 {
-                self.run_survival()?;
-            }
         }
+        self.run_survival()?;
         self.progress.finish_and_clear();
         Ok(self.rows)
     }
@@ -130,7 +123,7 @@ impl<'a> Session<'a> {
         let mut left_s = crate::plan::survival::seconds(&crashes);
         for block in &self.plan.blocks {
             for repeat in 1..=block.repeats {
-                let tasks = self.tasks(block, repeat, 0);
+                let tasks = self.tasks(block, repeat);
                 let is_incomplete = self.is_incomplete(&tasks);
                 let missing = tasks.iter().filter(|task| is_incomplete || !self.has_result(&task.run_id));
                 left_s += missing.map(|task| estimate::of_row(self.plan, block, &task.row).seconds).sum::<f64>();
@@ -149,34 +142,20 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Runs one repeat of a block, and reruns it while it is noisy.
+    /// Runs all rows of one repeat of a block.
     fn run_repeat(&mut self, block: &Block, repeat: u32) -> Result<(), SessionError> {
-        for attempt in 0..=self.plan.profile.block_reruns_max {
-            let ids = self.run_rows(block, repeat, attempt)?;
-            fill_ceilings(&mut self.rows, &ids);
-            let noise = noise(&self.rows, &ids);
-            let is_last = attempt == self.plan.profile.block_reruns_max;
-            if let Some(noise) = &noise {
-                let word = if is_last { "noisy" } else { "superseded" };
-                self.log(&format!("{} repeat {repeat}: {noise} ({word})", block.workload));
-                flag_rows(&mut self.rows, &ids, word);
-            }
-            csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?;
-            if noise.is_none() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs all rows of one repeat, and returns their run ids.
-    fn run_rows(&mut self, block: &Block, repeat: u32, attempt: u32) -> Result<HashSet<String>, SessionError> {
-        let tasks = self.tasks(block, repeat, attempt);
+        let tasks = self.tasks(block, repeat);
         self.discard_if_incomplete(&tasks);
         for task in &tasks {
             self.run_row(block, task)?;
         }
-        Ok(tasks.into_iter().map(|task| task.run_id).collect())
+        let ids = tasks.into_iter().map(|task| task.run_id).collect();
+        fill_ceilings(&mut self.rows, &ids);
+        if let Some(noise) = noise(&self.rows, &ids) {
+            self.log(&format!("{} repeat {repeat}: {noise} (noisy)", block.workload));
+            flag_rows(&mut self.rows, &ids, "noisy");
+        }
+        Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
     }
 
     /// Discards the rows of an incomplete repeat, so that all of them run again. Rows are compared within a repeat and
@@ -189,11 +168,11 @@ impl<'a> Session<'a> {
 
     fn is_incomplete(&self, tasks: &[Task]) -> bool {
         let has_row = |task: &Task| self.rows.iter().any(|row| row.run_id == task.run_id);
-        tasks.iter().any(has_row) && tasks.iter().any(|task| !has_row(task) && self.is_due(task))
+        tasks.iter().any(has_row) && !tasks.iter().all(has_row)
     }
 
     /// Returns the tasks of one repeat in execution order, between two `raw` runs if the block has ceilings.
-    fn tasks(&self, block: &Block, repeat: u32, attempt: u32) -> Vec<Task> {
+    fn tasks(&self, block: &Block, repeat: u32) -> Vec<Task> {
         let rows = rotated_order(&block.rows, repeat, block.repeats);
         let mut order: Vec<(RowName, &str)> = rows.into_iter().map(|row| (row, "")).collect();
         if block.has_ceilings {
@@ -201,10 +180,17 @@ impl<'a> Session<'a> {
             order.insert(0, (raw.clone(), "before"));
             order.push((raw, "after"));
         }
-        order.into_iter().map(|(row, place)| self.task(block, &row, repeat, attempt, place)).collect()
+        let task = |(index, (row, place)): (usize, &(RowName, &str))| {
+            let later = order[index + 1..].iter().map(|(row, _)| row);
+            Task {
+                kill: repeat == block.repeats && self.is_killed(block, row, later),
+                ..self.task(block, row, repeat, place)
+            }
+        };
+        order.iter().enumerate().map(task).collect()
     }
 
-    fn task(&self, block: &Block, row: &RowName, repeat: u32, attempt: u32, place: &str) -> Task {
+    fn task(&self, block: &Block, row: &RowName, repeat: u32, place: &str) -> Task {
         let deployment = match row.deployment {
             Deployment::Embedded => "e",
             Deployment::Networked => "n",
@@ -217,14 +203,6 @@ impl<'a> Session<'a> {
             place.to_owned(),
             format!("r{repeat}"),
         ];
-        if block.earlier > 0 && matches!(row.system.as_str(), "null" | "raw") {
-            parts.push(format!("block{}", block.earlier + 1));
-        }
-        let mut flags = Vec::new();
-        if attempt > 0 {
-            parts.push(format!("try{}", attempt + 1));
-            flags.push(format!("rerun={attempt}"));
-        }
         parts.retain(|part| !part.is_empty());
         let run_id = parts.join(".");
         Task {
@@ -233,23 +211,24 @@ impl<'a> Session<'a> {
             case: block.case.clone(),
             row: row.clone(),
             repeat,
-            kill: repeat == block.repeats
-                && !matches!(row.system.as_str(), "null" | "raw")
-                && !self.runs_at_a_higher_rate(block, row),
+            kill: false,
             load: self.plan.load(&block.case, row),
-            flags,
+            flags: Vec::new(),
         }
     }
 
-    /// Returns true if the row also runs at a higher rate. The broker stays warm across rates and is killed only after
-    /// the highest.
-    fn runs_at_a_higher_rate(&self, block: &Block, row: &RowName) -> bool {
-        let is_next = |other: &&Block| {
-            (&other.workload, other.case.nodes) == (&block.workload, block.case.nodes)
-                && other.rows.contains(row)
-                && other.case.rate_per_s > block.case.rate_per_s
-        };
-        is_rate_series(block.case.kind) && self.plan.blocks.iter().any(|other| is_next(&other))
+    /// Returns true if the row's last repeat ends with SIGKILL. A broker that needs a warm-up is killed only after the
+    /// last of the rows that share it, and never in a read case, where the kill precedes the measurement.
+    fn is_killed<'r>(&self, block: &Block, row: &RowName, mut later: impl Iterator<Item = &'r RowName>) -> bool {
+        if !registry::find(&self.env.tools, &row.system, row.deployment).is_some_and(|system| system.needs_warmup()) {
+            return !matches!(row.system.as_str(), "null" | "raw");
+        }
+        let writes = |block: &Block| block.case.kind.load_mode() != LoadMode::Read;
+        let shares = |other: &Block, other_row: &RowName| other.broker(other_row) == block.broker(row);
+        let mut later_blocks = self.plan.blocks.iter().skip_while(|other| !std::ptr::eq(*other, block)).skip(1);
+        writes(block)
+            && !later.any(|other| shares(block, other))
+            && !later_blocks.any(|other| writes(other) && other.rows.iter().any(|row| shares(other, row)))
     }
 
     fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
@@ -259,25 +238,16 @@ impl<'a> Session<'a> {
             return Ok(());
         }
         let estimated_s = estimate::of_row(self.plan, block, &task.row).seconds;
-        if self.is_due(task) {
-            check_stop()?;
-            let started = Instant::now();
-            let outcome = run::run(&self.env, &mut self.servers, task)?;
-            self.pace.record(estimated_s, started.elapsed().as_secs_f64());
-            self.log(&progress_line(&label, &outcome.summary));
-            self.save(outcome)?;
-            self.ran += 1;
-        }
+        check_stop()?;
+        let started = Instant::now();
+        let outcome = run::run(&self.env, &mut self.servers, task)?;
+        self.pace.record(estimated_s, started.elapsed().as_secs_f64());
+        self.log(&progress_line(&label, &outcome.summary));
+        self.save(outcome)?;
+        self.ran += 1;
         self.done_s += estimated_s;
         self.progress.set_position(ticks(self.done_s));
         Ok(())
-    }
-
-    /// Returns true if the task still has to run. A rate beyond the system's knee is skipped, unless it is the run that
-    /// verifies durability after SIGKILL.
-    fn is_due(&self, task: &Task) -> bool {
-        let is_durability_check = task.kill && is_rate_series(task.case.kind);
-        !self.has_result(&task.run_id) && (is_durability_check || !is_beyond_knee(&self.rows, task))
     }
 
     /// Returns true if the run has a final result. A violated guarantee is final and is not retried.
@@ -306,11 +276,6 @@ impl<'a> Session<'a> {
             self.progress.println(line);
         }
     }
-}
-
-/// Returns true if this kind of case runs at a series of increasing rates.
-fn is_rate_series(kind: Kind) -> bool {
-    matches!(kind, Kind::Open | Kind::Steady)
 }
 
 /// Converts seconds to progress bar ticks.
@@ -406,7 +371,7 @@ mod tests {
         let block = &plan.blocks[0];
         let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
         let whole_s = session.left_s();
-        let repeats = [1, 2].map(|repeat| session.tasks(block, repeat, 0));
+        let repeats = [1, 2].map(|repeat| session.tasks(block, repeat));
         for task in repeats[0].iter().chain(&repeats[1][..3]) {
             session.save(outcome(&task.run_id, 1, 1.0)).unwrap();
         }
@@ -443,19 +408,27 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_stays_warm_from_rate_to_rate_and_is_killed_after_the_highest() {
+    #[cfg(feature = "kafka")]
+    fn a_warm_broker_is_killed_once_and_walrus_after_every_row() {
         let (out, plan) = (tempfile::tempdir().unwrap(), plan("quick"));
         let session = Session::open(env(out.path()), &plan, out.path()).unwrap();
-        let latency = plan.blocks.iter().filter(|block| block.workload == "latency");
-        let kills = latency.map(|block| session.tasks(block, block.repeats, 0).iter().filter(|task| task.kill).count());
-        assert_eq!(kills.collect::<Vec<_>>(), [0, 2]);
+        let tasks: Vec<Task> = plan.blocks.iter().flat_map(|block| session.tasks(block, block.repeats)).collect();
+        let kills = |system: &str| -> Vec<bool> {
+            tasks
+                .iter()
+                .filter(|task| task.row.system == system && task.case.nodes == 1)
+                .map(|task| task.kill)
+                .collect()
+        };
+        assert_eq!(kills("kafka"), [false, false, false, false, false, true]);
+        assert_eq!(kills("walrus-kafka"), [true; 6]);
     }
 
     #[test]
     fn a_system_that_joins_later_is_not_paired_with_old_rows() {
         let (out, plan) = (tempfile::tempdir().unwrap(), plan("reference"));
         let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
-        let tasks = session.tasks(&plan.blocks[0], 1, 0);
+        let tasks = session.tasks(&plan.blocks[0], 1);
         for task in tasks.iter().filter(|task| task.row.system != "nats") {
             session.save(outcome(&task.run_id, 1, 1.0)).unwrap();
         }

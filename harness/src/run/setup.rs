@@ -11,8 +11,9 @@ use crate::plan::workload::Kind;
 /// Returns the setup for a task. For a shared server, the caller sets the endpoint and the topics afterwards.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let variant: Vec<String> = task.row.variant.split('-').filter(|word| !word.is_empty()).map(str::to_owned).collect();
-    let is_latency = matches!(task.case.kind, Kind::Open | Kind::Steady | Kind::Tail | Kind::Failover);
-    let best_raw = env.raw_settings.get(&task.case.ceiling_key()).filter(|_| is_embedded_raw(&task.row));
+    let is_latency = task.case.kind.has_rate() && task.case.partitions == 1;
+    let best_raw =
+        env.raw_settings.get(&task.case.ceiling_key()).filter(|_| is_embedded_raw(&task.row) && !task.load.has_ramp);
     // The networked ceiling uses the Walrus client and its settings.
     let is_networked_raw = task.row.system == "raw" && task.row.deployment == Deployment::Networked;
     let whose = if is_networked_raw { "walrus" } else { &task.row.system };
@@ -28,11 +29,13 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     if is_networked_raw {
         settings.remove("server");
     }
+    // The quiet topic is the last one, and has a producer of its own.
+    let quiet = u32::from(task.load.quiet_per_s.is_some());
     Ok(Setup {
         data_dir: env.bench_dir.join("run"),
-        topics: (0..task.case.topics).map(|topic| format!("bench-{topic}")).collect(),
+        topics: (0..task.case.topics + quiet).map(|topic| format!("bench-{topic}")).collect(),
         durability: task.case.durability,
-        producers: task.case.producers,
+        producers: task.case.producers + quiet,
         one_in_flight: task.case.window_bytes.is_none(),
         in_flight_bytes: task.case.window_bytes.unwrap_or(task.case.record_bytes.max as u64),
         variant,
@@ -40,6 +43,9 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         tools: env.tools.clone(),
         endpoint: settings::external(dir, &task.row.system).map_err(wrong)?,
         nodes: task.case.nodes,
+        partitions: task.case.partitions,
+        retention_bytes: task.case.retention_bytes,
+        segment_bytes: task.case.segment_bytes(),
     })
 }
 

@@ -90,6 +90,9 @@ fn setup(env: &Env, subject: &Subject, dir: &Path) -> Result<Setup, RunError> {
         tools: env.tools.clone(),
         endpoint: None,
         nodes: 1,
+        partitions: 1,
+        retention_bytes: None,
+        segment_bytes: None,
     })
 }
 

@@ -106,9 +106,7 @@ fn trial_task(workload: &str, case: &Case, row: RowName, seconds: f64) -> Task {
             payload_bytes: case.rate_per_s.is_none().then_some(TRIAL_BYTES),
             rate_per_s: case.rate_per_s,
             warmup_s: if case.rate_per_s.is_some() { seconds / 4.0 } else { 0.0 },
-            tail: false,
-            kill_at_s: None,
-            ack_log: None,
+            ..Load::default()
         },
         flags: Vec::new(),
     }
@@ -204,7 +202,7 @@ fn is_better(one: &SummaryRow, other: &SummaryRow) -> bool {
         return one.is_valid();
     }
     match (one.load_mode, one.p99_us, other.p99_us) {
-        (LoadMode::Open, Some(one), Some(other)) => one < other,
+        (LoadMode::Open | LoadMode::Tail, Some(one), Some(other)) => one < other,
         _ => one.records_per_s > other.records_per_s,
     }
 }

@@ -1,8 +1,6 @@
-//! Follows a worker through a run: waits until it is ready, collects its samples and injects the failover fault.
+//! Follows a worker through a run: waits until it is ready, and collects its samples.
 
 use std::time::{Duration, Instant};
-
-use walrus_drivers::Server;
 
 use crate::error::RunError;
 use crate::host::meter::Meter;
@@ -21,28 +19,19 @@ pub(super) fn wait_ready(worker: &Worker) -> Result<(), RunError> {
     }
 }
 
-/// The fault of a failover run: kill the leader of `topic` at `at_ms`.
-pub(super) struct Fault<'a> {
-    pub(super) server: &'a mut dyn Server,
-    pub(super) topic: &'a str,
-    pub(super) at_ms: u64,
-}
-
-/// Collects samples until the worker has drained.
+/// Collects samples until the worker has drained, and calls `on_sample` with the time of each in milliseconds.
 pub(super) fn watch(
     worker: &Worker,
     meter: &mut Meter,
     curve: &mut Vec<ThroughputRow>,
     run_id: &str,
-    mut fault: Option<Fault<'_>>,
+    on_sample: &mut dyn FnMut(u64) -> Result<(), RunError>,
 ) -> Result<Drained, RunError> {
     loop {
         match worker.receive(WORKER_TIMEOUT, "running the load")? {
             Event::Sample { t_ms, records, bytes } => {
                 meter.sample();
-                if let Some(Fault { server, topic, .. }) = fault.take_if(|fault| t_ms >= fault.at_ms) {
-                    server.kill_leader_of(topic)?;
-                }
+                on_sample(t_ms)?;
                 curve.push(ThroughputRow {
                     run_id: run_id.to_owned(),
                     t_ms,
@@ -51,6 +40,7 @@ pub(super) fn watch(
                     dirty_bytes: crate::host::proc::dirty_bytes(),
                 });
             }
+            Event::Ramped => meter.restart(),
             Event::Drained(drained) => {
                 curve.push(ThroughputRow {
                     run_id: run_id.to_owned(),

@@ -140,12 +140,9 @@ impl Subject<'_> {
         Load {
             record_bytes: RECORD_BYTES,
             seconds: Some(crash.after_s + SPARE_S),
-            payload_bytes: None,
             rate_per_s: Some(RATE_PER_S),
-            warmup_s: 0.0,
-            tail: false,
-            kill_at_s: None,
             ack_log: Some(self.ack_log.clone()),
+            ..Load::default()
         }
     }
 

@@ -23,7 +23,7 @@ const SERVES_WITHIN: Duration = Duration::from_mins(2);
 /// Reports when the system has recovered, then verifies the surviving records.
 pub(super) fn run(setup: &Setup, session: &dyn Session, acked_sets: &[AckedSet]) -> Result<Verification, WorkerError> {
     let (topics, threads) = (setup.topics.len(), setup.producers);
-    let assignment = Assignment { producers: setup.producers, topics: topics as u32 };
+    let assignment = Assignment::of(setup);
     session.create_topics()?;
     for_each_topic(topics, threads, |topic| {
         // Write as the last producer, so that the marker is last even if the system sorts records by producer.

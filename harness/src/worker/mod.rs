@@ -49,13 +49,17 @@
 
 pub mod acks;
 pub mod crash_trial;
+mod follow;
 pub mod histogram;
 mod inspect;
 pub mod load;
 pub mod process;
 pub mod protocol;
+pub mod ramp;
 mod read;
 pub mod record;
+#[cfg(test)]
+mod tests;
 pub mod verify;
 mod write;
 
@@ -119,13 +123,13 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
     match &spec.job {
         Job::Load(load) => {
             session.create_topics()?;
-            let drained = write::run(&spec.setup, session, load)?;
+            let drained = write::run(&spec.setup, session, load, ready)?;
             send_event(&Event::Drained(Box::new(drained)))?;
             settle(session)
         }
-        Job::Verify { acked_sets, threads } => {
+        Job::Verify { acked_sets, threads, kept_min } => {
             let open_s = opening.elapsed().as_secs_f64();
-            let verification = read::verify(&spec.setup, session, acked_sets, *threads)?;
+            let verification = read::verify(&spec.setup, session, acked_sets, *threads, *kept_min)?;
             send_event(&Event::Verified { verification, open_s })?;
             settle(session)
         }
@@ -137,8 +141,8 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
         }
         // `run` handles this job before opening a session.
         Job::Crash(_) => Ok(()),
-        Job::Read { records, threads } => {
-            let drained = read::measure(&spec.setup, session, *records, *threads)?;
+        Job::Read { records, threads, passes } => {
+            let drained = read::measure(&spec.setup, session, *records, *threads, *passes)?;
             send_event(&Event::Drained(Box::new(drained)))?;
             settle(session)
         }

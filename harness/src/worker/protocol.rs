@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Setup};
 
 use crate::results::survival::{SurvivalRow, Trial};
+use crate::worker::ramp::Totals;
 use crate::worker::record::RecordBytes;
 use crate::worker::verify::{AckedSet, Verification};
 
@@ -34,6 +35,8 @@ pub enum Job {
         acked_sets: Vec<AckedSet>,
         /// Number of topics read concurrently.
         threads: u32,
+        /// Number of records that retention must keep in each partition. `None` without retention.
+        kept_min: Option<u64>,
     },
     /// Read everything back and measure the throughput.
     Read {
@@ -41,6 +44,8 @@ pub enum Job {
         records: u64,
         /// Number of topics read concurrently.
         threads: u32,
+        /// How often everything is read.
+        passes: u32,
     },
     /// Remove the topics of the setup from the running server.
     Remove,
@@ -55,7 +60,8 @@ pub enum Job {
 }
 
 /// The parameters of a write load.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Load {
     pub record_bytes: RecordBytes,
     /// Stop after this many seconds.
@@ -66,15 +72,28 @@ pub struct Load {
     pub rate_per_s: Option<f64>,
     /// Initial seconds of an open loop whose latencies are discarded.
     pub warmup_s: f64,
-    /// Whether to run consumers at the end of each topic and measure latency there.
+    /// Whether a consumer follows the end of each topic. In an open loop, latency is then measured at the consumers.
     pub tail: bool,
+    /// Number of consumer groups that follow the topics instead.
+    pub groups: u32,
+    /// Whether a ramp precedes the measured `seconds`: see [`crate::worker::ramp`] for a closed loop. An open loop
+    /// fills the retention before `go`.
+    pub has_ramp: bool,
+    /// Makes the last producer send this many records per second beside a closed loop.
+    pub quiet_per_s: Option<f64>,
     /// Seconds until the harness kills a node. If set, the worker samples every 100 ms and reports the longest pause in
     /// acknowledgements that ends after the kill.
-    #[serde(default)]
     pub kill_at_s: Option<f64>,
     /// Path of the ack log, for a worker that will be killed.
-    #[serde(default, rename = "ledger")]
+    #[serde(rename = "ledger")]
     pub ack_log: Option<PathBuf>,
+}
+
+impl Load {
+    /// Returns true for a closed loop that is measured after a ramp.
+    pub fn has_closed_ramp(&self) -> bool {
+        self.has_ramp && self.rate_per_s.is_none()
+    }
 }
 
 /// A message from a worker, sent as one line of JSON.
@@ -92,6 +111,8 @@ pub enum Event {
         /// Their payload bytes.
         bytes: u64,
     },
+    /// The ramp is over, and the measured part begins.
+    Ramped,
     /// The last acknowledgement has arrived (or the last record was read).
     Drained(Box<Drained>),
     /// The response to `settle`.
@@ -145,10 +166,19 @@ pub struct Drained {
     /// Latency distribution of the acknowledged records, as pairs of percentile (0–100) and µs.
     #[serde(default)]
     pub latency_us: Vec<(f64, f64)>,
-    /// With `kill_at_s`, the longest time that a producer's topic went without an acknowledgement.
+    /// After `kill_at_s` or the ramp, the longest time that a producer's topic went without an acknowledgement.
     #[serde(default)]
     pub longest_pause_ms: Option<f64>,
     /// How late the generator sent records in an open loop, in the format of `latency_us`.
     #[serde(default)]
     pub lateness_us: Vec<(f64, f64)>,
+    /// The part of the duration, records and bytes that is not measured.
+    #[serde(default)]
+    pub ramp: Option<Totals>,
+    /// 99th percentile of the quiet producer's latency in µs.
+    #[serde(default)]
+    pub quiet_p99_us: Option<f64>,
+    /// What the consumers that followed the load found.
+    #[serde(default)]
+    pub followed: Verification,
 }

@@ -10,10 +10,15 @@
 //!
 //! Each record identifies its producer, its topic and its position, and shows whether any byte changed. The `sequence`
 //! field counts from 0 without gaps for each producer and topic. Bodies and their checksums are prepared before the
-//! clock starts, so only the header is computed per record.
+//! clock starts, so only the header is computed per record. In a keyed setup the header is the key, the name is that of
+//! the partition, and the second half of the body is zeros, so that lz4 halves it.
+
+use walrus_drivers::Setup;
 
 /// Size of the producer, sequence and check fields.
-pub const HEADER_BYTES: usize = 16;
+pub const HEADER_BYTES: usize = walrus_drivers::KEY_BYTES;
+/// The factor by which lz4 shrinks the records of a keyed setup, at best.
+pub const COMPRESSION_RATIO: u64 = 2;
 
 /// Maximum memory of one producer's pool.
 const POOL_BYTES_MAX: usize = 8 << 20;
@@ -21,7 +26,7 @@ const POOL_BYTES_MAX: usize = 8 << 20;
 const POOL_RECORDS: usize = 1024;
 
 /// Sizes of records, uniformly distributed between both ends (inclusive).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RecordBytes {
     /// Smallest record in bytes; at least [`HEADER_BYTES`].
     pub min: usize,
@@ -44,12 +49,22 @@ pub struct Assignment {
     pub producers: u32,
     /// Number of topics (T).
     pub topics: u32,
+    /// Makes every producer write to all topics, which are then the partitions of a keyed topic.
+    pub is_shared: bool,
 }
 
 impl Assignment {
+    pub fn of(setup: &Setup) -> Assignment {
+        let topics = setup.topics.len() as u32 * setup.partitions;
+        Assignment { producers: setup.producers, topics, is_shared: setup.is_keyed() }
+    }
+
     /// Returns the number of topics, k, that `producer` writes to round-robin. Its record with sequence number n goes
     /// to slot n mod k, with the per-topic sequence n div k.
     pub fn topics_of(self, producer: u32) -> u64 {
+        if self.is_shared {
+            return u64::from(self.topics);
+        }
         if producer >= self.topics {
             return 1;
         }
@@ -58,11 +73,17 @@ impl Assignment {
 
     /// Returns the topic index in the given slot of `producer`.
     pub fn topic(self, producer: u32, slot: u64) -> usize {
+        if self.is_shared {
+            return slot as usize;
+        }
         (u64::from(producer % self.topics) + slot * u64::from(self.producers)) as usize
     }
 
     /// Returns the producers that write to `topic`.
     pub fn producers_of(self, topic: usize) -> impl Iterator<Item = u32> {
+        if self.is_shared {
+            return (0..self.producers).step_by(1);
+        }
         let first = topic as u32 % self.producers;
         let step = if self.producers > self.topics { self.topics } else { self.producers };
         (first..self.producers).step_by(step as usize)
@@ -70,7 +91,7 @@ impl Assignment {
 
     /// Returns the slot of `topic` in its producers' round-robin order.
     pub fn slot_of(self, topic: usize) -> u64 {
-        topic as u64 / u64::from(self.producers)
+        if self.is_shared { topic as u64 } else { topic as u64 / u64::from(self.producers) }
     }
 }
 
@@ -141,28 +162,38 @@ struct Slot {
 impl Pool {
     /// Generates the records. Bodies are deterministic and differ between producers.
     pub fn new(producer: u32, sizes: RecordBytes) -> Pool {
+        Pool::generate(producer, sizes, POOL_RECORDS, 1)
+    }
+
+    /// Generates records of which only half is random. The pool is as large as possible, so that a batch does not
+    /// compress better by holding the same body twice.
+    pub fn compressible(producer: u32, sizes: RecordBytes) -> Pool {
+        Pool::generate(producer, sizes, usize::MAX, COMPRESSION_RATIO as usize)
+    }
+
+    fn generate(producer: u32, sizes: RecordBytes, records_max: usize, ratio: usize) -> Pool {
         let mut random = Random::new(u64::from(producer) + 1);
-        let records = (POOL_BYTES_MAX / sizes.max.max(1)).clamp(4, POOL_RECORDS);
+        let records = (POOL_BYTES_MAX / sizes.max.max(1)).clamp(4, records_max);
         let span = (sizes.max - sizes.min + 1) as u64;
         let mut pool = Pool { bytes: Vec::new(), slots: Vec::new(), bytes_before: vec![0] };
         for index in 0..records {
             // Stratified sizes, unlike random ones, give every pool the same mean.
             let step = (index as u64 * 2 + 1) * span / (records as u64 * 2);
-            pool.push(sizes.min + step as usize, &mut random);
+            pool.push(sizes.min + step as usize, ratio, &mut random);
         }
         pool.shuffle(&mut random);
         pool
     }
 
-    fn push(&mut self, len: usize, random: &mut Random) {
+    fn push(&mut self, len: usize, ratio: usize, random: &mut Random) {
         let start = self.bytes.len();
         self.bytes.resize(start + HEADER_BYTES, 0);
         let body_len = len.saturating_sub(HEADER_BYTES);
-        while self.bytes.len() < start + HEADER_BYTES + body_len {
+        while self.bytes.len() < start + HEADER_BYTES + body_len / ratio {
             self.bytes.extend_from_slice(&random.next().to_le_bytes());
         }
         let end = start + HEADER_BYTES + body_len;
-        self.bytes.truncate(end);
+        self.bytes.resize(end, 0);
         let body_crc = crc32c(&self.bytes[start + HEADER_BYTES..end]);
         self.slots.push(Slot { start, end, body_crc });
     }
@@ -271,8 +302,8 @@ mod tests {
 
     #[test]
     fn the_producer_to_topic_mapping_matches_its_inverse() {
-        for (producers, topics) in [(10, 10), (10, 1000), (64, 10), (3, 10), (1, 1), (10, 1)] {
-            let assignment = Assignment { producers, topics };
+        for (producers, topics) in [(10, 10), (10, 1000), (64, 10), (3, 10), (1, 1), (10, 1), (2, 16)] {
+            let assignment = Assignment { producers, topics, is_shared: topics == 16 };
             let mut pairs = Vec::new();
             for producer in 0..producers {
                 for slot in 0..assignment.topics_of(producer) {

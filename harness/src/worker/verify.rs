@@ -3,12 +3,15 @@
 //!
 //! A [`TopicVerifier`] reads one topic from its start. It keeps only each producer's next expected sequence and the
 //! gaps below it, so its memory does not grow with the number of records.
+//!
+//! Retention may delete the start of a topic. Records missing there are excused only as far as the log start offset
+//! accounts for them, and only while the topic still holds as many records as its retention demands.
 
 use serde::{Deserialize, Serialize};
 
 use crate::worker::acks;
 use crate::worker::acks::Ranges;
-use crate::worker::record::{Assignment, Checker};
+use crate::worker::record::{Assignment, Checker, Header};
 
 /// The records that one producer sent, and which of them were acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +33,9 @@ pub struct Verification {
     pub bytes: u64,
     /// Acknowledged but not stored.
     pub missing: u64,
+    /// Acknowledged, and rightly deleted by retention.
+    #[serde(default)]
+    pub expired: u64,
     /// Missing records that are followed by a stored record of the same producer and topic.
     #[serde(default)]
     pub holes: u64,
@@ -51,6 +57,7 @@ impl Verification {
         self.records += other.records;
         self.bytes += other.bytes;
         self.missing += other.missing;
+        self.expired += other.expired;
         self.holes += other.holes;
         self.altered += other.altered;
         self.reordered += other.reordered;
@@ -111,20 +118,43 @@ impl TopicVerifier {
         TopicVerifier { checker: Checker::new(name), streams, found: Verification::default() }
     }
 
-    /// Checks the next record of the topic.
-    pub fn accept(&mut self, record: &[u8]) {
+    /// Creates a verifier for a topic that is still being written. It accepts every sequence until [`Self::learn`].
+    pub fn live(assignment: Assignment, topic: usize, name: &str) -> TopicVerifier {
+        let all = |producer| AckedSet { producer, sent: u64::MAX, acked: vec![(0, u64::MAX)] };
+        TopicVerifier::new(assignment, topic, name, &assignment.producers_of(topic).map(all).collect::<Vec<_>>())
+    }
+
+    /// Tells a [`Self::live`] verifier what was sent and acknowledged.
+    pub fn learn(&mut self, acked_sets: &[AckedSet]) {
+        for stream in &mut self.streams {
+            let own = acked_sets.iter().find(|acked_set| acked_set.producer == stream.acked_set.producer);
+            let Some(acked_set) = own else { continue };
+            stream.acked_set = acked_set.clone();
+            let end = acked_set.sent.saturating_sub(stream.slot).div_ceil(stream.topics);
+            let unseen: u64 = stream.gaps.iter().map(|&(from, to)| to.saturating_sub(from.max(end))).sum();
+            self.found.never_sent += stream.next.saturating_sub(end) - unseen;
+        }
+    }
+
+    /// Checks the next record of the topic. Returns its header, unless it is invalid or a duplicate.
+    pub fn accept(&mut self, record: &[u8]) -> Option<Header> {
         self.found.records += 1;
         self.found.bytes += record.len() as u64;
         let Some(header) = self.checker.open(record) else {
             self.found.altered += 1;
-            return;
+            return None;
         };
         let stream = self.streams.iter_mut().find(|s| s.acked_set.producer == header.producer);
         match stream {
             Some(stream) if stream.sequence_number(header.sequence) < stream.acked_set.sent => {
+                let duplicates = self.found.duplicates;
                 stream.accept(header.sequence, &mut self.found);
+                (self.found.duplicates == duplicates).then_some(header)
             }
-            _ => self.found.never_sent += 1,
+            _ => {
+                self.found.never_sent += 1;
+                None
+            }
         }
     }
 
@@ -134,15 +164,35 @@ impl TopicVerifier {
         self.streams.iter().all(|stream| stream.next >= stream.end_acked())
     }
 
+    /// Like [`Self::is_complete`], if retention may have deleted all records of some producers.
+    pub fn is_complete_after_retention(&self) -> bool {
+        self.found.records > 0
+            && self.streams.iter().all(|stream| stream.next == 0 || stream.next >= stream.end_acked())
+    }
+
     /// Returns the result. Call this after reaching the end of the topic.
     pub fn finish(mut self) -> Verification {
         for stream in &self.streams {
-            let lost = |from: u64, to: u64| (from..to).filter(|&sequence| stream.is_acked(sequence)).count() as u64;
-            let holes: u64 = stream.gaps.iter().map(|&(start, end)| lost(start, end)).sum();
+            let holes: u64 = stream.gaps.iter().map(|&(start, end)| stream.acked_between(start, end)).sum();
             self.found.holes += holes;
-            self.found.missing += holes + lost(stream.next, stream.end_acked());
+            self.found.missing += holes + stream.acked_between(stream.next, u64::MAX);
         }
         self.found
+    }
+
+    /// Like [`Self::finish`], for a topic that was read from `start_offset` and must keep `kept_min` records.
+    pub fn finish_retained(self, start_offset: u64, kept_min: u64) -> Verification {
+        let before_first = |stream: &Stream| match stream.gaps.first() {
+            Some(&(0, first)) => stream.acked_between(0, first),
+            _ if stream.next == 0 => stream.acked_between(0, u64::MAX),
+            _ => 0,
+        };
+        let deleted: u64 = self.streams.iter().map(before_first).sum();
+        let mut found = self.finish();
+        found.expired = deleted.min(start_offset).min((found.records + deleted).saturating_sub(kept_min));
+        found.missing -= found.expired;
+        found.holes = found.holes.saturating_sub(found.expired);
+        found
     }
 }
 
@@ -153,6 +203,11 @@ impl Stream {
 
     fn is_acked(&self, sequence: u64) -> bool {
         acks::contains(&self.acked_set.acked, self.sequence_number(sequence))
+    }
+
+    /// Counts the acknowledged sequences in `start..end`.
+    fn acked_between(&self, start: u64, end: u64) -> u64 {
+        (start..end.min(self.end_acked())).filter(|&sequence| self.is_acked(sequence)).count() as u64
     }
 
     /// Returns the first sequence above all acknowledged ones.
@@ -195,9 +250,9 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::record::{Header, Pool, RecordBytes};
+    use crate::worker::record::{Pool, RecordBytes};
 
-    const ONE: Assignment = Assignment { producers: 1, topics: 1 };
+    const ONE: Assignment = Assignment { producers: 1, topics: 1, is_shared: false };
 
     fn record(producer: u32, sequence: u64) -> Vec<u8> {
         let mut pool = Pool::new(producer, RecordBytes { min: 20, max: 60 });
@@ -262,7 +317,7 @@ mod tests {
     #[test]
     fn sequence_numbers_map_to_per_topic_sequences() {
         // Sequence numbers 0..5 over two topics become the per-topic sequences 0, 1, 2 and 0, 1.
-        let two = Assignment { producers: 1, topics: 2 };
+        let two = Assignment { producers: 1, topics: 2, is_shared: false };
         let acked_sets = [AckedSet { producer: 0, sent: 5, acked: vec![(0, 5)] }];
         let mut checker = Checker::new("t");
         for (topic, sequences) in [(0, 3), (1, 2)] {

@@ -1,49 +1,31 @@
-//! The load job: runs one thread per producer while the main thread reports progress.
+//! The load job: runs one thread per producer and consumer while the main thread reports progress.
 
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::{DriverError, Session, Setup};
 
-use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, ready, send_event};
-use crate::worker::histogram::Latencies;
+use super::follow::Followers;
+use super::ramp::{Observation, Ramp, Step, Totals, WAIT_S_MAX};
+use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, send_event};
+use crate::host::proc;
+use crate::worker::histogram::{self, Latencies};
 use crate::worker::load::ack_log::AckLog;
 use crate::worker::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
 use crate::worker::protocol::{Drained, Event, Load};
-use crate::worker::read::Tails;
-use crate::worker::record::Assignment;
-use crate::worker::verify::AckedSet;
+use crate::worker::record::{Assignment, COMPRESSION_RATIO};
 
-/// A barrier that releases the producers when the clock starts.
-#[derive(Default)]
-struct Gate {
-    run: OnceLock<SharedLoad>,
-    open: Mutex<bool>,
-    opened: Condvar,
-}
-
-/// State shared by all producers during the load.
-struct SharedLoad {
-    limit: Limit,
-    schedule: Option<Schedule>,
-}
-
-impl Gate {
-    /// Releases the producers. `None` makes them exit without sending.
-    fn open(&self, run: Option<SharedLoad>) {
-        if let Some(run) = run {
-            let _ = self.run.set(run);
-        }
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        self.opened.notify_all();
-    }
-
-    fn wait(&self) -> Option<&SharedLoad> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.opened.wait_while(open, |open| !*open).unwrap_or_else(PoisonError::into_inner));
-        self.run.get()
-    }
+/// The state that the threads of a load share.
+struct Job<'a> {
+    setup: &'a Setup,
+    session: &'a dyn Session,
+    load: &'a Load,
+    followers: &'a Followers,
+    progress: Vec<Progress>,
+    /// Releases the producers when the clock starts. `None` makes them exit without sending.
+    started: OnceLock<Option<(Instant, Limit<'a>)>>,
 }
 
 /// A message from a producer thread to the main thread.
@@ -53,127 +35,199 @@ enum ProducerMessage {
     Failed(DriverError),
 }
 
-/// Runs the load and returns after the last acknowledgement.
-pub(super) fn run(setup: &Setup, session: &dyn Session, load: &Load) -> Result<Drained, WorkerError> {
-    let assignment = Assignment { producers: setup.producers, topics: setup.topics.len() as u32 };
-    let progress: Vec<Progress> = (0..setup.producers).map(|_| Progress::default()).collect();
-    let gate = Gate::default();
-    let (messages, inbox) = mpsc::channel();
-    std::thread::scope(|scope| {
-        let tails = if load.tail { Some(Tails::start(scope, setup, session, assignment)?) } else { None };
-        for (id, progress) in (0..setup.producers).zip(&progress) {
-            let (messages, gate) = (messages.clone(), &gate);
-            scope.spawn(move || run_producer(setup, session, load, id, gate, progress, &messages));
-        }
-        drop(messages);
-        let outcome = coordinate(setup, load, &gate, tails.as_ref(), &progress, &inbox);
-        gate.open(None);
-        match (outcome, tails) {
-            (Ok(mut drained), Some(tails)) => {
-                drained.latency_us = tails.finish(drained.records)?.percentiles_us();
-                Ok(drained)
-            }
-            (outcome, tails) => {
-                tails.map(Tails::stop).transpose()?;
-                outcome
-            }
-        }
-    })
-}
-
-/// Runs one producer thread.
-fn run_producer(
+/// Runs the load and returns after the last acknowledgement. The clock starts when `ready` returns true.
+pub(super) fn run(
     setup: &Setup,
     session: &dyn Session,
     load: &Load,
-    id: u32,
-    gate: &Gate,
-    progress: &Progress,
-    messages: &Sender<ProducerMessage>,
-) {
-    let work = || -> Result<Option<ProducerResult>, DriverError> {
-        let mut producer = session.producer(id)?;
-        let assignment = Assignment { producers: setup.producers, topics: setup.topics.len() as u32 };
-        let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
-        let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
-        let producer_loop = ProducerLoop::new(id, assignment, &setup.topics, load.record_bytes).with_ack_log(ack_log);
-        let _ = messages.send(ProducerMessage::Ready);
-        let Some(run) = gate.wait() else { return Ok(None) };
-        let window = (!setup.one_in_flight).then_some(setup.in_flight_bytes);
-        let result = match &run.schedule {
-            Some(schedule) => producer_loop.run_open(producer.as_mut(), schedule, &run.limit, progress),
-            None => producer_loop.run_closed(producer.as_mut(), window, &run.limit, progress),
-        };
-        result.inspect_err(|_| run.limit.abort()).map(Some)
-    };
-    let _ = match work() {
-        Ok(Some(result)) => messages.send(ProducerMessage::Done(Box::new(result))),
-        Ok(None) => Ok(()),
-        Err(error) => messages.send(ProducerMessage::Failed(error)),
-    };
-}
-
-/// Waits until all producers are ready, starts the clock, reports samples and merges the results.
-fn coordinate(
-    setup: &Setup,
-    load: &Load,
-    gate: &Gate,
-    tails: Option<&Tails<'_>>,
-    progress: &[Progress],
-    inbox: &Receiver<ProducerMessage>,
+    ready: fn() -> Result<bool, WorkerError>,
 ) -> Result<Drained, WorkerError> {
-    for _ in progress {
-        match inbox.recv().map_err(|_| WorkerError::Panic)? {
-            ProducerMessage::Failed(error) => return Err(error.into()),
-            ProducerMessage::Ready | ProducerMessage::Done(_) => {}
+    let followers = Followers::new(setup, load);
+    let progress =
+        (0..setup.producers).map(|_| Progress { is_ramping: load.has_closed_ramp().into(), ..Progress::default() });
+    let job =
+        Job { setup, session, load, followers: &followers, progress: progress.collect(), started: OnceLock::new() };
+    let mut drained = std::thread::scope(|scope| {
+        let (job, followers) = (&job, &followers);
+        let consumers: Vec<_> =
+            (0..followers.consumers()).map(|id| scope.spawn(move || followers.run(session, id))).collect();
+        let (messages, inbox) = mpsc::channel();
+        for id in 0..setup.producers {
+            let messages = messages.clone();
+            scope.spawn(move || job.run_producer(id, &messages));
         }
-    }
-    if !ready()? {
-        return Err(std::io::Error::other("expected `go`").into());
-    }
-    let start = Instant::now();
-    let warmup = Duration::from_secs_f64(load.warmup_s);
-    let kill_at = load.kill_at_s.map(Duration::from_secs_f64);
-    let schedule = load.rate_per_s.map(|rate| {
-        let mut schedule = Schedule::new(start, setup.producers, rate, warmup);
-        schedule.kill_at = kill_at;
-        schedule
-    });
-    let limit = Limit::new(start, load.seconds, load.payload_bytes);
-    if let (Some(tails), Some(schedule)) = (tails, schedule) {
-        tails.set_schedule(schedule);
-    }
-    gate.open(Some(SharedLoad { limit, schedule }));
-    let sample_every = if kill_at.is_some() { SAMPLE_OFTEN } else { SAMPLE_EVERY };
-    let results = sample_until_done(start, sample_every, progress, inbox)?;
-    Ok(merge_results(start, results, progress))
+        drop(messages);
+        let outcome = job.coordinate(&inbox, ready).inspect(|drained| followers.catch_up(&drained.acked_sets));
+        if let Some((_, limit)) = job.started.get_or_init(|| None) {
+            limit.abort();
+        }
+        followers.stop();
+        let mut end_to_end = Latencies::default();
+        for consumer in consumers {
+            end_to_end.add(&consumer.join().map_err(|_| WorkerError::Panic)??);
+        }
+        let mut drained = outcome?;
+        if followers.consumers() > 0 && load.rate_per_s.is_some() {
+            drained.latency_us = end_to_end.percentiles_us();
+        }
+        Ok::<_, WorkerError>(drained)
+    })?;
+    drop(job);
+    drained.followed = followers.finish();
+    Ok(drained)
 }
 
-fn sample_until_done(
-    start: Instant,
-    sample_every: Duration,
-    progress: &[Progress],
-    inbox: &Receiver<ProducerMessage>,
-) -> Result<Vec<ProducerResult>, WorkerError> {
-    let mut results = Vec::new();
-    let mut next_sample = start + sample_every;
-    let mut failure = None;
-    while results.len() < progress.len() {
-        match inbox.recv_timeout(next_sample.saturating_duration_since(Instant::now())) {
-            Ok(ProducerMessage::Done(result)) => results.push(*result),
-            Ok(ProducerMessage::Failed(error)) => failure = failure.or(Some(error)),
-            Ok(ProducerMessage::Ready) => {}
-            Err(RecvTimeoutError::Timeout) => {
-                sample(start, progress)?;
-                next_sample += sample_every;
-            }
-            Err(RecvTimeoutError::Disconnected) => break,
-        }
+impl<'a> Job<'a> {
+    /// Returns the rate of this producer if it is the quiet one.
+    fn quiet_per_s(&self, id: u32) -> Option<f64> {
+        self.load.quiet_per_s.filter(|_| id + 1 == self.setup.producers)
     }
-    match failure {
-        Some(error) => Err(error.into()),
-        None if results.len() < progress.len() => Err(WorkerError::Panic),
-        None => Ok(results),
+
+    fn schedule(&self, start: Instant) -> Option<Schedule> {
+        let warmup = Duration::from_secs_f64(self.load.warmup_s);
+        let mut schedule = Schedule::new(start, self.setup.producers, self.load.rate_per_s?, warmup);
+        schedule.prefilled = self.prefill_records();
+        Some(schedule)
+    }
+
+    /// Returns the number of records with which each producer fills the retention of a keyed topic before an open loop.
+    fn prefill_records(&self) -> u64 {
+        let Job { setup, load, .. } = self;
+        let bytes = setup.retention_bytes.filter(|_| load.has_ramp && load.rate_per_s.is_some()).unwrap_or(0);
+        COMPRESSION_RATIO * bytes * u64::from(setup.partitions)
+            / u64::from(setup.producers)
+            / load.record_bytes.max as u64
+    }
+
+    fn limit(&self, start: Instant, seconds: Option<f64>) -> Limit<'a> {
+        let mut limit = Limit::new(start, seconds, self.load.payload_bytes);
+        limit.followers = Some(self.followers);
+        limit
+    }
+
+    /// Runs one producer thread.
+    fn run_producer(&self, id: u32, messages: &Sender<ProducerMessage>) {
+        let Job { setup, load, .. } = self;
+        let work = || -> Result<Option<ProducerResult>, DriverError> {
+            let mut producer = self.session.producer(id)?;
+            let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
+            let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
+            let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
+            let mut producer_loop =
+                ProducerLoop::new(id, Assignment::of(setup), &setup.partition_names(), load.record_bytes)
+                    .with_ack_log(ack_log)
+                    .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
+            self.followers.wait_ready()?;
+            let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
+            producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;
+            let _ = messages.send(ProducerMessage::Ready);
+            let Some((start, limit)) = self.started.wait() else { return Ok(None) };
+            let quiet = self.quiet_per_s(id).map(|rate| Schedule::new(*start, 1, rate, Duration::ZERO));
+            let (window, progress) =
+                ((!setup.one_in_flight).then_some(setup.in_flight_bytes), &self.progress[id as usize]);
+            let result = match quiet.or(self.schedule(*start)) {
+                Some(schedule) => producer_loop.run_open(producer.as_mut(), &schedule, limit, progress),
+                None => producer_loop.run_closed(producer.as_mut(), window, limit, progress),
+            };
+            result.inspect_err(|_| limit.abort()).map(Some)
+        };
+        let _ = match work() {
+            Ok(Some(result)) => messages.send(ProducerMessage::Done(Box::new(result))),
+            Ok(None) => Ok(()),
+            Err(error) => messages.send(ProducerMessage::Failed(error)),
+        };
+    }
+
+    /// Waits until all producers and consumers are ready, starts the clock, reports samples and merges the results.
+    fn coordinate(
+        &self,
+        inbox: &Receiver<ProducerMessage>,
+        ready: fn() -> Result<bool, WorkerError>,
+    ) -> Result<Drained, WorkerError> {
+        let Job { load, progress, .. } = self;
+        for _ in progress {
+            if let ProducerMessage::Failed(error) = inbox.recv().map_err(|_| WorkerError::Panic)? {
+                return Err(error.into());
+            }
+        }
+        if !ready()? {
+            return Err(std::io::Error::other("expected `go`").into());
+        }
+        let start = Instant::now();
+        let limit = self.limit(start, load.seconds.filter(|_| !load.has_closed_ramp()));
+        if let Some(schedule) = self.schedule(start) {
+            let _ = self.followers.schedule.set(schedule);
+        }
+        let _ = self.started.set(Some((start, limit)));
+
+        let mut ramp = load.seconds.filter(|_| load.has_closed_ramp()).map(|seconds| Ramp::new(self.setup, seconds));
+        let sample_every = if load.kill_at_s.is_some() { SAMPLE_OFTEN } else { SAMPLE_EVERY };
+        let (mut results, mut next_sample) = (Vec::new(), start + sample_every);
+        while results.len() < progress.len() {
+            match inbox.recv_timeout(next_sample.saturating_duration_since(Instant::now())) {
+                Ok(ProducerMessage::Done(result)) => results.push(*result),
+                Ok(ProducerMessage::Failed(error)) => return Err(error.into()),
+                Ok(ProducerMessage::Ready) => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    sample(start, progress)?;
+                    ramp.as_mut().map_or(Ok(()), |ramp| self.advance(ramp))?;
+                    next_sample += sample_every;
+                }
+                Err(RecvTimeoutError::Disconnected) => return Err(WorkerError::Panic),
+            }
+        }
+        Ok(Drained { ramp: ramp.and_then(|ramp| Some(ramp.end?.totals)), ..self.merge(start, results) })
+    }
+
+    /// Begins or ends the measured part if it is time to.
+    fn advance(&self, ramp: &mut Ramp) -> Result<(), std::io::Error> {
+        let Some(Some((start, limit))) = self.started.get() else { return Ok(()) };
+        let (records, bytes) = sums(&self.progress);
+        let assignment = Assignment::of(self.setup);
+        let partition_bytes = if self.setup.is_keyed() {
+            bytes / COMPRESSION_RATIO / u64::from(assignment.topics)
+        } else {
+            let busy = (0..).zip(&self.progress).filter(|(id, _)| self.quiet_per_s(*id).is_none());
+            busy.map(|(id, progress)| progress.bytes.load(Relaxed) / assignment.topics_of(id)).min().unwrap_or(0)
+        };
+        let totals = Totals { seconds: start.elapsed().as_secs_f64(), records, bytes };
+        match ramp.observe(Observation { totals, partition_bytes, dirty_bytes: proc::dirty_bytes() }) {
+            Step::Continue => {}
+            Step::Measure => {
+                self.progress.iter().for_each(|progress| progress.is_ramping.store(false, Relaxed));
+                send_event(&Event::Ramped)?;
+            }
+            Step::Stop => limit.stop(),
+        }
+        Ok(())
+    }
+
+    fn merge(&self, start: Instant, mut results: Vec<ProducerResult>) -> Drained {
+        results.sort_by_key(|result| result.acked_set.producer);
+        let (records, bytes) = sums(&self.progress);
+        let last_ack = results.iter().map(|result| result.last_ack).max().unwrap_or(start);
+        let pause = results.iter().filter_map(|result| result.longest_pause).max();
+        let (mut latencies, mut lateness, mut quiet_p99_us) = (Latencies::default(), Latencies::default(), None);
+        for result in &results {
+            if self.quiet_per_s(result.acked_set.producer).is_some() {
+                quiet_p99_us = histogram::at(&result.latencies.percentiles_us(), 99.0);
+            } else {
+                latencies.add(&result.latencies);
+                lateness.add(&result.lateness);
+            }
+        }
+        Drained {
+            duration_s: last_ack.saturating_duration_since(start).as_secs_f64(),
+            records,
+            bytes,
+            rejected: results.iter().map(|result| result.rejected).sum(),
+            acked_sets: results.into_iter().map(|result| result.acked_set).collect(),
+            latency_us: latencies.percentiles_us(),
+            longest_pause_ms: pause.map(|pause| pause.as_secs_f64() * 1e3),
+            lateness_us: lateness.percentiles_us(),
+            quiet_p99_us,
+            ..Drained::default()
+        }
     }
 }
 
@@ -184,36 +238,6 @@ pub(super) fn sample(start: Instant, progress: &[Progress]) -> Result<(), std::i
 }
 
 /// Returns the total records and bytes of all producers.
-pub(super) fn sums(progress: &[Progress]) -> (u64, u64) {
-    use std::sync::atomic::Ordering::Relaxed;
-    progress
-        .iter()
-        .map(|p| (p.records.load(Relaxed), p.bytes.load(Relaxed)))
-        .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
-}
-
-fn merge_results(start: Instant, results: Vec<ProducerResult>, progress: &[Progress]) -> Drained {
-    let (records, bytes) = sums(progress);
-    let last_ack = results.iter().map(|r| r.last_ack).max().unwrap_or(start);
-    let (mut latencies, mut lateness) = (Latencies::default(), Latencies::default());
-    let mut acked_sets: Vec<AckedSet> = Vec::new();
-    let mut rejected = 0;
-    let pause = results.iter().filter_map(|result| result.longest_pause).max();
-    for result in results {
-        latencies.add(&result.latencies);
-        lateness.add(&result.lateness);
-        rejected += result.rejected;
-        acked_sets.push(result.acked_set);
-    }
-    acked_sets.sort_by_key(|acked_set| acked_set.producer);
-    Drained {
-        duration_s: last_ack.saturating_duration_since(start).as_secs_f64(),
-        records,
-        bytes,
-        rejected,
-        acked_sets,
-        latency_us: latencies.percentiles_us(),
-        longest_pause_ms: pause.map(|pause| pause.as_secs_f64() * 1e3),
-        lateness_us: lateness.percentiles_us(),
-    }
+fn sums(progress: &[Progress]) -> (u64, u64) {
+    progress.iter().fold((0, 0), |sum, one| (sum.0 + one.records.load(Relaxed), sum.1 + one.bytes.load(Relaxed)))
 }

@@ -3,25 +3,39 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::worker::follow::Followers;
+
 /// Producers reserve the fixed volume in portions of this size, so that they all finish together.
 const PORTION_BYTES: u64 = 256 << 10;
 
 /// The stop condition shared by all producers.
 #[derive(Debug)]
-pub struct Limit {
+pub struct Limit<'a> {
+    pub(super) start: Instant,
     pub(super) deadline: Option<Instant>,
     bytes_left: Option<AtomicU64>,
     abort: AtomicBool,
+    stop: AtomicBool,
+    /// The consumers that the producers must not outrun.
+    pub(in crate::worker) followers: Option<&'a Followers>,
 }
 
-impl Limit {
+impl Limit<'_> {
     /// Creates a limit of `seconds` or `payload_bytes`, whichever is reached first.
-    pub fn new(start: Instant, seconds: Option<f64>, payload_bytes: Option<u64>) -> Limit {
+    pub fn new(start: Instant, seconds: Option<f64>, payload_bytes: Option<u64>) -> Self {
         Limit {
+            start,
             deadline: seconds.map(|s| start + Duration::from_secs_f64(s)),
             bytes_left: payload_bytes.map(AtomicU64::new),
             abort: AtomicBool::new(false),
+            stop: AtomicBool::new(false),
+            followers: None,
         }
+    }
+
+    /// Ends the load. The producers still wait for their acknowledgements.
+    pub fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
     }
 
     /// Stops the load immediately, because a producer has failed.
@@ -34,7 +48,10 @@ impl Limit {
     }
 
     pub(super) fn is_over(&self, now: Instant) -> bool {
-        self.is_aborted() || self.deadline.is_some_and(|deadline| now >= deadline)
+        self.is_aborted()
+            || self.stop.load(Ordering::Relaxed)
+            || self.followers.is_some_and(Followers::is_stopped)
+            || self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
     /// Reserves a portion large enough for a record of `record_bytes`, or the remainder. Returns 0 when the volume is
@@ -57,4 +74,6 @@ pub struct Progress {
     pub records: AtomicU64,
     /// Payload bytes acknowledged.
     pub bytes: AtomicU64,
+    /// Set during the ramp, in which latencies and pauses do not count.
+    pub is_ramping: AtomicBool,
 }

@@ -26,6 +26,8 @@ use crate::worker::verify::AckedSet;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum duration of a poll, so that a stop is noticed promptly.
 const POLL_MAX: Duration = Duration::from_millis(100);
+/// Wait before a producer that is too far ahead of the consumers tries again.
+const HELD_WAIT: Duration = Duration::from_millis(1);
 /// Number of records sent between two reads of the clock.
 const CLOCK_STRIDE: u64 = 64;
 /// In a closed loop with a window, one record in this many is timed.
@@ -48,7 +50,7 @@ pub struct ProducerResult {
     pub lateness: Latencies,
     /// When the last acknowledgement came.
     pub last_ack: Instant,
-    /// In a failover run, the longest time that one of the producer's topics went without an acknowledgement.
+    /// If pauses were tracked, the longest time that one of the producer's topics went without an acknowledgement.
     pub longest_pause: Option<Duration>,
 }
 
@@ -71,6 +73,9 @@ pub struct ProducerLoop {
     latencies: Latencies,
     lateness: Latencies,
     last_ack: Instant,
+    /// Sequence numbers below this may be sent without checking the lag of the consumers.
+    permitted: u64,
+    pauses_after: Option<Duration>,
     pauses: Option<Pauses>,
     ack_log: Option<AckLog>,
 }
@@ -83,7 +88,7 @@ impl ProducerLoop {
             id,
             assignment,
             checkers: (0..assignment.topics_of(id)).map(topic).collect(),
-            pool: Pool::new(id, sizes),
+            pool: if assignment.is_shared { Pool::compressible(id, sizes) } else { Pool::new(id, sizes) },
             acks: AckTracker::default(),
             ack_buffer: Vec::with_capacity(4096),
             next_sequence_number: 0,
@@ -96,6 +101,8 @@ impl ProducerLoop {
             latencies: Latencies::default(),
             lateness: Latencies::default(),
             last_ack: Instant::now(),
+            permitted: 0,
+            pauses_after: None,
             pauses: None,
             ack_log: None,
         }
@@ -105,6 +112,42 @@ impl ProducerLoop {
     #[must_use]
     pub fn with_ack_log(self, ack_log: Option<AckLog>) -> ProducerLoop {
         ProducerLoop { ack_log, ..self }
+    }
+
+    /// Tracks the pauses in acknowledgements that end later than `after` into the load.
+    #[must_use]
+    pub fn with_pauses(self, after: Option<Duration>) -> ProducerLoop {
+        ProducerLoop { pauses_after: after, ..self }
+    }
+
+    /// Returns false while the consumers are too far behind for another record.
+    fn may_send(&mut self, limit: &Limit) -> bool {
+        if self.next_sequence_number == self.permitted && limit.followers.is_none_or(|all| all.may_send(CLOCK_STRIDE)) {
+            self.permitted += CLOCK_STRIDE;
+        }
+        self.next_sequence_number < self.permitted
+    }
+
+    /// Sends the first `records` records as fast as `window` allows. They are verified, but not counted or timed.
+    pub fn prefill(
+        &mut self,
+        producer: &mut dyn Producer,
+        records: u64,
+        window: u64,
+        limit: &Limit,
+    ) -> Result<(), DriverError> {
+        let progress = Progress { is_ramping: true.into(), ..Progress::default() };
+        while self.completed_records < records {
+            if limit.is_over(Instant::now()) {
+                return Err(DriverError::System("timed out while filling the retention".into()));
+            }
+            while self.next_sequence_number < records && self.in_flight_bytes < window && self.may_send(limit) {
+                self.send(producer, self.pool.record_bytes(self.next_sequence_number))?;
+            }
+            self.collect(producer, HELD_WAIT, None, &progress)?;
+        }
+        (self.acked_records, self.acked_bytes) = (0, 0);
+        Ok(())
     }
 
     /// Runs a closed loop with at most `window` unacknowledged bytes, or one record if `None`.
@@ -118,6 +161,7 @@ impl ProducerLoop {
         if window.is_none() {
             self.sample_stride = 1;
         }
+        self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.checkers.len()));
         let window = window.unwrap_or(0);
         let mut portion = 0;
         loop {
@@ -125,7 +169,11 @@ impl ProducerLoop {
             if over {
                 break;
             }
-            self.collect(producer, POLL_MAX, None, progress)?;
+            if self.in_flight_bytes == 0 {
+                std::thread::sleep(HELD_WAIT);
+            } else {
+                self.collect(producer, POLL_MAX, None, progress)?;
+            }
             if limit.is_over(Instant::now()) {
                 break;
             }
@@ -144,7 +192,7 @@ impl ProducerLoop {
     ) -> Result<bool, DriverError> {
         loop {
             let bytes = self.pool.record_bytes(self.next_sequence_number);
-            if self.in_flight_bytes > 0 && self.in_flight_bytes + bytes > window {
+            if self.in_flight_bytes > 0 && self.in_flight_bytes + bytes > window || !self.may_send(limit) {
                 return Ok(false);
             }
             if *portion == 0 {
@@ -180,7 +228,7 @@ impl ProducerLoop {
         limit: &Limit,
         progress: &Progress,
     ) -> Result<ProducerResult, DriverError> {
-        self.pauses = schedule.kill_at.map(|after| Pauses::new(schedule.start, after, self.checkers.len()));
+        self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.checkers.len()));
         loop {
             let mut now = Instant::now();
             if limit.is_over(now) {
@@ -188,7 +236,11 @@ impl ProducerLoop {
             }
             let mut due = schedule.due(self.id, self.next_sequence_number);
             let mut sent = 0;
-            while due <= now && sent < CLOCK_STRIDE && self.in_flight_bytes < OPEN_LOOP_BYTES_MAX {
+            while due <= now
+                && sent < CLOCK_STRIDE
+                && self.in_flight_bytes < OPEN_LOOP_BYTES_MAX
+                && self.may_send(limit)
+            {
                 if schedule.latency(self.id, self.next_sequence_number, now).is_some() {
                     self.lateness.record(now - due);
                 }
@@ -197,7 +249,7 @@ impl ProducerLoop {
                 now = Instant::now();
                 due = schedule.due(self.id, self.next_sequence_number);
             }
-            let wait = due.saturating_duration_since(now).min(POLL_MAX);
+            let wait = if self.may_send(limit) { due.saturating_duration_since(now).min(POLL_MAX) } else { HELD_WAIT };
             if self.in_flight_bytes == 0 {
                 std::thread::sleep(wait);
             } else {
@@ -231,7 +283,7 @@ impl ProducerLoop {
         acks.clear();
         let result = producer.poll(wait, &mut acks);
         if !acks.is_empty() {
-            self.complete(&acks, schedule);
+            self.complete(&acks, schedule, progress.is_ramping.load(Ordering::Relaxed));
             progress.records.store(self.acked_records, Ordering::Relaxed);
             progress.bytes.store(self.acked_bytes, Ordering::Relaxed);
             if let Some(ack_log) = &mut self.ack_log {
@@ -243,7 +295,7 @@ impl ProducerLoop {
         result
     }
 
-    fn complete(&mut self, acks: &[Ack], schedule: Option<&Schedule>) {
+    fn complete(&mut self, acks: &[Ack], schedule: Option<&Schedule>, is_ramping: bool) {
         let now = Instant::now();
         for ack in acks {
             let end = ack.first_sequence + ack.count;
@@ -254,9 +306,14 @@ impl ProducerLoop {
             if ack.ok {
                 self.acked_records += ack.count;
                 self.acked_bytes += bytes;
-                self.time(ack.first_sequence, end, now, schedule);
+                if !is_ramping {
+                    self.time(ack.first_sequence, end, now, schedule);
+                }
                 if let Some(pauses) = &mut self.pauses {
                     pauses.acked(ack.first_sequence, end, now);
+                    if is_ramping {
+                        pauses.longest = Duration::ZERO;
+                    }
                 }
             }
         }
@@ -281,6 +338,7 @@ impl ProducerLoop {
         schedule: Option<&Schedule>,
         progress: &Progress,
     ) -> Result<ProducerResult, DriverError> {
+        let end = limit.deadline.unwrap_or_else(Instant::now);
         producer.flush()?;
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while self.completed_records < self.next_sequence_number && !limit.is_aborted() && Instant::now() < deadline {
@@ -292,7 +350,7 @@ impl ProducerLoop {
             latencies: self.latencies,
             lateness: self.lateness,
             last_ack: self.last_ack,
-            longest_pause: self.pauses.map(|pauses| pauses.finish(limit.deadline)),
+            longest_pause: self.pauses.map(|pauses| pauses.finish(end)),
         })
     }
 }
@@ -345,7 +403,12 @@ mod tests {
     const SIZES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 
     fn producer_loop() -> ProducerLoop {
-        ProducerLoop::new(0, Assignment { producers: 1, topics: 3 }, &["a".into(), "b".into(), "c".into()], SIZES)
+        ProducerLoop::new(
+            0,
+            Assignment { producers: 1, topics: 3, is_shared: false },
+            &["a".into(), "b".into(), "c".into()],
+            SIZES,
+        )
     }
 
     #[test]
@@ -360,16 +423,6 @@ mod tests {
         assert!(sent.abs_diff(2 << 20) < 8 * 1024, "{sent}");
         assert_eq!(result.acked_set.acked, [(0, result.acked_set.sent)]);
         assert_eq!(progress.bytes.into_inner(), sent);
-    }
-
-    #[test]
-    fn the_largest_records_keep_the_volume_too() {
-        let sizes = RecordBytes { min: 1 << 20, max: 1 << 20 };
-        let producer_loop = ProducerLoop::new(0, Assignment { producers: 1, topics: 1 }, &["a".into()], sizes);
-        let limit = Limit::new(Instant::now(), None, Some(8 << 20));
-        let result =
-            producer_loop.run_closed(&mut Half::default(), Some(4 << 20), &limit, &Progress::default()).unwrap();
-        assert_eq!(result.acked_set.sent, 8);
     }
 
     #[test]

@@ -10,19 +10,20 @@ pub struct Schedule {
     rate_per_s: f64,
     /// Records scheduled within this time after the start are not timed.
     pub warmup: Duration,
-    /// Time from the start until a node is killed.
-    pub kill_at: Option<Duration>,
+    /// Number of records that each producer sent before the start. They are not timed.
+    pub prefilled: u64,
 }
 
 impl Schedule {
     /// Creates a schedule in which the producers take turns and together offer `rate_per_s`.
     pub fn new(start: Instant, producers: u32, rate_per_s: f64, warmup: Duration) -> Schedule {
-        Schedule { start, producers, rate_per_s, warmup, kill_at: None }
+        Schedule { start, producers, rate_per_s, warmup, prefilled: 0 }
     }
 
     /// Returns the time from the start at which `producer` should send record `sequence_number`.
     pub fn due_after(&self, producer: u32, sequence_number: u64) -> Duration {
-        let turn = sequence_number as f64 * f64::from(self.producers) + f64::from(producer);
+        let turn =
+            sequence_number.saturating_sub(self.prefilled) as f64 * f64::from(self.producers) + f64::from(producer);
         Duration::from_secs_f64(turn / self.rate_per_s)
     }
 
@@ -34,6 +35,7 @@ impl Schedule {
     /// Returns the latency of a record that was acknowledged (or read) at `now`, or `None` during the warm-up.
     pub fn latency(&self, producer: u32, sequence_number: u64, now: Instant) -> Option<Duration> {
         let after = self.due_after(producer, sequence_number);
-        (after >= self.warmup).then(|| now.saturating_duration_since(self.start + after))
+        (after >= self.warmup && sequence_number >= self.prefilled)
+            .then(|| now.saturating_duration_since(self.start + after))
     }
 }

@@ -1,4 +1,4 @@
-//! Measures how long a topic accepts no writes during a failover.
+//! Measures how long a topic accepts no writes, in a failover or under sustained load.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ pub(super) struct Pauses {
     /// Pauses that end earlier do not count.
     after: Instant,
     acked_at: Vec<Instant>,
-    longest: Duration,
+    pub(super) longest: Duration,
 }
 
 impl Pauses {
@@ -34,10 +34,8 @@ impl Pauses {
     }
 
     /// Returns the longest pause. A pause that is still open counts until `end`.
-    pub(super) fn finish(mut self, end: Option<Instant>) -> Duration {
-        if let Some(end) = end {
-            (0..self.acked_at.len()).for_each(|slot| self.ended(slot, end));
-        }
+    pub(super) fn finish(mut self, end: Instant) -> Duration {
+        (0..self.acked_at.len()).for_each(|slot| self.ended(slot, end));
         self.longest
     }
 }
@@ -58,6 +56,6 @@ mod tests {
         pauses.acked(3, 4, at(400));
         assert_eq!(pauses.longest, Duration::from_millis(310));
         // Topic 0 never comes back.
-        assert_eq!(pauses.finish(Some(at(900))), Duration::from_millis(510));
+        assert_eq!(pauses.finish(at(900)), Duration::from_millis(510));
     }
 }
