@@ -70,7 +70,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
-  harness bench-all bench-baseline bench-tune bench-micro publish \
+  harness bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
   power-cuts power-cuts-control soak needs-root raft-entries rollover-pause
 
@@ -170,12 +170,9 @@ bench-all: setup harness ## Benchmark, verify and chart all systems in results/l
 bench-baseline: build ## Compare the broker with revision REV in nine interleaved pairs per row
 	mkdir -p $(BASELINE) && git archive $(REV) | tar -x -C $(BASELINE)
 	cd $(BASELINE) && CARGO_TARGET_DIR=$(BASELINE)/target cargo build --release --bin walrus
-	$(PLAIN) build --profile measure -p walrus-harness --no-default-features
+	$(PLAIN) build --profile measure -p walrus-harness --no-default-features --features kafka
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
-
-bench-tune: setup harness ## Search for the best settings of each system on this machine
-	$(HARNESS) tune --yes $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
 
 # The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) | setup

@@ -3,22 +3,11 @@
 
 mod common;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
+use common::walrus_bin;
 use walrus_drivers::walrus::{Baseline, Walrus};
 use walrus_drivers::{Durability, System};
-
-/// Returns the `walrus` binary in cargo's target directory, if it has been built.
-fn walrus_bin() -> Option<PathBuf> {
-    let test = std::env::current_exe().unwrap();
-    let binary = test.parent().unwrap().parent().unwrap().join("walrus");
-    if !binary.is_file() {
-        eprintln!("skipped: {} was not built", binary.display());
-        return None;
-    }
-    Some(binary)
-}
 
 #[test]
 fn acknowledged_records_survive_a_kill() {

@@ -44,10 +44,14 @@ pub struct Folder {
     pub config: Option<String>,
     /// `host:port` of a server that is already running.
     pub external: Option<String>,
+    /// The system whose Kafka client settings this one uses.
+    pub client_of: Option<String>,
+    /// The system whose Kafka broker settings this one uses.
+    pub broker_of: Option<String>,
 }
 
-/// Tables of the file that hold settings and tuning data.
-const SETTINGS: [&str; 6] = ["vanilla", "tuned", "latency", "synced", "grid", "machine"];
+/// Tables of the file that hold settings.
+const SETTINGS: [&str; 4] = ["vanilla", "tuned", "latency", "synced"];
 
 impl Folder {
     /// Reads the description of one system.
@@ -58,8 +62,52 @@ impl Folder {
     }
 }
 
-/// Parses a system's file from `dir`, falling back to the built-in one. Returns an empty table if neither exists.
+/// The keys that borrow settings from another system, each with the first words of the settings that it covers.
+const BORROWED: [(&str, [&str; 4]); 2] = [
+    ("client_of", ["producer", "consumer", "client", "instances"]),
+    ("broker_of", ["broker", "heap_mb", "g1_region_mb", "jvm"]),
+];
+
+/// Returns a system's file, including the settings that it borrows from other systems.
 pub fn table(dir: Option<&Path>, name: &str) -> Result<toml::Table, DriverError> {
+    let mut table = parse(dir, name)?;
+    for (key, words) in BORROWED {
+        let Some(source) = table.get(key).and_then(toml::Value::as_str).map(str::to_owned) else { continue };
+        let mut settings = parse(dir, &source)?;
+        settings.retain(|name, _| SETTINGS.contains(&name));
+        let borrowed =
+            if settings.is_empty() { Err("no such system".into()) } else { borrow(&settings, &mut table, &words) };
+        borrowed.map_err(|why| invalid(&path(dir, name), &format!("`{key} = \"{source}\"`: {why}")))?;
+    }
+    Ok(table)
+}
+
+/// Copies the settings that start with one of `words`, including those in subtables. Fails if `into` has its own.
+fn borrow(from: &toml::Table, into: &mut toml::Table, words: &[&str]) -> Result<(), String> {
+    let is_borrowed = |key: &str| key.split('.').next().is_some_and(|word| words.contains(&word));
+    for (key, own) in into.iter_mut() {
+        if is_borrowed(key) {
+            return Err(format!("`{key}` must be set there, so that both systems have the same value"));
+        }
+        if let (Some(own), false) = (own.as_table_mut(), from.contains_key(key)) {
+            borrow(&toml::Table::new(), own, words)?;
+        }
+    }
+    for (key, value) in from {
+        if is_borrowed(key) {
+            into.insert(key.clone(), value.clone());
+        } else if let Some(subtable) = value.as_table()
+            && let Some(own) = into.entry(key).or_insert_with(|| toml::Table::new().into()).as_table_mut()
+        {
+            borrow(subtable, own, words)?;
+        }
+    }
+    into.retain(|key, value| SETTINGS.contains(&key) || value.as_table().is_none_or(|table| !table.is_empty()));
+    Ok(())
+}
+
+/// Parses a system's file from `dir`, falling back to the built-in one. Returns an empty table if neither exists.
+fn parse(dir: Option<&Path>, name: &str) -> Result<toml::Table, DriverError> {
     let path = path(dir, name);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
@@ -103,6 +151,21 @@ mod tests {
             assert!(!folder.about.is_empty() && !folder.licence.is_empty(), "{name}");
         }
         assert!(names(None).contains("kafka"));
+    }
+
+    #[test]
+    fn borrowed_settings_are_copied_and_cannot_be_overridden() {
+        let (kafka, walrus) = (table(None, "kafka").unwrap(), table(None, "walrus-kafka").unwrap());
+        assert_eq!(walrus["tuned"]["light"], kafka["tuned"]["light"]);
+        assert_eq!(walrus["latency"]["producer.linger.ms"], kafka["latency"]["producer.linger.ms"]);
+        assert!(walrus["tuned"].get("heap_mb").is_none() && walrus["tuned"].get("server").is_some());
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("x")).unwrap();
+        for own in ["tuned", "tuned.light", "tuned.batch"] {
+            let text = format!("client_of = 'kafka'\n[{own}]\nproducer.acks = 1");
+            std::fs::write(dir.path().join("x/system.toml"), text).unwrap();
+            assert!(table(Some(dir.path()), "x").unwrap_err().to_string().contains("must be set there"));
+        }
     }
 
     #[test]

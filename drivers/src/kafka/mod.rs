@@ -5,6 +5,7 @@
 //! broker.rs    the broker processes                     session.rs   topics and clients
 //! producer.rs  produce and delivery reports             consumer.rs  reading back
 //! java.rs      the same broker with the Java client
+//! light/       a minimal client, for rows in which librdkafka would be the limit
 //! on_walrus.rs the same client with the Walrus broker
 //! ```
 //!
@@ -16,6 +17,7 @@ mod broker;
 mod consumer;
 mod java;
 mod libs;
+mod light;
 mod on_walrus;
 mod producer;
 mod session;

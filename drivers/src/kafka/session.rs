@@ -13,6 +13,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::types::RDKafkaType;
 
 use super::consumer::{KafkaConsumer, watermarks};
+use super::light::{LightConsumer, LightProducer};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::{ADMIN_TIMEOUT, kafka_error};
@@ -130,6 +131,9 @@ impl Session for KafkaSession {
     }
 
     fn producer(&self, id: u32) -> Result<Box<dyn Producer + '_>, DriverError> {
+        if let Some(light) = self.settings.light()? {
+            return Ok(Box::new(LightProducer::new(&self.endpoint, &self.topics, light)?));
+        }
         Ok(Box::new(KafkaProducer::new(self.instance(id)?, id, &self.topics)))
     }
 
@@ -151,6 +155,9 @@ impl Session for KafkaSession {
     }
 
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
+        if let Some(light) = self.settings.light()? {
+            return Ok(Box::new(LightConsumer::new(&self.endpoint, &self.topics[topic], light, at_end)?));
+        }
         let config = self.settings.consumer(&self.endpoint);
         Ok(Box::new(KafkaConsumer::new(&config, &self.topics[topic], at_end)?))
     }

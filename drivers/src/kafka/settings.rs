@@ -12,6 +12,9 @@
 //! | `client_heap_mb`, `client_warmup_s` | `kafka-java` only: heap of the client's JVM, and how long it writes to a scratch topic before the clock starts | 512, 4 |
 //! | `ready_timeout_s` | timeout for the broker to start | 120 |
 //!
+//! The light client reads `producer.linger.ms`, `producer.batch.size` and `consumer.fetch.message.max.bytes`, with
+//! librdkafka's defaults. It has no equivalent of the other client settings.
+//!
 //! Dots may be written as nested tables: `broker.num.io.threads = 4` and
 //! `"broker.num.io.threads" = 4` are the same.
 
@@ -21,6 +24,7 @@ use std::time::Duration;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
+use super::light;
 use crate::{DriverError, Durability, Setup};
 
 /// Size limit for broker and clients. Records of 1 MiB exceed Kafka's default of 1,048,588 bytes per batch.
@@ -58,6 +62,7 @@ pub(super) struct Settings {
     durability: Durability,
     nodes: u32,
     idempotent: bool,
+    is_light: bool,
     /// Set with one record in flight, where lingering only adds latency. The `vanilla` variant keeps the default.
     no_linger: bool,
 }
@@ -86,6 +91,7 @@ impl Settings {
             durability: setup.durability,
             nodes: setup.nodes,
             idempotent: has_word("idempotent"),
+            is_light: has_word("light"),
             no_linger: setup.one_in_flight && !has_word("vanilla"),
         })
     }
@@ -151,6 +157,20 @@ impl Settings {
         }
         lines.extend(fixed.iter().map(|(k, v)| ((*k).to_string(), v.clone())));
         lines.iter().map(|(key, value)| format!("{key}={value}\n")).collect()
+    }
+
+    /// Returns the settings of the light client, if the variant selects it.
+    pub(super) fn light(&self) -> Result<Option<light::Config>, DriverError> {
+        if !self.is_light {
+            return Ok(None);
+        }
+        let linger_ms = if self.no_linger { 0 } else { self.number("producer.linger.ms", 5)? };
+        let fetch_bytes = self.number("consumer.fetch.message.max.bytes", 1 << 20)?;
+        Ok(Some(light::Config {
+            linger: Duration::from_millis(linger_ms),
+            batch_bytes: self.number("producer.batch.size", 1_000_000)? as usize,
+            fetch_bytes: i32::try_from(fetch_bytes).unwrap_or(i32::MAX),
+        }))
     }
 
     /// Returns the configuration of a producer instance.

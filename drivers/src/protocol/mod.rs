@@ -8,7 +8,7 @@
 
 mod nats;
 mod redis;
-mod socket;
+pub(crate) mod socket;
 
 use serde::Deserialize;
 

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
 use walrus_common::platform::net::unpace_loopback;
@@ -18,7 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A non-blocking socket with a buffer in each direction.
 #[derive(Debug)]
-pub(super) struct Socket {
+pub(crate) struct Socket {
     stream: TcpStream,
     unsent: Vec<u8>,
     input: Vec<u8>,
@@ -29,27 +29,36 @@ pub(super) struct Socket {
 
 impl Socket {
     /// Connects to `host:port`.
-    pub(super) fn connect(endpoint: &str) -> Result<Socket, DriverError> {
+    pub(crate) fn connect(endpoint: &str) -> Result<Socket, DriverError> {
         let stream = connect(endpoint).map_err(|source| failed(&format!("connecting to {endpoint}"), source))?;
         let unsent = Vec::with_capacity(2 * WRITE_BYTES);
         Ok(Socket { stream, unsent, input: vec![0; READ_BYTES], start: 0, end: 0 })
     }
 
     /// Returns the buffer to append the next request to.
-    pub(super) fn request(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn request(&mut self) -> &mut Vec<u8> {
         &mut self.unsent
     }
 
     /// Writes the buffered requests if they have reached `WRITE_BYTES`.
-    pub(super) fn write_if_full(&mut self) -> Result<(), DriverError> {
+    pub(crate) fn write_if_full(&mut self) -> Result<(), DriverError> {
         if self.unsent.len() >= WRITE_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Writes the buffered requests. Reads responses meanwhile, so that the two sides cannot deadlock on full buffers.
-    pub(super) fn write(&mut self) -> Result<(), DriverError> {
+    /// Writes the buffered requests.
+    pub(crate) fn write(&mut self) -> Result<(), DriverError> {
+        let unsent = std::mem::take(&mut self.unsent);
+        self.write_all(&unsent)?;
+        self.unsent = unsent;
+        self.unsent.clear();
+        Ok(())
+    }
+
+    /// Writes `bytes` unbuffered. Reads responses meanwhile, so that the two sides cannot deadlock on full buffers.
+    pub(crate) fn write_all(&mut self, bytes: &[u8]) -> Result<(), DriverError> {
         let mut written = 0;
-        while written < self.unsent.len() {
-            match self.stream.write(&self.unsent[written..]) {
+        while written < bytes.len() {
+            match self.stream.write(&bytes[written..]) {
                 Ok(bytes) => written += bytes,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let ready = wait_for(&self.stream, libc::POLLIN | libc::POLLOUT, RESPONSE_TIMEOUT);
@@ -66,22 +75,21 @@ impl Socket {
                 Err(source) => return Err(failed("writing to the server", source)),
             }
         }
-        self.unsent.clear();
         Ok(())
     }
 
     /// Returns the bytes that have been received and not consumed yet.
-    pub(super) fn received(&self) -> &[u8] {
+    pub(crate) fn received(&self) -> &[u8] {
         &self.input[self.start..self.end]
     }
 
     /// Consumes the first `bytes` received bytes.
-    pub(super) fn take(&mut self, bytes: usize) {
+    pub(crate) fn take(&mut self, bytes: usize) {
         self.start += bytes;
     }
 
     /// Reads the available data, waiting up to `wait` for it. Returns false on timeout.
-    pub(super) fn receive(&mut self, wait: Duration) -> Result<bool, DriverError> {
+    pub(crate) fn receive(&mut self, wait: Duration) -> Result<bool, DriverError> {
         let ready = wait_for(&self.stream, libc::POLLIN, wait);
         let came = ready.map_err(|source| failed("waiting for the server", source))? != 0;
         if came {
@@ -90,8 +98,11 @@ impl Socket {
         Ok(came)
     }
 
-    fn read(&mut self) -> Result<(), DriverError> {
-        self.input.copy_within(self.start..self.end, 0);
+    /// Reads the available data without waiting.
+    pub(crate) fn read(&mut self) -> Result<(), DriverError> {
+        if self.start > 0 {
+            self.input.copy_within(self.start..self.end, 0);
+        }
         (self.start, self.end) = (0, self.end - self.start);
         if self.input.len() - self.end < READ_BYTES / 2 {
             self.input.resize(2 * self.input.len(), 0);
@@ -108,7 +119,7 @@ impl Socket {
     }
 
     /// Sends the buffered requests and waits until `parse` returns a response.
-    pub(super) fn answer<T>(&mut self, mut parse: impl FnMut(&mut Socket) -> Option<T>) -> Result<T, DriverError> {
+    pub(crate) fn answer<T>(&mut self, mut parse: impl FnMut(&mut Socket) -> Option<T>) -> Result<T, DriverError> {
         self.write()?;
         loop {
             if let Some(answer) = parse(self) {
@@ -118,6 +129,12 @@ impl Socket {
                 return Err(DriverError::System(format!("the server did not respond within {RESPONSE_TIMEOUT:?}")));
             }
         }
+    }
+}
+
+impl AsRawFd for Socket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.stream.as_raw_fd()
     }
 }
 
@@ -139,7 +156,7 @@ fn failed(what: &str, source: io::Error) -> DriverError {
 /// which is too coarse for an open loop.
 fn wait_for(stream: &TcpStream, events: libc::c_short, wait: Duration) -> io::Result<libc::c_short> {
     let mut descriptor = libc::pollfd { fd: stream.as_raw_fd(), events, revents: 0 };
-    if poll(&mut descriptor, wait) >= 0 {
+    if poll(std::slice::from_mut(&mut descriptor), wait) >= 0 {
         return Ok(descriptor.revents);
     }
     match io::Error::last_os_error() {
@@ -150,18 +167,20 @@ fn wait_for(stream: &TcpStream, events: libc::c_short, wait: Duration) -> io::Re
 }
 
 #[cfg(target_os = "linux")]
-fn poll(descriptor: &mut libc::pollfd, wait: Duration) -> libc::c_int {
+pub(crate) fn poll(descriptors: &mut [libc::pollfd], wait: Duration) -> libc::c_int {
     let wait = libc::timespec {
         tv_sec: libc::time_t::try_from(wait.as_secs()).unwrap_or(libc::time_t::MAX),
         tv_nsec: libc::c_long::from(wait.subsec_nanos().cast_signed()),
     };
-    // SAFETY: one valid `pollfd` that outlives the call, a valid timespec, and no signal mask.
-    unsafe { libc::ppoll(descriptor, 1, &raw const wait, std::ptr::null()) }
+    // SAFETY: valid descriptors that outlive the call, a valid timespec, and no signal mask.
+    unsafe {
+        libc::ppoll(descriptors.as_mut_ptr(), descriptors.len() as libc::nfds_t, &raw const wait, std::ptr::null())
+    }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn poll(descriptor: &mut libc::pollfd, wait: Duration) -> libc::c_int {
+pub(crate) fn poll(descriptors: &mut [libc::pollfd], wait: Duration) -> libc::c_int {
     let wait_ms = wait.as_nanos().div_ceil(1_000_000).min(i32::MAX as u128) as libc::c_int;
-    // SAFETY: one valid `pollfd` that outlives the call.
-    unsafe { libc::poll(descriptor, 1, wait_ms) }
+    // SAFETY: valid descriptors that outlive the call.
+    unsafe { libc::poll(descriptors.as_mut_ptr(), descriptors.len() as libc::nfds_t, wait_ms) }
 }

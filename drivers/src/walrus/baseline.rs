@@ -1,10 +1,12 @@
 //! Another build of the broker, usually an older one, to compare with.
 //!
-//! Both builds use the same client and settings, so any difference comes from the broker.
+//! Both builds use the same client and settings, so any difference comes from the broker. With the variant word
+//! `light`, the baseline stands in for `walrus-kafka`; otherwise for `walrus`.
 
 use std::process::Command;
 
 use super::Walrus;
+use crate::protocol::Protocol;
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
 /// The baseline's system name.
@@ -55,6 +57,11 @@ impl System for Baseline {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
+        if setup.variant.iter().any(|word| word == "light") {
+            let mut client = setup.clone();
+            client.settings.remove("server");
+            return Protocol::Kafka.open(&client);
+        }
         Walrus.open(setup)
     }
 }

@@ -3,7 +3,7 @@
 // Each test file is a crate of its own and uses a part of this.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::{Ack, Durability, Producer, Server, Session, Setup, System, Tools};
@@ -11,6 +11,17 @@ use walrus_drivers::{Ack, Durability, Producer, Server, Session, Setup, System, 
 pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
 pub const RECORDS_PER_PRODUCER: u64 = 5_000;
+
+/// Returns the `walrus` binary in cargo's target directory, if it has been built.
+pub fn walrus_bin() -> Option<PathBuf> {
+    let test = std::env::current_exe().unwrap();
+    let binary = test.parent().unwrap().parent().unwrap().join("walrus");
+    if !binary.is_file() {
+        eprintln!("skipped: {} was not built", binary.display());
+        return None;
+    }
+    Some(binary)
+}
 
 /// Returns a setup with a few topics, page-cache durability and default settings.
 pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {

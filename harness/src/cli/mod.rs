@@ -19,12 +19,11 @@ use crate::error::{RunError, STOP};
 use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
 use crate::host::proc::Device;
-use crate::plan::profile::RowName;
 use crate::plan::{Plan, RunOptions, profile, resume};
 use crate::run::preflight::Finding;
 use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
-use crate::run::{Env, estimate, preflight, progress, provenance, tune};
+use crate::run::{Env, estimate, preflight, progress, provenance};
 use crate::{host, worker};
 
 const RUN_EXIT_CODES: &str = "Exit codes: 0 all rows were measured and verified, with no regression against the \
@@ -58,8 +57,6 @@ enum Command {
     Show(show::Show),
     /// List the known systems, each with its version or the reason it cannot run.
     Systems(Folders),
-    /// Search each system's settings grid. Trials are saved as tune.csv in the system's directory.
-    Tune(TuneArgs),
     /// Run the server of the networked `raw` ceiling (started by `run`).
     #[command(hide = true)]
     RawServer(RawServerArgs),
@@ -84,7 +81,6 @@ struct RawServerArgs {
     read_bytes: usize,
 }
 
-// Options shared by `run` and `tune`. Not a doc comment, because clap would use it as the help text of both.
 #[derive(Debug, Args)]
 struct Common {
     /// Run only these systems (comma-separated).
@@ -98,34 +94,6 @@ struct Common {
     /// Do not ask for confirmation before a long run.
     #[arg(long, short)]
     yes: bool,
-}
-
-/// The rows that `tune` searches by default.
-const TUNED_ROWS: [&str; 6] = [
-    "walrus/put-tuned",
-    "walrus-embedded/tuned",
-    "kafka/tuned",
-    "kafka-java/tuned",
-    "rocksdb/batch-tuned",
-    "upstream/batch-tuned",
-];
-
-#[derive(Debug, Args)]
-struct TuneArgs {
-    #[command(flatten)]
-    common: Common,
-    /// Workloads to tune for. One case of each is run.
-    #[arg(long, value_delimiter = ',', default_value = "writes-burst,latency,writes-synced")]
-    workload: Vec<String>,
-    /// Maximum duration of a trial in seconds.
-    #[arg(long, value_parser = seconds, default_value = "5")]
-    seconds: f64,
-    /// Rows to tune, as `system/variant`. Default: the tuned row of each system.
-    #[arg(long, value_delimiter = ',')]
-    rows: Vec<String>,
-    /// Number of trials per row and workload.
-    #[arg(long, default_value_t = 12)]
-    trials: usize,
 }
 
 #[derive(Debug, Args)]
@@ -175,7 +143,6 @@ pub(crate) fn main() -> i32 {
     match Cli::parse().command {
         Command::Worker => worker::main(),
         Command::RawServer(args) => raw_server(&args),
-        Command::Tune(args) => report(tune(&args)),
         Command::Systems(folders) => systems(&folders),
         Command::Show(command) => report(show::run(&command).map(|()| 0).map_err(|error| error.to_string())),
         Command::Run { args, plan } => report(run(&args, plan)),
@@ -242,7 +209,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     let bench = BenchDir::make(&args.common.bench_dir)?;
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
     let env = Env { raw_settings: before.raw_settings, ..environment(args.tools(), &bench.0) };
-    let found = preflight::check(&plan, &bench.0, &env.tools, env.cores);
+    let found = preflight::check(&plan, &bench.0, &env.tools);
     let warnings = report_findings(missing.into_iter().chain(found).collect())?;
     let described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
     resume::check(&out, &described["fingerprint"])?;
@@ -326,7 +293,6 @@ fn environment(tools: Tools, bench_dir: &Path) -> Env {
         tools,
         raw_settings: HashMap::new(),
         cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
-        settings_override: None,
     }
 }
 
@@ -341,40 +307,6 @@ fn report_findings(findings: Vec<Finding>) -> Result<Vec<String>, String> {
         return Err(fatal.join("\n"));
     }
     Ok(findings.into_iter().map(|finding| finding.text).collect())
-}
-
-fn tune(args: &TuneArgs) -> Result<i32, String> {
-    watch_signals()?;
-    let Common { systems: wanted, bench_dir, folders, yes } = &args.common;
-    let rows = rows_to_tune(&args.rows, wanted)?;
-    if rows.is_empty() {
-        return Err(format!("no rows to tune for {}; name some with --rows system/variant", wanted.join(",")));
-    }
-    let sweep = tune::Sweep { rows, workloads: args.workload.clone(), trials: args.trials, seconds: args.seconds };
-    if !yes && !confirm(sweep.seconds_max())? {
-        return Ok(EXIT_INTERRUPTED);
-    }
-    let bench = BenchDir::make(bench_dir)?;
-    let env = environment(tools(None, folders), &bench.0);
-    let result = tune::sweep(&env, &sweep, &folders.settings);
-    drop(bench);
-    match result {
-        Ok(()) => Ok(0),
-        Err(tune::TuneError::Run(RunError::Interrupted)) => Ok(EXIT_INTERRUPTED),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
-/// Returns the `named` rows that belong to `systems`. If none are named, uses the default rows plus the `tuned` row of
-/// each custom system.
-fn rows_to_tune(named: &[String], systems: &[String]) -> Result<Vec<RowName>, String> {
-    let defaults = TUNED_ROWS.iter().map(|row| (*row).to_owned());
-    let is_known = |system: &String| TUNED_ROWS.iter().any(|row| row.split('/').next() == Some(system.as_str()));
-    let added = systems.iter().filter(|system| !is_known(system)).map(|system| format!("{system}/tuned"));
-    let all = if named.is_empty() { defaults.chain(added).collect() } else { named.to_vec() };
-    let mut rows: Vec<RowName> = all.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
-    rows.retain(|row| systems.is_empty() || systems.contains(&row.system));
-    Ok(rows)
 }
 
 fn raw_server(args: &RawServerArgs) -> i32 {
@@ -432,26 +364,5 @@ mod tests {
             assert!(text.contains("more than 0 seconds"), "{text}");
         }
         assert_eq!(seconds("2.5"), Ok(2.5));
-    }
-
-    #[test]
-    fn a_custom_system_is_tuned_when_it_is_named() {
-        let systems = |named: &[&str], wanted: &[&str]| {
-            let owned = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
-            let rows = rows_to_tune(&owned(named), &owned(wanted)).unwrap_or_default();
-            rows.into_iter().map(|row| row.system).collect::<Vec<_>>()
-        };
-        assert_eq!(systems(&[], &[]).len(), TUNED_ROWS.len());
-        assert_eq!(systems(&[], &["kafka", "mine"]), ["kafka", "mine"]);
-        assert!(systems(&["kafka/tuned"], &["walrus"]).is_empty());
-    }
-
-    #[test]
-    fn tune_rejects_options_that_it_would_ignore() {
-        for word in ["--profile=full", "--repeats=2", "--out=there", "--baseline=walrus"] {
-            assert!(rejected(&["tune", word]).contains("unexpected argument"), "{word}");
-        }
-        let words = ["harness", "tune", "--yes", "--systems=kafka", "--bench-dir=/var/tmp", "--workload=latency"];
-        assert!(Cli::try_parse_from(words).is_ok());
     }
 }

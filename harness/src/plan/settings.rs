@@ -20,14 +20,15 @@ pub fn for_row(
     durability: Durability,
     is_latency: bool,
 ) -> Result<toml::Table, DriverError> {
-    let file = read(dir, system)?;
+    let is_light_baseline = system == BASELINE && variant.iter().any(|word| word == "light");
+    let file = read(dir, if is_light_baseline { "walrus-kafka" } else { system })?;
     let name = table_name(&file, variant, durability, is_latency);
     let Some(toml::Value::Table(table)) = file.get(name) else { return Ok(toml::Table::new()) };
     Ok(apply_overrides(table.clone(), variant))
 }
 
 /// Returns the name of the table in `file` that a row uses.
-pub fn table_name(file: &toml::Table, variant: &[String], durability: Durability, is_latency: bool) -> &'static str {
+fn table_name(file: &toml::Table, variant: &[String], durability: Durability, is_latency: bool) -> &'static str {
     if variant.iter().any(|word| word == "vanilla") {
         "vanilla"
     } else if is_latency && file.contains_key("latency") {
@@ -47,7 +48,9 @@ fn apply_overrides(mut table: toml::Table, variant: &[String]) -> toml::Table {
         }
     }
     // Drop the subtables for other variants.
-    for word in ["put", "append", "batch", "idempotent", "fd", "mmap", "cluster", "read", "session", "survival"] {
+    for word in
+        ["put", "append", "batch", "idempotent", "light", "fd", "mmap", "cluster", "read", "session", "survival"]
+    {
         if table.get(word).is_some_and(toml::Value::is_table) {
             table.remove(word);
         }
@@ -65,7 +68,7 @@ pub fn external(dir: Option<&Path>, system: &str) -> Result<Option<String>, Driv
     Ok(read(dir, system)?.get("external").and_then(|endpoint| endpoint.as_str()).map(str::to_owned))
 }
 
-/// Returns true if `name` is a settings table, as opposed to `grid`, `machine` and so on.
+/// Returns true if `name` is a settings table, as opposed to the system's description.
 pub fn is_profile(name: &str) -> bool {
     TABLES.contains(&name)
 }
@@ -101,6 +104,17 @@ mod tests {
         let kafka = tuned("kafka", "consumer.fetch.message.max.bytes");
         for system in ["walrus", "walrus-embedded", "rocksdb"] {
             assert_eq!(tuned(system, "fetch_bytes"), kafka, "{system}");
+        }
+    }
+
+    #[test]
+    fn every_client_lingers_equally_long_at_a_fixed_rate() {
+        let linger = |system: &str, variant: &str, key: &str| {
+            let words = [variant.to_owned(), "tuned".to_owned()];
+            for_row(None, system, &words, Durability::PageCache, true).unwrap()[key].as_integer().unwrap()
+        };
+        for system in ["kafka", "kafka-java", "walrus-kafka", BASELINE] {
+            assert_eq!(1000 * linger(system, "light", "producer.linger.ms"), linger("walrus", "put", "linger_us"));
         }
     }
 

@@ -17,7 +17,6 @@ pub mod session;
 mod setup;
 pub mod survival;
 pub mod tune;
-mod tuned_host;
 pub mod warm_servers;
 pub mod warm_up;
 mod watch;
@@ -58,16 +57,6 @@ pub struct Env {
     pub raw_settings: HashMap<(Durability, bool), toml::Table>,
     /// Number of CPUs.
     pub cores: u32,
-    /// Replaces every system's settings, for the trials of `harness tune`.
-    pub settings_override: Option<toml::Table>,
-}
-
-impl Env {
-    /// Returns an environment that uses `settings` for every row.
-    #[must_use]
-    pub fn with_settings(&self, settings: toml::Table) -> Env {
-        Env { settings_override: Some(settings), ..self.clone() }
-    }
 }
 
 /// The description of one run.

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Tools, registry};
 
 use crate::host::mount::{Mount, free_bytes};
@@ -12,9 +11,7 @@ use crate::host::proc;
 use crate::host::proc::MachineCpu;
 use crate::plan::{Plan, settings};
 use crate::run;
-use crate::run::estimate::Estimate;
-use crate::run::tuned_host::Machine;
-use crate::run::{estimate, tuned_host};
+use crate::run::estimate::{self, Estimate};
 
 /// File descriptors needed for 1,000 topics and their clients.
 const DESCRIPTORS_MIN: u64 = 16_384;
@@ -47,14 +44,14 @@ fn warning(text: String) -> Finding {
 }
 
 /// Checks disk space, memory, file system, descriptor limit, CPU load and each system's settings.
-pub fn check(plan: &Plan, dir: &Path, tools: &Tools, cores: u32) -> Vec<Finding> {
+pub fn check(plan: &Plan, dir: &Path, tools: &Tools) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(disk(&estimate::of_plan(plan), dir));
     findings.extend(memory(plan));
     findings.extend(filesystem(dir));
     findings.extend(descriptors());
     findings.extend(busy());
-    findings.extend(profiles(plan, tools.systems_dir.as_deref(), &Machine::here(dir, cores)));
+    findings.extend(profiles(plan, tools.systems_dir.as_deref()));
     findings
 }
 
@@ -141,15 +138,11 @@ pub fn missing(plan: &Plan, tools: &Tools) -> BTreeMap<String, Finding> {
     names.into_iter().filter_map(finding).collect()
 }
 
-fn profiles(plan: &Plan, settings_dir: Option<&Path>, here: &Machine) -> Vec<Finding> {
-    let rows = plan.blocks.iter().flat_map(|block| &block.rows);
-    // The baseline has the settings of `walrus`.
-    let names: BTreeSet<&str> = rows.map(|row| row.system.as_str()).filter(|name| *name != BASELINE).collect();
-    let check = |name: &&str| match tuned_host::warning(settings_dir, name, here) {
-        Ok(found) => found.map(warning),
-        Err(error) => Some(fatal(error.to_string())),
-    };
-    names.iter().filter_map(check).collect()
+/// Reports the planned systems whose settings cannot be read.
+fn profiles(plan: &Plan, settings_dir: Option<&Path>) -> Vec<Finding> {
+    let names: BTreeSet<&str> =
+        plan.blocks.iter().flat_map(|block| &block.rows).map(|row| row.system.as_str()).collect();
+    names.iter().filter_map(|name| Some(fatal(settings::read(settings_dir, name).err()?.to_string()))).collect()
 }
 
 #[cfg(test)]

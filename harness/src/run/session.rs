@@ -359,14 +359,7 @@ mod tests {
     use crate::results::fixture::plain_row;
 
     fn env(dir: &Path) -> Env {
-        Env {
-            bench_dir: dir.to_owned(),
-            tools: Tools::default(),
-            device: None,
-            raw_settings: HashMap::new(),
-            cores: 2,
-            settings_override: None,
-        }
+        Env { bench_dir: dir.to_owned(), tools: Tools::default(), device: None, raw_settings: HashMap::new(), cores: 2 }
     }
 
     fn plan(profile: &str) -> Plan {

@@ -21,7 +21,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     words.extend(matches!(task.case.kind, Kind::ReadCold | Kind::ReadWarm).then(|| "read".to_owned()));
     let dir = env.tools.systems_dir.as_deref();
     let wrong = |error: walrus_drivers::DriverError| RunError::System(error.to_string());
-    let mut settings = match env.settings_override.as_ref().or(best_raw) {
+    let mut settings = match best_raw {
         Some(table) => table.clone(),
         None => settings::for_row(dir, whose, &words, task.case.durability, is_latency).map_err(wrong)?,
     };

@@ -1,0 +1,32 @@
+//! A minimal Kafka client, selected by the variant word `light`.
+//!
+//! librdkafka uses more CPU time per record than a broker does, so on a shared machine it limits every broker alike.
+//! This client only copies and checksums each record. It sends the same requests to every broker, and supports topics
+//! of one partition with uncompressed batches. librdkafka still creates and deletes the topics.
+//!
+//! ```text
+//! link.rs  the connection to a topic's leader     producer.rs  idempotent, pipelined `Produce`
+//! wire.rs  the protocol's primitive types         consumer.rs  `ListOffsets` and `Fetch`
+//! ```
+//! The messages are specified at <https://kafka.apache.org/protocol>.
+
+mod consumer;
+mod link;
+mod producer;
+mod wire;
+
+use std::time::Duration;
+
+pub(super) use self::consumer::LightConsumer;
+pub(super) use self::producer::LightProducer;
+
+/// The client's settings.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Config {
+    /// How long a batch that is not full waits for more records.
+    pub(super) linger: Duration,
+    /// Maximum size of a batch with more than one record.
+    pub(super) batch_bytes: usize,
+    /// Maximum size of a fetch with more than one batch.
+    pub(super) fetch_bytes: i32,
+}

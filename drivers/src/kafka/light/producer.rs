@@ -1,0 +1,252 @@
+//! An idempotent producer that builds each `Produce` request in place, with one connection per topic.
+//!
+//! **Invariant:** a topic stores a producer's records once and in order, whichever requests fail. After a failure, all
+//! unacknowledged batches are sent again unchanged, and the broker recognizes gaps and duplicates by their sequence
+//! numbers. A broker that does not know the producer accepts any sequence number, so a new connection carries only one
+//! batch until that is acknowledged.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::AsRawFd;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::BufMut;
+use walrus_common::records::kafka::HEADER_BYTES;
+
+use super::Config;
+use super::link::{Link, take_response};
+use super::wire::{self, CRC_AT, CRC_END, Failure, put_varint, varint_bytes};
+use crate::protocol::socket::{self, Socket};
+use crate::topic_batch::SequenceRanges;
+use crate::{Ack, DriverError, Producer};
+
+/// A broker recognizes duplicates only among a producer's last five batches.
+const IN_FLIGHT_MAX: usize = 5;
+/// How long the broker may wait for its replicas.
+const TIMEOUT_MS: i32 = 30_000;
+/// The error for a duplicate whose offset the broker no longer knows.
+const DUPLICATE_SEQUENCE_NUMBER: i16 = 46;
+
+pub(crate) struct LightProducer<'a> {
+    bootstrap: &'a str,
+    topics: &'a [String],
+    config: Config,
+    /// The producer id and epoch, as they appear in a batch.
+    identity: [u8; 10],
+    /// The topics that this producer has written to, by index.
+    partitions: BTreeMap<usize, Partition<'a>>,
+    /// The sockets of `partitions`, kept so that a poll allocates nothing.
+    descriptors: Vec<libc::pollfd>,
+    acks: Vec<Ack>,
+}
+
+struct Partition<'a> {
+    link: Link<'a>,
+    /// The unacknowledged batches in order. The first `in_flight` have been sent on the current connection.
+    queue: VecDeque<Batch>,
+    in_flight: usize,
+    in_flight_max: usize,
+    /// Acknowledged batches, whose memory is reused.
+    spare: Vec<Batch>,
+    /// Kafka's sequence number of the next record.
+    next_sequence: i32,
+}
+
+/// A `Produce` request with one record batch.
+#[derive(Default)]
+struct Batch {
+    request: Vec<u8>,
+    /// Position of the record batch in `request`.
+    start: usize,
+    count: usize,
+    sequences: SequenceRanges,
+    /// When the linger expires. `None` once the batch is sealed and takes no more records.
+    open_until: Option<Instant>,
+}
+
+impl Batch {
+    fn open(&mut self, topic: &str, identity: &[u8], first_sequence: i32, linger: Duration) {
+        let out = &mut self.request;
+        wire::begin_request(out, wire::PRODUCE);
+        out.put_i16(-1); // No transactional id.
+        out.put_i16(-1); // acks=all
+        out.put_i32(TIMEOUT_MS);
+        wire::put_partition(out, topic);
+        out.put_i32(0);
+        (self.start, self.count, self.open_until) = (out.len(), 0, Some(Instant::now() + linger));
+        let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
+        out.put_bytes(0, 12); // Base offset and length.
+        out.put_i32(-1); // No leader epoch.
+        out.put_u8(2); // Format version.
+        out.put_bytes(0, 10); // Checksum, attributes and last offset delta.
+        out.put_i64(now_ms);
+        out.put_i64(now_ms);
+        out.put_slice(identity);
+        out.put_i32(first_sequence);
+        out.put_i32(0);
+        debug_assert_eq!(out.len() - self.start, HEADER_BYTES);
+    }
+
+    fn push(&mut self, sequence_number: u64, value: &[u8]) {
+        let out = &mut self.request;
+        put_varint(out, 4 + varint_bytes(self.count) + varint_bytes(value.len()) + value.len());
+        out.extend_from_slice(&[0, 0]); // Attributes and time delta.
+        put_varint(out, self.count);
+        out.push(1); // A null key.
+        put_varint(out, value.len());
+        out.extend_from_slice(value);
+        out.push(0); // No headers.
+        self.count += 1;
+        self.sequences.push(sequence_number);
+    }
+
+    /// Fills in the lengths, the counts and the checksum, unless the batch is already sealed.
+    fn seal(&mut self) {
+        if self.open_until.take().is_none() {
+            return;
+        }
+        let (start, bytes) = (self.start, self.request.len() - self.start);
+        for (at, value) in
+            [(start - 4, bytes), (start + 8, bytes - 12), (start + 23, self.count - 1), (start + 57, self.count)]
+        {
+            self.request[at..at + 4].copy_from_slice(&(value as u32).to_be_bytes());
+        }
+        let crc = crc_fast::crc32_iscsi(&self.request[start + CRC_END..]);
+        self.request[start + CRC_AT..start + CRC_END].copy_from_slice(&crc.to_be_bytes());
+        wire::end_request(&mut self.request);
+    }
+}
+
+impl Partition<'_> {
+    /// Returns the time at which the next batch can be sent, or `None` if that takes a response or a record.
+    fn next_send(&self) -> Option<Instant> {
+        let batch = self.queue.get(self.in_flight).filter(|_| self.in_flight < self.in_flight_max)?;
+        Some(batch.open_until.map_or(self.link.retry_at, |until| until.max(self.link.retry_at)))
+    }
+
+    /// Processes the responses that have been received, and sends the batches that are due.
+    fn advance(&mut self, acks: &mut Vec<Ack>) -> Result<(), Failure> {
+        loop {
+            let socket = self.link.socket.as_mut();
+            if let Some(outcome) = socket.and_then(|socket| take_response(socket, |mut response| response.partition()))
+            {
+                if !matches!(outcome, Err(Failure::Code(DUPLICATE_SEQUENCE_NUMBER))) {
+                    outcome?;
+                }
+                let batch = self.queue.pop_front().filter(|_| self.in_flight > 0);
+                let mut batch = batch.ok_or(Failure::Invalid("the broker sent a response without a request"))?;
+                batch.sequences.complete(true, acks);
+                self.spare.push(batch);
+                (self.in_flight, self.in_flight_max) = (self.in_flight - 1, IN_FLIGHT_MAX);
+                self.link.succeed();
+            } else if self.next_send().is_some_and(|at| at <= Instant::now()) {
+                let socket = self.link.connect()?;
+                let batch = &mut self.queue[self.in_flight];
+                batch.seal();
+                socket.write_all(&batch.request)?;
+                self.in_flight += 1;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Prepares to send all unacknowledged batches again if `result` is a failure.
+    fn recover(&mut self, result: Result<(), Failure>) -> Result<(), DriverError> {
+        let Err(failure) = result else { return Ok(()) };
+        (self.in_flight, self.in_flight_max) = (0, 1);
+        self.link.fail(&failure)
+    }
+
+    /// Seals the last batch, so that it is sent without lingering.
+    fn flush(&mut self, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
+        self.queue.back_mut().into_iter().for_each(Batch::seal);
+        let result = self.advance(acks);
+        self.recover(result)
+    }
+}
+
+impl<'a> LightProducer<'a> {
+    /// Obtains a producer id. The connection for a topic is opened with its first batch.
+    pub(in crate::kafka) fn new(
+        bootstrap: &'a str,
+        topics: &'a [String],
+        config: Config,
+    ) -> Result<LightProducer<'a>, DriverError> {
+        let mut request = Vec::new();
+        wire::begin_request(&mut request, wire::INIT_PRODUCER_ID);
+        request.put_i16(-1); // No transactional id.
+        request.put_i32(TIMEOUT_MS);
+        wire::end_request(&mut request);
+        let identity = Link::new(bootstrap, &topics[0]).call(&request, |mut response| {
+            let _throttle_ms = response.int::<4>()?;
+            response.code()?;
+            let mut identity = [0; 10];
+            identity.copy_from_slice(response.bytes(10)?);
+            Ok(identity)
+        })?;
+        let (partitions, descriptors, acks) = Default::default();
+        Ok(LightProducer { bootstrap, topics, config, identity, partitions, descriptors, acks })
+    }
+}
+
+impl Producer for LightProducer<'_> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
+        let partition = self.partitions.entry(topic).or_insert_with(|| Partition {
+            link: Link::new(self.bootstrap, &self.topics[topic]),
+            queue: VecDeque::new(),
+            in_flight: 0,
+            in_flight_max: 1,
+            spare: Vec::new(),
+            next_sequence: 0,
+        });
+        let sequence = partition.next_sequence;
+        partition.next_sequence = sequence.checked_add(1).unwrap_or(0);
+        if let Some(batch) = partition.queue.back_mut().filter(|batch| batch.open_until.is_some()) {
+            if batch.request.len() + record.len() <= self.config.batch_bytes {
+                batch.push(sequence_number, record);
+                return Ok(());
+            }
+            partition.flush(&mut self.acks)?;
+        }
+        let mut batch = partition.spare.pop().unwrap_or_default();
+        batch.open(partition.link.topic, &self.identity, sequence, self.config.linger);
+        batch.push(sequence_number, record);
+        partition.queue.push_back(batch);
+        Ok(())
+    }
+
+    fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
+        let deadline = Instant::now() + wait;
+        loop {
+            let wake = self.partitions.values().filter_map(Partition::next_send).fold(deadline, Instant::min);
+            let wait =
+                if self.acks.is_empty() { wake.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+            self.descriptors.clear();
+            self.descriptors.extend(self.partitions.values().map(|partition| libc::pollfd {
+                fd: partition.link.socket.as_ref().map_or(-1, AsRawFd::as_raw_fd),
+                events: libc::POLLIN,
+                revents: 0,
+            }));
+            // An interrupted wait reports no events, and is repeated.
+            socket::poll(&mut self.descriptors, wait);
+            for (partition, descriptor) in self.partitions.values_mut().zip(&self.descriptors) {
+                let read =
+                    partition.link.socket.as_mut().filter(|_| descriptor.revents != 0).map_or(Ok(()), Socket::read);
+                let result = read.map_err(Failure::from).and_then(|()| partition.advance(&mut self.acks));
+                partition.recover(result)?;
+            }
+            if !self.acks.is_empty() || Instant::now() >= deadline {
+                acks.append(&mut self.acks);
+                return Ok(());
+            }
+        }
+    }
+
+    fn has_acks(&self) -> bool {
+        !self.acks.is_empty()
+    }
+
+    fn flush(&mut self) -> Result<(), DriverError> {
+        self.partitions.values_mut().try_for_each(|partition| partition.flush(&mut self.acks))
+    }
+}
