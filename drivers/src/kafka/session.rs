@@ -13,6 +13,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::types::RDKafkaType;
 
 use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
+use super::light::{LightConsumer, LightProducer};
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::{ADMIN_TIMEOUT, kafka_error};
@@ -165,6 +166,9 @@ impl Session for KafkaSession {
     }
 
     fn producer(&self, id: u32) -> Result<Box<dyn Producer + '_>, DriverError> {
+        if let Some(light) = self.settings.light()? {
+            return Ok(Box::new(LightProducer::new(&self.endpoint, &self.topics, light)?));
+        }
         Ok(Box::new(KafkaProducer::new(self.instance(id)?, id, &self.topics, self.partitions)))
     }
 
@@ -186,6 +190,9 @@ impl Session for KafkaSession {
     }
 
     fn consumer(&self, topic: usize, at_end: bool) -> Result<Box<dyn Consumer + '_>, DriverError> {
+        if let Some(light) = self.settings.light()? {
+            return Ok(Box::new(LightConsumer::new(&self.endpoint, &self.topics[topic], light, at_end)?));
+        }
         let mut config = self.settings.consumer(&self.endpoint);
         // Fail instead of skipping to the end if retention overtakes the consumer.
         config.set("auto.offset.reset", "error");
