@@ -58,6 +58,12 @@ impl KafkaSession {
             .clone()
             .ok_or_else(|| DriverError::System("no address of a Kafka broker in the setup".into()))?;
         let settings = Settings::new(setup)?;
+        if setup.is_keyed() && settings.light()?.is_some() {
+            return Err(DriverError::Unavailable {
+                cause: "the light client supports neither keys nor several partitions".into(),
+                remedy: "remove `light` from the row".into(),
+            });
+        }
         let instances = settings.instances(setup.producers)?;
         let limits = [("retention.bytes", setup.retention_bytes), ("segment.bytes", setup.segment_bytes)];
         Ok(KafkaSession {

@@ -156,19 +156,19 @@ fn lacks_control(crashes: &[SurvivalRow]) -> bool {
     losses(Event::PowerCut).any(|pct| pct == 0.0) && !losses(Event::LyingDisk).any(|pct| pct > 0.0)
 }
 
-/// Returns a problem for each row of which no repeat was verified after SIGKILL. Failover rows are exempt, because
-/// every repeat kills a leader. All rates of an open loop count as one row, because the broker stays up between rates.
+/// Returns a problem for each system, durability and node count of which no run was verified after SIGKILL. One run is
+/// enough, because a warm broker stays up between rows. Failover rows are exempt, because every repeat kills a leader.
 fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
-    let mut killed: BTreeMap<String, bool> = BTreeMap::new();
-    let counted = rows.iter().filter(|row| row.is_valid() && !row.is_ceiling() && !row.has_flag("external"));
+    let mut killed = BTreeMap::new();
+    let counted = rows
+        .iter()
+        .filter(|row| (row.is_valid() || row.is_disproved()) && !row.is_ceiling() && !row.has_flag("external"));
     for row in counted.filter(|row| !row.workload.starts_with("failover")) {
-        *killed.entry(row.row_name()).or_default() |= row.has_flag("killed");
+        let entry = killed.entry((&row.system, row.durability, row.nodes)).or_insert((row.row_name(), false));
+        // Rows that violated their guarantees are already excluded and have an error.
+        entry.1 |= row.has_flag("killed") || row.is_disproved();
     }
-    // Rows that violated their guarantees are already excluded and have an error.
-    for row in rows.iter().filter(|row| row.is_disproved()) {
-        killed.remove(&row.row_name());
-    }
-    let never = killed.into_iter().filter(|(_, killed)| !killed);
+    let never = killed.into_values().filter(|(_, killed)| !killed);
     never.map(|(name, _)| format!("{name}: no repeat was verified after SIGKILL")).collect()
 }
 

@@ -19,13 +19,10 @@ pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> 
     }
     let page = out.join(report::PAGE_FILE);
     text.push_str(&format!("{} of {} blocks: {}", done.len(), plan.blocks.len(), page.display()));
-    // The crash tests run right after the first block.
-    let crashes = (index == 0 && !plan.survival.is_empty()).then(|| survival::NAME.to_owned());
-    if let Some(next) = crashes.or_else(|| rest.first().map(title)) {
-        let mut seconds = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
-        if index == 0 {
-            seconds += crate::plan::survival::seconds(&plan.survival);
-        }
+    let crashes = (!plan.survival.is_empty()).then(|| survival::NAME.to_owned());
+    if let Some(next) = rest.first().map(title).or(crashes) {
+        let blocks_s = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
+        let seconds = blocks_s + crate::plan::survival::seconds(&plan.survival);
         text.push_str(&format!("; next: {next}; about {:.0} min left", (seconds / 60.0).ceil()));
     }
     Ok(text + "\n")
@@ -41,10 +38,7 @@ pub(crate) fn outline(plan: &Plan) -> String {
     }
     if !plan.survival.is_empty() {
         let settings = format!("{} settings", plan.survival.len());
-        lines.insert(
-            1.min(lines.len()),
-            line(crate::plan::survival::seconds(&plan.survival), survival::NAME, &settings),
-        );
+        lines.push(line(crate::plan::survival::seconds(&plan.survival), survival::NAME, &settings));
     }
     lines.concat()
 }
