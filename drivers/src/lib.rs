@@ -36,6 +36,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The variant word with which the harness starts a server that it suspends between runs. The server must not mistake
+/// that for a failure.
+pub const SUSPENDABLE: &str = "suspendable";
+
 /// Where a system runs, relative to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

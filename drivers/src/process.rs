@@ -184,6 +184,40 @@ fn die_with_parent(command: &mut Command) {
     command.process_group(0);
 }
 
+static CHILD_CPUS: OnceLock<Vec<usize>> = OnceLock::new();
+
+/// Confines every child that is launched from now on to `cpus`. Only the first call has an effect.
+pub fn pin_children(cpus: &[usize]) {
+    CHILD_CPUS.get_or_init(|| cpus.to_vec());
+}
+
+/// Returns the CPUs on which this thread may run, or none if the system does not tell.
+pub fn allowed_cpus() -> Vec<usize> {
+    #[cfg(not(target_os = "linux"))]
+    return Vec::new();
+    #[cfg(target_os = "linux")]
+    // SAFETY: all zeros are an empty set; the calls access only the set, within its size.
+    unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        libc::sched_getaffinity(0, size_of_val(&set), &raw mut set);
+        (0..8 * size_of_val(&set)).filter(|&cpu| libc::CPU_ISSET(cpu, &set)).collect()
+    }
+}
+
+/// Confines the thread `tid`, or this thread if it is 0, to some of the [`allowed_cpus`].
+pub fn set_affinity(tid: u32, cpus: &[usize]) -> std::io::Result<()> {
+    #[cfg(target_os = "linux")]
+    // SAFETY: all zeros are an empty set; the calls access only the set, within its size.
+    unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        cpus.iter().for_each(|&cpu| libc::CPU_SET(cpu, &mut set));
+        if libc::sched_setaffinity(tid.cast_signed(), size_of_val(&set), &raw const set) != 0 {
+            return Err(std::io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
 /// `PR_SET_PDEATHSIG` fires when the *thread* that forked ends, not the process. So one thread,
 /// which lives as long as the process, forks all children.
 fn spawn_from_lasting_thread(command: Command) -> std::io::Result<Child> {
@@ -193,7 +227,9 @@ fn spawn_from_lasting_thread(command: Command) -> std::io::Result<Child> {
         let (sender, jobs) = mpsc::channel::<Job>();
         std::thread::spawn(move || {
             for (mut command, reply) in jobs {
-                let _ = reply.send(command.spawn());
+                // A child inherits the affinity of the thread that forks it.
+                let pinned = CHILD_CPUS.get().map_or(Ok(()), |cpus| set_affinity(0, cpus));
+                let _ = reply.send(pinned.and_then(|()| command.spawn()));
             }
         });
         sender

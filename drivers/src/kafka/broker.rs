@@ -15,7 +15,11 @@ use super::settings::Settings;
 use super::{STOP_GRACE, libs};
 use crate::ports::free_ports;
 use crate::process::{ChildProcess, Launch, io_error};
-use crate::{DriverError, Server, Setup};
+use crate::{DriverError, SUSPENDABLE, Server, Setup};
+
+/// Timeouts of a day, so that brokers are not fenced and controllers do not resign when a suspended cluster continues.
+const NO_FAILURE_DETECTION: [&str; 2] =
+    ["broker.session.timeout.ms=86400000", "controller.quorum.fetch.timeout.ms=86400000"];
 
 /// A KRaft cluster on loopback. Each process is both broker and controller.
 pub(super) struct Broker {
@@ -56,7 +60,11 @@ impl Broker {
             let launch = prepare(setup, &settings, &ports, node_id, &cluster_id)?;
             let endpoint = format!("127.0.0.1:{}", ports[node_id - 1].client);
             let quorum_state = node_dir(setup, node_id).join("logs/__cluster_metadata-0/quorum-state");
-            nodes.push(Node { child: Some(launch.spawn()?), launch, endpoint, quorum_state });
+            // Only the first start gets the long timeouts: a restarted broker must wait until its old session expires.
+            let is_suspendable = setup.variant.iter().any(|word| word == SUSPENDABLE);
+            let overrides = NO_FAILURE_DETECTION.iter().filter(|_| is_suspendable);
+            let first = overrides.fold(launch.clone(), |launch, setting| launch.arg("--override").arg(setting));
+            nodes.push(Node { child: Some(first.spawn()?), launch, endpoint, quorum_state });
         }
         let endpoints: Vec<&str> = nodes.iter().map(|node| node.endpoint.as_str()).collect();
         let mut broker = Broker { endpoint: endpoints.join(","), nodes, settings };
@@ -74,6 +82,10 @@ impl Broker {
                 let metadata = client.fetch_metadata(None, Duration::from_millis(200));
                 metadata.is_ok_and(|metadata| metadata.brokers().len() == count)
             })?;
+            #[cfg(target_os = "linux")]
+            if let Err(error) = super::unpace::unpace_listeners(child.pid()) {
+                eprintln!("warning: failed to disable TCP pacing for Kafka ({error}); BBR, if in use, slows it down");
+            }
         }
         Ok(())
     }
@@ -129,6 +141,8 @@ fn prepare(
         launch = launch.arg(flag);
     }
     launch = launch
+        // Compiler threads that exit would take their CPU time with them, which the harness measures.
+        .arg("-XX:-UseDynamicNumberOfCompilerThreads")
         .arg(libs::QUIET_FLAG)
         .arg("-Dorg.slf4j.simpleLogger.showDateTime=true")
         .arg("-cp")

@@ -6,6 +6,7 @@
 //! producer.rs  produce and delivery reports             consumer.rs  reading back
 //! java.rs      the same broker with the Java client
 //! light/       a minimal client, for rows in which librdkafka would be the limit
+//! unpace.rs    the same congestion control as Walrus
 //! on_walrus.rs the same client with the Walrus broker
 //! ```
 //!
@@ -22,6 +23,8 @@ mod on_walrus;
 mod producer;
 mod session;
 mod settings;
+#[cfg(target_os = "linux")]
+mod unpace;
 
 pub(crate) use broker::is_responding;
 pub use java::KafkaJava;

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::host::proc;
+use crate::host::jit::{self, Jit};
 use crate::host::proc::{Device, DeviceUse, MachineCpu, ProcessUse};
+use crate::host::{cores, proc};
 use crate::results::csv::SummaryRow;
 
 /// A client thread that uses more than this fraction of a core may be the bottleneck.
@@ -21,6 +22,7 @@ pub struct Meter {
     server: ProcessUse,
     device_before: DeviceUse,
     machine: MachineCpu,
+    jit: Jit,
     threads_before: HashMap<u32, Duration>,
     threads: HashMap<u32, Duration>,
     sampled: Duration,
@@ -37,6 +39,7 @@ impl Meter {
             worker_pid,
             worker: ProcessUse::read(worker_pid),
             server: server_pids.as_deref().map(ProcessUse::read_all).unwrap_or_default(),
+            jit: Jit::start(server_pids.as_deref().unwrap_or_default()),
             server_pids,
             device_before: device.as_ref().map(Device::read).unwrap_or_default(),
             device,
@@ -80,6 +83,7 @@ impl Meter {
             written_bytes: holder.write_bytes.saturating_sub(holder_before.write_bytes),
             rss_peak_bytes: holder.rss_peak_bytes,
             device_flushes: flushes,
+            jit_pct: self.jit.busiest_pct(),
             steal_pct: MachineCpu::read().steal_pct_since(self.machine),
             busiest_thread: (self.sampled > Duration::from_millis(900)).then(|| busiest / self.sampled.as_secs_f64()),
         }
@@ -96,6 +100,8 @@ pub struct Reading {
     rss_peak_bytes: u64,
     device_flushes: Option<u64>,
     steal_pct: f64,
+    /// The JIT compiler's percentage of a JVM server's CPU time.
+    jit_pct: Option<f64>,
     /// Fraction of a core used by the client's busiest thread.
     busiest_thread: Option<f64>,
 }
@@ -116,14 +122,23 @@ impl Reading {
         if self.is_client_bound(cores) {
             row.add_flag("client-bound");
         }
+        if self.server_cpu.is_some() && cores::split().is_some() {
+            row.add_flag("pinned");
+        }
+        if let Some(pct) = self.jit_pct {
+            row.add_flag(&format!("jit_pct={pct:.1}"));
+            if pct > jit::BUSY_PCT {
+                row.add_flag("not-warm");
+            }
+        }
     }
 
-    /// Returns true if the client used more than half of the machine or saturated a thread. Never true for an embedded
-    /// system, which is part of its client.
+    /// Returns true if the client used half of the machine, filled its own cores or saturated a thread. Never true for
+    /// an embedded system, which is part of its client.
     fn is_client_bound(&self, cores: u32) -> bool {
         let share = self.client_cpu.as_secs_f64() / self.elapsed.as_secs_f64().max(1e-9);
-        let over_half = share > f64::from(cores) / 2.0;
+        let share_max = cores::split().map_or(f64::from(cores) / 2.0, |split| THREAD_BUSY * split.clients.len() as f64);
         let thread_full = self.busiest_thread.is_some_and(|share| share > THREAD_BUSY);
-        self.server_cpu.is_some() && (over_half || thread_full)
+        self.server_cpu.is_some() && (share > share_max || thread_full)
     }
 }

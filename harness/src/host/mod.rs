@@ -1,6 +1,8 @@
 //! Puts the machine in the same state before every run: memory pre-faulted and dirty pages written back.
 
 pub mod bench_dir;
+pub mod cores;
+pub mod jit;
 pub mod meter;
 pub mod mount;
 pub mod proc;

@@ -74,7 +74,8 @@ impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
     pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, bool, bool) {
         let case = &self.case;
-        (&row.system, case.durability, case.nodes, row.variant.contains("vanilla"), case.kind == Kind::Failover)
+        let system = row.system.trim_end_matches("-java");
+        (system, case.durability, case.nodes, row.variant.contains("vanilla"), case.kind == Kind::Failover)
     }
 }
 

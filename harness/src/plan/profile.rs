@@ -37,9 +37,9 @@ pub struct Profile {
     pub open_s: f64,
     /// Initial seconds of an open loop whose latencies are discarded.
     pub open_warmup_s: f64,
-    /// Length in seconds of a server warm-up window. Warm-up ends when three windows agree; 0 disables it.
+    /// Length in seconds of a round of a JVM's warm-up, which ends when its compiler is quiet. 0 disables it.
     pub warmup_window_s: f64,
-    /// Maximum duration of a server warm-up in seconds.
+    /// Maximum duration of each phase of that warm-up in seconds.
     pub warmup_s_max: f64,
     /// Bytes of memory to pre-fault before the first run, if that much is free.
     pub warm_memory_bytes: u64,

@@ -125,8 +125,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let read_s = reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
     let written_bytes = (bytes + backlog) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
-    let needs_load_warm_up = load.rate_per_s.is_some() || case.window_bytes.is_none();
-    let load_warm_up_s = if needs_load_warm_up && is_jvm(row) { warm_up.likely_s() } else { 0.0 };
+    let load_warm_up_s = if is_jvm(row) { warm_up.likely_s() / f64::from(block.repeats) } else { 0.0 };
     let warming_s = page_cache_bytes(case, &load) as f64 / WARMED_BYTES_PER_S + load_warm_up_s;
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {

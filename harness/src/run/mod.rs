@@ -29,8 +29,7 @@ use std::time::Duration;
 use walrus_drivers::{Durability, Server, Setup, System, Tools, registry};
 
 use self::backlog::Backlog;
-use self::warm_servers::{Running, WarmServers};
-use self::warm_up::{WarmUp, Warmed};
+use self::warm_servers::WarmServers;
 use self::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::error::{RunError, check_stop};
 use crate::host::meter::Meter;
@@ -80,13 +79,6 @@ pub struct Task {
     pub load: Load,
     /// The initial flags of the summary row.
     pub flags: Vec<String>,
-}
-
-impl Task {
-    /// Returns the load without the parts that only a measurement needs.
-    fn warm_up_load(&self) -> Load {
-        Load { has_ramp: false, quiet_per_s: None, ..self.load.clone() }
-    }
 }
 
 /// The CSV rows produced by a run.
@@ -141,13 +133,14 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
     let setup = setup::setup(env, task)?;
     // A failover run has already killed a node, and verification reads from the remaining two.
     let kill = task.kill && task.case.kind != Kind::Failover;
-    let mut run = Run { env, task, system: system.as_ref(), setup, kill, warm_up: servers.warm_up };
+    let mut run = Run { env, task, system: system.as_ref(), setup, kill };
     if run.setup.endpoint.is_some() {
         // An external server may hold other data, so use new topics.
         run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
         return run.measure_external(outcome);
     }
     system.check(&env.tools)?;
+    host::cores::pin_servers();
     if !system.needs_warmup() {
         let mut server = system.start(&run.setup)?;
         run.setup.endpoint = server.as_ref().map(|server| server.endpoint().to_owned());
@@ -155,28 +148,10 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         return server.map_or(Ok(()), |mut server| Ok(server.stop()?));
     }
     run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
-    let Some(running) = servers.take(run.system, &mut run.setup, &task.warm_up_load(), servers.warm_up)? else {
-        return run.measure_external(outcome);
-    };
-    let Running { key, server, data_dir, warmed } = running;
-    record_warm_up(warmed, &mut outcome.summary);
-    let mut server = Some(server);
-    run.measure(&mut server, outcome)?;
-    match server {
-        Some(server) => {
-            let running = Running { key, server, data_dir, warmed };
-            let is_cold = task.kill || task.case.kind == Kind::Failover;
-            servers.release(running, &run.setup, run.system, is_cold)
-        }
-        None => Ok(()),
-    }
-}
-
-fn record_warm_up(warmed: Warmed, row: &mut SummaryRow) {
-    row.warmup_s += warmed.seconds;
-    if warmed.hit_time_limit && !row.has_flag("warm-up-cut") {
-        row.add_flag("warm-up-cut");
-    }
+    let mut running = servers.take(run.system, &mut run.setup, task)?;
+    outcome.summary.warmup_s = running.warmed_s;
+    run.measure(&mut running.server, outcome)?;
+    servers.release(running, run.system, &run.setup, task)
 }
 
 /// Returns the error message for an unknown system.
@@ -194,7 +169,6 @@ struct Run<'a> {
     system: &'a dyn System,
     setup: Setup,
     kill: bool,
-    warm_up: WarmUp,
 }
 
 type MaybeServer = Option<Box<dyn Server>>;
@@ -218,20 +192,7 @@ impl Run<'_> {
         measured
     }
 
-    /// Returns true if the server also needs a warm-up with the measured load. Single-record requests take different
-    /// code paths than large batches, and a JVM only compiles the paths it runs.
-    fn needs_load_warm_up(&self) -> bool {
-        let differs = self.setup.one_in_flight || self.task.load.rate_per_s.is_some();
-        differs && self.system.needs_warmup()
-    }
-
     fn measure(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
-        if let Some(server) = server.as_deref().filter(|_| self.needs_load_warm_up()) {
-            let has_rate = self.task.load.rate_per_s.is_some();
-            let metric = if has_rate { warm_up::Metric::CpuPerRecord } else { warm_up::Metric::Records };
-            let warmed = self.warm_up.run(self.system, &self.setup, server, &self.task.warm_up_load(), metric)?;
-            record_warm_up(warmed, &mut outcome.summary);
-        }
         let reads = self.task.case.kind.load_mode() == LoadMode::Read;
         let loaded = self.load(server, outcome, reads)?;
         if is_unverifiable(&self.task.row) {
@@ -318,6 +279,9 @@ impl Run<'_> {
     /// Snapshots the counters and starts a worker that is ready.
     fn go(&self, worker: &mut Worker, server: Option<&dyn Server>) -> Result<Meter, RunError> {
         let server_pids = server.map(Server::pids);
+        if server.is_some() {
+            host::cores::pin_client(worker.pid())?;
+        }
         let meter = Meter::start(worker.pid(), server_pids, self.env.device.clone());
         worker.send("go")?;
         Ok(meter)

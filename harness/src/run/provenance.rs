@@ -136,6 +136,7 @@ fn machine(cores: u32) -> Value {
     json!({
         "cpu": model.map(|(_, name)| name),
         "cores": cores,
+        "pinned": crate::host::cores::split(),
         "hypervisor": cpuinfo.contains(" hypervisor"),
         "memory_bytes": proc::meminfo_bytes("MemTotal"),
         "kernel": fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),

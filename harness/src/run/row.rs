@@ -93,7 +93,12 @@ impl Run<'_> {
 /// Returns true if a fixed-rate run left the machine so little idle time that its latency measures the scheduler.
 fn is_saturated(row: &SummaryRow, cores: u32) -> bool {
     let client_cores = row.cpu_s_per_million_client.unwrap_or(0.0) * row.records_per_s / 1e6;
-    row.offered_per_s.is_some() && client_cores + row.server_cores().unwrap_or(0.0) > SATURATED_SHARE * f64::from(cores)
+    let server_cores = row.server_cores().unwrap_or(0.0);
+    let is_full = |used: f64, cpus: usize| used > SATURATED_SHARE * cpus as f64;
+    let split = crate::host::cores::split().filter(|_| row.has_flag("pinned"));
+    let is_one_side_full = split
+        .is_some_and(|split| is_full(client_cores, split.clients.len()) || is_full(server_cores, split.servers.len()));
+    row.offered_per_s.is_some() && (is_one_side_full || is_full(client_cores + server_cores, cores as usize))
 }
 
 /// Fills in the record counts and the throughput of the part after the ramp.

@@ -1,44 +1,62 @@
-//! Keeps servers running between runs if they need a long warm-up, as a JVM does.
+//! Keeps servers between runs if they need a long warm-up, as a JVM does. All other servers are restarted for each run.
 //!
-//! Such a server is started and warmed once for all runs with the same settings, and idles while other systems run. All
-//! other servers are restarted for each run.
+//! Such a server is started once for all runs with the same settings, and ends with the last of them. In between it is
+//! suspended with SIGSTOP, so that it takes no CPU time or I/O from other systems.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use tempfile::TempDir;
 use walrus_drivers::{Server, Setup, System};
 
 use crate::error::RunError;
-use crate::run::warm_up::{Metric, WarmUp, Warmed, remove_topics};
-use crate::worker::protocol::Load;
-
-/// Maximum number of idle servers, which cost memory.
-const IDLE_MAX: usize = 2;
+use crate::plan::workload::Kind;
+use crate::run::Task;
+use crate::run::warm_up::{WarmUp, await_deletion, remove_topics};
 
 /// A running server with its data directory.
 pub struct Running {
-    /// Setups with the same key can share the server.
-    pub key: String,
-    pub server: Box<dyn Server>,
+    /// Always present. Runs take an `Option`, because embedded systems have no server.
+    pub server: Option<Box<dyn Server>>,
+    /// Seconds of warm-up before the current run.
+    pub warmed_s: f64,
+    /// Setups with the same key can share the server. `None` if it serves only one run.
+    key: Option<String>,
+    /// The keys of the loads that the server has rehearsed.
+    rehearsed: HashSet<String>,
     /// Removed on drop, including after an error.
-    pub data_dir: TempDir,
-    /// The warm-up before the server's first run.
-    pub warmed: Warmed,
+    data_dir: TempDir,
 }
 
-/// The idle warm servers, least recently used first.
+impl Running {
+    fn signal(&self, signal: libc::c_int) {
+        for pid in self.server.iter().flat_map(|server| server.pids()) {
+            // SAFETY: passes no memory. The process is a child that has not been reaped, so its id is still its own.
+            unsafe { libc::kill(pid.cast_signed(), signal) };
+        }
+    }
+}
+
+impl Drop for Running {
+    /// Kills the server: its data is about to be removed, and a suspended process would not react to SIGTERM.
+    fn drop(&mut self) {
+        self.signal(libc::SIGKILL);
+    }
+}
+
+/// The suspended servers.
 pub struct WarmServers {
     dir: PathBuf,
-    idle: Vec<Running>,
-    /// The warm-up parameters for the servers that need one.
-    pub warm_up: WarmUp,
+    suspended: Vec<Running>,
+    warm_up: WarmUp,
     runs: u32,
 }
 
 impl WarmServers {
     /// Creates an empty set whose servers store their data under `dir`.
     pub fn new(dir: &Path, warm_up: WarmUp) -> WarmServers {
-        WarmServers { dir: dir.to_owned(), idle: Vec::new(), warm_up, runs: 0 }
+        WarmServers { dir: dir.to_owned(), suspended: Vec::new(), warm_up, runs: 0 }
     }
 
     /// Returns topic names that no earlier run has used.
@@ -47,63 +65,78 @@ impl WarmServers {
         (0..topics).map(|topic| format!("bench-{}-{topic}", self.runs)).collect()
     }
 
-    /// Takes the idle server for this setup, or starts and warms a new one, and sets `data_dir` and `endpoint` in
-    /// `setup`. Returns `None` if the setup refers to an external server.
-    pub fn take(
-        &mut self,
-        system: &dyn System,
-        setup: &mut Setup,
-        load: &Load,
-        warm_up: WarmUp,
-    ) -> Result<Option<Running>, RunError> {
-        let key = system.server_key(setup);
-        if let Some(index) = self.idle.iter().position(|running| running.key == key) {
-            let running = self.idle.remove(index);
-            setup.data_dir = running.data_dir.path().to_owned();
-            setup.endpoint = Some(running.server.endpoint().to_owned());
-            return Ok(Some(running));
-        }
-        let data_dir = tempfile::Builder::new().prefix("server-").tempdir_in(&self.dir)?;
-        let unused = std::mem::replace(&mut setup.data_dir, data_dir.path().to_owned());
-        let Some(server) = system.start(setup)? else {
-            setup.data_dir = unused;
-            return Ok(None);
+    /// Resumes or starts the server for this task, warms it up for the task's load, and sets `data_dir` and `endpoint`
+    /// in `setup`.
+    pub fn take(&mut self, system: &dyn System, setup: &mut Setup, task: &Task) -> Result<Running, RunError> {
+        // A failover run needs a server of its own, which detects failures.
+        let key = (task.case.kind != Kind::Failover).then(|| system.server_key(setup));
+        let mut running = match self.suspended.iter().position(|running| running.key == key) {
+            Some(index) => self.suspended.remove(index),
+            None => self.start(system, setup, key)?,
         };
+        running.signal(libc::SIGCONT);
+        let server = running.server.as_deref().ok_or_else(|| RunError::System("the system has no server".into()))?;
+        setup.data_dir = running.data_dir.path().to_owned();
         setup.endpoint = Some(server.endpoint().to_owned());
-        let warmed = warm_up.run(system, &WarmUp::at_full_load(setup), server.as_ref(), load, Metric::Records)?;
-        self.warm_up.wait_idle(server.as_ref());
-        Ok(Some(Running { key, server, data_dir, warmed }))
+        let started = Instant::now();
+        if running.rehearsed.is_empty() {
+            self.warm_up.rehearse(system, server, &self.warm_up.small_requests(system, setup, &task.load))?;
+        }
+        let own = self.warm_up.own_load(system, setup, &task.load)?;
+        running.warmed_s = 0.0;
+        if running.rehearsed.insert(own.key()) {
+            self.warm_up.rehearse(system, server, &[own])?;
+            await_deletion(&setup.data_dir)?;
+            running.warmed_s = started.elapsed().as_secs_f64();
+        }
+        Ok(running)
     }
 
-    /// Removes the run's topics and keeps the server for later. Stops it instead if it was killed during the run or
-    /// cannot remove topics.
+    fn start(&self, system: &dyn System, setup: &Setup, key: Option<String>) -> Result<Running, RunError> {
+        let data_dir = tempfile::Builder::new().prefix("server-").tempdir_in(&self.dir)?;
+        let mut setup = Setup { data_dir: data_dir.path().to_owned(), ..setup.clone() };
+        setup.variant.extend(key.is_some().then(|| walrus_drivers::SUSPENDABLE.to_owned()));
+        let server = system.start(&setup)?;
+        Ok(Running { server, warmed_s: 0.0, key, rehearsed: HashSet::new(), data_dir })
+    }
+
+    /// Removes the run's topics and suspends the server. Ends it instead if the run has killed a process, which
+    /// undoes the warm-up, or if it cannot remove topics.
     pub fn release(
         &mut self,
         running: Running,
-        setup: &Setup,
         system: &dyn System,
-        is_cold: bool,
+        setup: &Setup,
+        task: &Task,
     ) -> Result<(), RunError> {
-        if is_cold || remove_topics(system, setup).is_err() {
-            return stop_server(running);
-        }
-        self.warm_up.wait_idle(running.server.as_ref());
-        self.idle.push(running);
-        if self.idle.len() > IDLE_MAX {
-            return stop_server(self.idle.remove(0));
+        if running.key.is_some() && !task.kill && remove_topics(system, setup).is_ok() {
+            await_deletion(&setup.data_dir)?;
+            running.signal(libc::SIGSTOP);
+            self.suspended.push(running);
         }
         Ok(())
     }
-
-    /// Stops all idle servers and removes their data.
-    pub fn end(self) -> Result<(), RunError> {
-        self.idle.into_iter().try_for_each(stop_server)
-    }
 }
 
-/// Stops a server and removes its data.
-pub fn stop_server(mut running: Running) -> Result<(), RunError> {
-    running.server.stop()?;
-    drop(running.server);
-    Ok(running.data_dir.close()?)
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use walrus_drivers::Durability;
+
+    use crate::plan::settings;
+
+    #[test]
+    fn all_single_node_page_cache_rows_share_one_kafka_broker() {
+        let brokers = [("kafka", "tuned"), ("kafka", "light"), ("kafka-java", "tuned")].map(|(system, word)| {
+            [false, true].map(|is_latency| {
+                let mut table =
+                    settings::for_row(None, system, &[word.into()], Durability::PageCache, is_latency).unwrap();
+                table.retain(|key, _| {
+                    !["producer.", "consumer.", "client", "instances"].iter().any(|word| key.starts_with(word))
+                });
+                table
+            })
+        });
+        assert!(brokers.as_flattened().iter().all(|table| table.contains_key("heap_mb") && *table == brokers[0][0]));
+    }
 }

@@ -1,232 +1,180 @@
-//! Warms a server up by loading it until its performance is stable.
+//! Warms a JVM server up by rehearsing a load until its JIT compiler is quiet.
+//!
+//! A JVM compiles only the code that runs often, and discards compiled code that meets a case it has not seen. So each
+//! round of a rehearsal is a short version of the row itself, with the same client, new topics and new connections.
 //!
 //! ```text
-//!  samples ──▶ windows ──▶ one metric per window ──▶ done when the last three agree
-//!  every 500 ms            (records, or CPU per record)
+//!  new server ──▶ rounds of small requests ──▶ rounds of the row's load ──▶ row
+//!                 from every kind of client    once per server and load
 //! ```
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use walrus_drivers::{Server, Setup, System};
 
-use crate::error::RunError;
-use crate::host::proc::ProcessUse;
+use crate::error::{RunError, check_stop};
+use crate::host::jit::{self, Jit};
+use crate::host::{cores, proc};
+use crate::run::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::worker::process::Worker;
 use crate::worker::protocol::{Event, Job, Load, Spec};
 
-/// Number of consecutive windows that must agree.
-const WINDOWS: u64 = 3;
-/// Maximum relative difference between those windows.
-const TOLERANCE: f64 = 0.05;
-/// How often a server is polled while waiting for it to become idle.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A server is idle below this fraction of a core per process.
-const IDLE_CORES: f64 = 0.1;
-/// Windows per round. The data is deleted after each round, because a minute of full load would fill a small disk.
-const ROUND: f64 = 6.0;
-/// Disk budget per second of a round. A faster server gets shorter rounds.
-const ROUND_BYTES_PER_S: f64 = 1.5e9;
-/// Timeout for each message from the worker.
-const WORKER_TIMEOUT: Duration = Duration::from_mins(3);
+/// A rehearsal ends with a round below this, which leaves a margin for the row.
+const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;
+/// Maximum payload of a round over all replicas. It is deleted before the kernel writes much of it to the device.
+const ROUND_BYTES: u64 = 1 << 30;
+/// Length of a round of small requests in windows. It is longer, because its clients take long to start.
+const SMALL_WINDOWS: f64 = 2.5;
+/// Records per second of the keyed client among the small requests.
+const KEYED_PER_S: f64 = 2000.0;
+/// The nice value of the clients. On a small machine they would otherwise starve the compiler.
+const CLIENT_NICE: i32 = 10;
+/// How long to wait for the files of deleted topics to disappear.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The warm-up parameters.
 #[derive(Debug, Clone, Copy)]
 pub struct WarmUp {
-    /// Length of a window in seconds. 0 disables the warm-up.
+    /// Length of a round in seconds. 0 disables the warm-up.
     pub window_s: f64,
-    /// Maximum duration in seconds.
+    /// Seconds after which a rehearsal starts no further round.
     pub s_max: f64,
 }
 
-/// The result of a warm-up.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Warmed {
-    /// Seconds under load.
-    pub seconds: f64,
-    /// Whether the time limit was reached before the windows agreed.
-    pub hit_time_limit: bool,
+/// One client of a round.
+pub struct Part {
+    spec: Spec,
+    command: Option<Vec<String>>,
 }
 
-/// The metric that must stabilize.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Metric {
-    /// Acknowledged records at full load.
-    Records,
-    /// Server CPU time per record at the load's rate.
-    CpuPerRecord,
-}
+impl Part {
+    fn new(system: &dyn System, mut setup: Setup, load: Load, name: &str) -> Part {
+        setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{name}-{topic}")).collect();
+        let payload_bytes = load.rate_per_s.is_none().then(|| ROUND_BYTES / u64::from(setup.replicas()));
+        let load = Load { payload_bytes, has_ramp: false, quiet_per_s: None, kill_at_s: None, ..load };
+        Part { spec: spec(system, setup, Job::Load(load)), command: None }
+    }
 
-/// Cumulative totals since the load started.
-#[derive(Debug, Clone, Copy, Default)]
-struct Sample {
-    t_ms: u64,
-    records: u64,
-    server_cpu: Duration,
+    /// Returns a text that is equal for parts that apply the same load.
+    pub fn key(&self) -> String {
+        format!("{:?}", self.spec)
+    }
 }
 
 impl WarmUp {
-    /// Returns the setup for the full-load phase, with which every warm-up starts.
-    #[must_use]
-    pub fn at_full_load(setup: &Setup) -> Setup {
-        let mut setup = setup.clone();
-        (setup.one_in_flight, setup.in_flight_bytes) = (false, setup.in_flight_bytes.max(4 << 20));
-        setup
-    }
-
-    /// Extends the time limit for the `everyday` workload. At a low rate a JIT compiler would otherwise keep working
-    /// for minutes and use more CPU than the records do.
-    #[must_use]
-    pub fn thorough(self) -> WarmUp {
-        WarmUp { s_max: 5.0 * self.s_max, ..self }
-    }
-
-    /// Extends the time limit for the second phase, which runs at the measured rate.
-    #[must_use]
-    pub fn at_a_rate(self) -> WarmUp {
-        WarmUp { s_max: 2.0 * self.s_max, ..self }
-    }
-
-    /// Waits until an unloaded server is idle, for at most the time limit of the second phase. A JIT compiler works off
-    /// its backlog after the load ends, and that CPU time must not be charged to the next run.
-    pub fn wait_idle(self, server: &dyn Server) {
-        let (started, pids) = (Instant::now(), server.pids());
-        let mut before = ProcessUse::read_all(&pids).cpu;
-        while started.elapsed().as_secs_f64() < self.at_a_rate().s_max {
-            std::thread::sleep(POLL_INTERVAL);
-            let now = ProcessUse::read_all(&pids).cpu;
-            if now.saturating_sub(before) < POLL_INTERVAL.mul_f64(IDLE_CORES * pids.len() as f64) {
-                return;
-            }
-            before = now;
-        }
-    }
-
-    /// Estimates the duration in seconds.
+    /// Estimates the seconds for rehearsing a load on a server that has already run others.
     pub fn likely_s(self) -> f64 {
-        (2.0 * WINDOWS as f64 * self.window_s).min(self.s_max)
+        (3.0 * self.window_s).min(self.s_max)
     }
 
-    /// Returns the peak disk usage in bytes over all replicas.
+    /// Returns the peak disk usage in bytes. A server may delete one round's data during the next.
     pub fn disk_bytes(self) -> f64 {
-        (ROUND * self.window_s).min(self.s_max) * ROUND_BYTES_PER_S
+        if self.window_s > 0.0 { 2.0 * ROUND_BYTES as f64 } else { 0.0 }
     }
 
-    /// Loads the server in rounds until the metric is stable or the time limit is reached.
-    pub fn run(
-        self,
-        system: &dyn System,
-        setup: &Setup,
-        server: &dyn Server,
-        load: &Load,
-        metric: Metric,
-    ) -> Result<Warmed, RunError> {
-        let mut warmed = Warmed { seconds: 0.0, hit_time_limit: self.window_s > 0.0 };
-        while warmed.hit_time_limit && warmed.seconds + WINDOWS as f64 * self.window_s <= self.s_max {
-            let left = WarmUp { s_max: self.s_max - warmed.seconds, ..self };
-            let round = left.round(system, setup, server, load, metric)?;
-            warmed = Warmed { seconds: warmed.seconds + round.seconds, ..round };
-        }
-        Ok(warmed)
+    /// Returns the row's own load, shortened to one round and without faults.
+    pub fn own_load(self, system: &dyn System, setup: &Setup, load: &Load) -> Result<Part, RunError> {
+        let load = Load { seconds: Some(self.window_s), ..load.clone() };
+        Ok(Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") })
     }
 
-    /// Runs one round on temporary topics.
-    fn round(
-        self,
-        system: &dyn System,
-        setup: &Setup,
-        server: &dyn Server,
-        load: &Load,
-        metric: Metric,
-    ) -> Result<Warmed, RunError> {
-        let mut setup = setup.clone();
-        setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{topic}")).collect();
-        let load = Load {
-            seconds: Some(self.s_max),
-            payload_bytes: Some((self.disk_bytes() / f64::from(setup.replicas())) as u64),
-            rate_per_s: load.rate_per_s.filter(|_| metric == Metric::CpuPerRecord),
-            tail: false,
-            kill_at_s: None,
-            ack_log: None,
-            ..load.clone()
+    /// Returns clients that send and fetch few records at a time. Code that runs once per request takes minutes to
+    /// become hot with large batches, and seconds with these. A server that will serve many rows meets all kinds of
+    /// client at once, so that it compiles its code only once.
+    pub fn small_requests(self, system: &dyn System, setup: &Setup, load: &Load) -> Vec<Part> {
+        let is_failover = load.kill_at_s.is_some();
+        let part = |word: &str, partitions: u32| {
+            let topics = if partitions > 1 { 1 } else { setup.nodes.max(2) };
+            let setup = Setup {
+                topics: vec![String::new(); topics as usize],
+                producers: topics,
+                partitions,
+                one_in_flight: true,
+                variant: vec![word.to_owned()],
+                settings: toml::Table::new(),
+                retention_bytes: None,
+                segment_bytes: None,
+                ..setup.clone()
+            };
+            let load = Load {
+                record_bytes: load.record_bytes,
+                seconds: Some(SMALL_WINDOWS * self.window_s),
+                // Keyed producers always linger, so only a fixed rate makes them send many requests.
+                rate_per_s: (partitions > 1).then_some(KEYED_PER_S),
+                tail: !is_failover,
+                groups: u32::from(partitions > 1),
+                ..Load::default()
+            };
+            Part::new(system, setup, load, word)
         };
-        let mut worker = Worker::spawn(&spec(system, &setup, Job::Load(load)), system.worker_command(&setup)?)?;
-        while !matches!(worker.receive(WORKER_TIMEOUT, "opening the system")?, Event::Ready) {}
-        let (started, pids) = (Instant::now(), server.pids());
-        let cpu_before = ProcessUse::read_all(&pids).cpu;
-        worker.send("go")?;
-        let (mut samples, mut hit_time_limit) = (vec![Sample::default()], true);
-        while let Event::Sample { t_ms, records, .. } = worker.receive(WORKER_TIMEOUT, "warming up the server")? {
-            let server_cpu = ProcessUse::read_all(&pids).cpu.saturating_sub(cpu_before);
-            samples.push(Sample { t_ms, records, server_cpu });
-            if metric.is_stable(&samples, Duration::from_secs_f64(self.window_s)) {
-                hit_time_limit = false;
-                break;
-            }
+        // The keyed client adds idempotence, lz4 and a consumer group.
+        if is_failover { vec![part("plain", 1)] } else { vec![part("plain", 1), part("light", 1), part("keyed", 16)] }
+    }
+
+    /// Runs rounds of all `parts` at once, until the compiler is quiet during one or the time is up.
+    pub fn rehearse(self, system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<(), RunError> {
+        let started = Instant::now();
+        let mut is_warm = self.window_s <= 0.0;
+        while !is_warm && started.elapsed().as_secs_f64() < self.s_max {
+            is_warm = round(server, parts)?.is_none_or(|pct| pct <= QUIET_PCT);
+            let topics = parts.iter().flat_map(|part| part.spec.setup.topics.clone()).collect();
+            remove_topics(system, &Setup { topics, ..parts[0].spec.setup.clone() })?;
         }
-        let warmed = Warmed { seconds: started.elapsed().as_secs_f64(), hit_time_limit };
-        drop(worker);
-        remove_topics(system, &setup)?;
-        Ok(warmed)
+        Ok(())
     }
 }
 
-impl Metric {
-    /// Returns true if the last [`WINDOWS`] windows agree.
-    fn is_stable(self, samples: &[Sample], window: Duration) -> bool {
-        let window_ms = window.as_millis() as u64;
-        let Some(end) = samples.last() else { return false };
-        let Some(start_ms) = end.t_ms.checked_sub(WINDOWS * window_ms) else { return false };
-        let at = |ms: u64| samples[samples.partition_point(|sample| sample.t_ms < ms).min(samples.len() - 1)];
-        let values = (0..WINDOWS).map(|window| {
-            let (from, to) = (at(start_ms + window * window_ms), at(start_ms + (window + 1) * window_ms));
-            let records = to.records.saturating_sub(from.records) as f64;
-            match self {
-                Metric::Records => records,
-                Metric::CpuPerRecord => to.server_cpu.saturating_sub(from.server_cpu).as_secs_f64() / records.max(1.0),
-            }
-        });
-        let (low, high) = values.fold((f64::MAX, 0.0_f64), |(low, high), value| (low.min(value), high.max(value)));
-        low > 0.0 && high <= low * (1.0 + TOLERANCE)
+/// Runs one round, and returns the compiler's percentage of the server's CPU time.
+fn round(server: &dyn Server, parts: &[Part]) -> Result<Option<f64>, RunError> {
+    let spawn = |part: &Part| Worker::spawn(&part.spec, part.command.clone());
+    let mut workers: Vec<Worker> = parts.iter().map(spawn).collect::<Result<_, _>>()?;
+    for worker in &workers {
+        wait_ready(worker)?;
+        cores::pin_client(worker.pid())?;
+        for tid in proc::thread_cpu(worker.pid()).into_keys() {
+            // SAFETY: passes no memory. A failure only makes the warm-up longer.
+            unsafe { libc::setpriority(libc::PRIO_PROCESS, tid, CLIENT_NICE) };
+        }
     }
+    let jit = Jit::start(&server.pids());
+    workers.iter_mut().try_for_each(|worker| worker.send("go"))?;
+    let mut dbg = Vec::new(); // DEBUG
+    for worker in &workers {
+        while !matches!(
+            worker.receive(WORKER_TIMEOUT, "warming up the server").inspect(|e| if let Event::Drained(d) = e {
+                dbg.push(d.records)
+            })?,
+            Event::Drained(_)
+        ) {}
+    }
+    eprintln!("DEBUG {} round {dbg:?} {:.1?}", crate::run::provenance::utc_now(), jit.busiest_pct());
+    Ok(jit.busiest_pct())
 }
 
 /// Removes the topics of the setup from the running server.
 pub fn remove_topics(system: &dyn System, setup: &Setup) -> Result<(), RunError> {
-    let worker = Worker::spawn(&spec(system, setup, Job::Remove), None)?;
+    let worker = Worker::spawn(&spec(system, setup.clone(), Job::Remove), None)?;
     worker.receive(WORKER_TIMEOUT, "removing topics")?;
     worker.quit()
 }
 
-fn spec(system: &dyn System, setup: &Setup, job: Job) -> Spec {
-    Spec { system: system.name().to_owned(), deployment: system.deployment(), setup: setup.clone(), job }
+/// Waits until the server has deleted the files of all removed topics, so that the next row does not pay for that.
+pub fn await_deletion(data_dir: &Path) -> Result<(), RunError> {
+    fn has_topics(dir: &Path) -> bool {
+        std::fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            name.starts_with("warm-") || name.starts_with("bench-") || has_topics(&entry.path())
+        })
+    }
+    let deadline = Instant::now() + DELETION_TIMEOUT;
+    while has_topics(data_dir) && Instant::now() < deadline {
+        check_stop()?;
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Builds samples 500 ms apart from `(records, CPU milliseconds)` increments.
-    fn samples(steps: &[(u64, u64)]) -> Vec<Sample> {
-        let mut sum = Sample::default();
-        let later = steps.iter().map(|(records, cpu_ms)| {
-            sum.t_ms += 500;
-            sum.records += records;
-            sum.server_cpu += Duration::from_millis(*cpu_ms);
-            sum
-        });
-        std::iter::once(Sample::default()).chain(later.collect::<Vec<_>>()).collect()
-    }
-
-    #[test]
-    fn stable_means_three_windows_that_agree() {
-        let window = Duration::from_millis(500);
-        let is_stable = |metric: Metric, steps: &[(u64, u64)]| metric.is_stable(&samples(steps), window);
-        let records = |rates: &[u64]| rates.iter().map(|rate| (*rate, 1)).collect::<Vec<_>>();
-        assert!(is_stable(Metric::Records, &records(&[10, 50, 100, 100, 102])));
-        assert!(!is_stable(Metric::Records, &records(&[10, 50, 100, 110, 121])));
-        assert!(!is_stable(Metric::Records, &records(&[100, 100])));
-        assert!(!is_stable(Metric::Records, &records(&[0, 0, 0, 0])));
-        assert!(is_stable(Metric::CpuPerRecord, &[(100, 90), (100, 50), (200, 100), (100, 51)]));
-        assert!(!is_stable(Metric::CpuPerRecord, &[(100, 90), (100, 50), (100, 100), (100, 50)]));
-    }
+fn spec(system: &dyn System, setup: Setup, job: Job) -> Spec {
+    Spec { system: system.name().to_owned(), deployment: system.deployment(), setup, job }
 }
