@@ -93,7 +93,11 @@ impl<'a> Job<'a> {
     /// Returns the number of records with which each producer fills the retention of a keyed topic before an open loop.
     fn prefill_records(&self) -> u64 {
         let Job { setup, load, .. } = self;
-        let bytes = setup.retention_bytes.filter(|_| load.has_ramp && load.rate_per_s.is_some()).unwrap_or(0);
+        let (Some(retention_bytes), true, Some(_)) = (setup.retention_bytes, load.has_ramp, load.rate_per_s) else {
+            return 0;
+        };
+        // From here on, each rollover deletes a segment.
+        let bytes = retention_bytes + setup.segment_bytes.unwrap_or(0);
         COMPRESSION_RATIO * bytes * u64::from(setup.partitions)
             / u64::from(setup.producers)
             / load.record_bytes.max as u64
