@@ -257,6 +257,7 @@ impl RunArgs {
             repeats: self.repeats,
             seconds: self.seconds,
             has_baseline,
+            systems_dir: self.tools().systems_dir,
         }
     }
 }

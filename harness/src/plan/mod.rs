@@ -10,6 +10,8 @@ pub mod settings;
 pub mod survival;
 pub mod workload;
 
+use std::path::PathBuf;
+
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Deployment, Durability};
 
@@ -55,6 +57,8 @@ pub struct RunOptions {
     pub seconds: Option<f64>,
     /// Whether each `walrus` row also runs on a baseline build.
     pub has_baseline: bool,
+    /// Directory of the system folders.
+    pub systems_dir: Option<PathBuf>,
 }
 
 /// One case of a workload with the rows that are compared in it.
@@ -250,20 +254,20 @@ fn add_blocks(
     blocks: &mut Vec<Block>,
 ) -> Result<(), String> {
     let workload = workload::find(&table.workload, &table.rates_per_s).map_err(|e| e.to_string())?;
-    let mut rows: Vec<RowName> = table.rows.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
-    add_custom_systems(&mut rows, profile, &options.systems);
+    let rows: Vec<RowName> = table.rows.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
     for case in workload.cases.into_iter().filter(|case| table.wants(case)) {
         let mut chosen: Vec<RowName> = rows.clone();
+        add_custom_systems(&mut chosen, &case, profile, options);
         chosen.retain(|row| is_wanted(row, &case, options));
         let pairs = options.has_baseline.then_some(PAIRS);
         let repeats = options.repeats.or(pairs).or(table.repeats).unwrap_or(profile.repeats);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
+        let has_subject =
+            chosen.iter().any(|row| row.system != "raw") || options.systems.iter().any(|name| name == "raw");
+        let shows_disk_limit = case.kind == Kind::Sustained && has_subject && !options.has_baseline;
         if has_ceilings {
             keep_needed_ceilings(&mut chosen);
-        } else if case.kind != Kind::Sustained
-            || options.has_baseline
-            || chosen.len() == 1 && options.systems != ["raw"]
-        {
+        } else if !shows_disk_limit {
             chosen.retain(|row| !matches!(row.system.as_str(), "raw" | "null"));
         }
         if options.has_baseline {
@@ -281,11 +285,18 @@ fn add_blocks(
 }
 
 /// Adds requested systems that the profile does not list, such as a newly added one, to every block that has Kafka.
-fn add_custom_systems(rows: &mut Vec<RowName>, profile: &Profile, systems: &[String]) {
-    let kafka = rows.iter().find(|row| row.system == "kafka" && row.variant == "tuned").cloned();
-    let custom = systems.iter().filter(|system| !profile.has(system));
-    let row = |system: &String| Some(RowName { system: system.clone(), ..kafka.clone()? });
-    rows.extend(custom.filter_map(row).collect::<Vec<_>>());
+/// Only those with Kafka's protocol can use the light client, retention and consumer groups.
+fn add_custom_systems(rows: &mut Vec<RowName>, case: &Case, profile: &Profile, options: &RunOptions) {
+    let kafka = rows.iter().find(|row| row.system == "kafka" && row.variant.ends_with("tuned"));
+    let Some(kafka) = kafka.cloned() else { return };
+    for system in options.systems.iter().filter(|system| !profile.has(system)) {
+        let file = settings::read(options.systems_dir.as_deref(), system).unwrap_or_default();
+        if file.get("protocol").and_then(toml::Value::as_str) == Some("kafka") {
+            rows.push(RowName { system: system.clone(), ..kafka.clone() });
+        } else if case.kind != Kind::Sustained && case.partitions == 1 {
+            rows.push(RowName { system: system.clone(), variant: "tuned".into(), ..kafka.clone() });
+        }
+    }
 }
 
 /// The systems that can run as a cluster. Only drivers written in Rust can start one.
@@ -350,7 +361,7 @@ mod tests {
     #[test]
     fn the_page_cache_is_warmed_for_all_replicas() {
         let filled = |workload: &str| {
-            let plan = plan("reference", &[workload], &["walrus"]);
+            let plan = plan("reference", &[workload], &["kafka"]);
             let Block { case, rows, .. } = plan.blocks.last().unwrap();
             page_cache_bytes(case, &plan.load(case, &rows[0])).div_ceil(1 << 20)
         };
@@ -392,10 +403,15 @@ mod tests {
 
     #[test]
     fn a_custom_system_runs_where_kafka_does() {
-        let plan = plan("quick", &[], &["mine"]);
-        let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
-        assert_eq!(names, ["writes-burst", "typical", "typical"]);
-        assert!(plan.blocks.iter().all(|block| block.rows.iter().filter(|row| row.system == "mine").count() == 1));
+        let workloads = |system: &str| -> Vec<String> {
+            let blocks = plan("quick", &[], &[system]).blocks.into_iter();
+            blocks
+                .filter(|block| block.rows.iter().any(|row| row.system == system))
+                .map(|block| block.workload)
+                .collect()
+        };
+        assert_eq!(workloads("nisshi"), ["writes-burst", "sustained", "read", "read", "typical", "typical"]);
+        assert_eq!(workloads("redis"), ["writes-burst", "read", "read"]);
     }
 
     #[test]

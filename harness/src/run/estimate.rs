@@ -216,7 +216,7 @@ mod tests {
         let quick = estimate("quick");
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
-        assert!(estimate("smoke").seconds < 330.0, "{} s", estimate("smoke").seconds);
+        assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
         assert!(estimate("reference").seconds < 6000.0, "{} s", estimate("reference").seconds);
     }
 

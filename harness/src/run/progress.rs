@@ -57,11 +57,11 @@ mod tests {
     use crate::plan::RunOptions;
 
     #[test]
-    fn the_outline_has_a_line_for_each_block_and_the_crashes_after_the_headline() {
+    fn the_outline_has_a_line_for_each_block_and_the_crashes_last() {
         let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
         let plan = Plan::make(&RunOptions { profile: "quick".into(), ..RunOptions::default() }, throttle).unwrap();
         let outline = outline(&plan);
         assert_eq!(outline.lines().count(), plan.blocks.len() + 1, "{outline}");
-        assert!(outline.lines().nth(1).unwrap().contains(survival::NAME), "{outline}");
+        assert!(outline.lines().last().unwrap().contains(survival::NAME), "{outline}");
     }
 }
