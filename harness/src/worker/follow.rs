@@ -142,7 +142,7 @@ impl Followers {
         }
     }
 
-    /// Waits until the consumers have reached the last acknowledged records, or receive nothing any more.
+    /// Waits until the consumers have reached the last acknowledged records, or no longer receive any.
     pub(super) fn catch_up(&self, acked_sets: &[AckedSet]) {
         let all = || self.partitions.iter().flatten();
         all().for_each(|followed| followed.verifier().learn(acked_sets));

@@ -1,0 +1,146 @@
+//! Tests of the closed and the open loop.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+use crate::worker::acks;
+
+/// Acknowledges half of the in-flight records per poll, and tracks the peak bytes in flight.
+#[derive(Default)]
+struct Half {
+    sent: Vec<u64>,
+    acked: usize,
+    in_flight_bytes_max: u64,
+    reject: Option<u64>,
+    at_once: bool,
+}
+
+impl Producer for Half {
+    fn send(&mut self, _topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
+        assert_eq!(sequence_number, self.sent.len() as u64);
+        self.sent.push(record.len() as u64);
+        let in_flight = self.sent[self.acked..].iter().sum();
+        self.in_flight_bytes_max = self.in_flight_bytes_max.max(in_flight);
+        Ok(())
+    }
+
+    fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
+        let count = (self.sent.len() - self.acked).div_ceil(2);
+        for sequence_number in (self.acked..self.acked + count).rev() {
+            let sequence_number = sequence_number as u64;
+            let ok = self.reject != Some(sequence_number);
+            acks.push(Ack { first_sequence: sequence_number, count: 1, ok });
+        }
+        self.acked += count;
+        Ok(())
+    }
+
+    fn has_acks(&self) -> bool {
+        self.at_once
+    }
+
+    fn flush(&mut self) -> Result<(), DriverError> {
+        Ok(())
+    }
+}
+
+const SIZES: RecordBytes = RecordBytes { min: 500, max: 1024 };
+
+fn producer_loop() -> ProducerLoop {
+    ProducerLoop::new(
+        0,
+        Assignment { producers: 1, topics: 3, is_shared: false },
+        &["a".into(), "b".into(), "c".into()],
+        SIZES,
+    )
+}
+
+#[test]
+fn the_closed_loop_keeps_its_window_and_its_volume() {
+    let mut system = Half::default();
+    let limit = Limit::new(Instant::now(), None, Some(2 << 20));
+    let progress = Progress::default();
+    let result = producer_loop().run_closed(&mut system, Some(64 << 10), &limit, &progress).unwrap();
+    let sent: u64 = system.sent.iter().sum();
+    assert!(system.in_flight_bytes_max <= 64 << 10);
+    assert!(system.in_flight_bytes_max > 60 << 10, "the window was used");
+    assert!(sent.abs_diff(2 << 20) < 8 * 1024, "{sent}");
+    assert_eq!(result.acked_set.acked, [(0, result.acked_set.sent)]);
+    assert_eq!(progress.bytes.into_inner(), sent);
+}
+
+#[test]
+fn without_a_window_only_one_record_is_in_flight() {
+    let mut system = Half::default();
+    let limit = Limit::new(Instant::now(), None, Some(100_000));
+    producer_loop().run_closed(&mut system, None, &limit, &Progress::default()).unwrap();
+    assert!(system.in_flight_bytes_max <= 1024);
+    assert!(system.sent.len() > 90);
+}
+
+#[test]
+fn immediate_acknowledgements_do_not_wait_for_a_full_window() {
+    let mut system = Half { at_once: true, ..Half::default() };
+    let limit = Limit::new(Instant::now(), None, Some(2 << 20));
+    producer_loop().run_closed(&mut system, Some(1 << 20), &limit, &Progress::default()).unwrap();
+    assert!(system.in_flight_bytes_max <= 2 * CLOCK_STRIDE * 1024, "{}", system.in_flight_bytes_max);
+}
+
+/// Stores each record synchronously in `send`, like an embedded database, taking a millisecond.
+#[derive(Default)]
+struct AtOnce {
+    acked: u64,
+    stored: u64,
+}
+
+impl Producer for AtOnce {
+    fn send(&mut self, _topic: usize, _sequence_number: u64, _record: &[u8]) -> Result<(), DriverError> {
+        self.stored += 1;
+        std::thread::sleep(Duration::from_millis(1));
+        Ok(())
+    }
+
+    fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
+        let (first_sequence, count) = (self.acked, self.stored - self.acked);
+        acks.extend((count > 0).then_some(Ack { first_sequence, count, ok: true }));
+        self.acked = self.stored;
+        Ok(())
+    }
+
+    fn has_acks(&self) -> bool {
+        self.stored > self.acked
+    }
+
+    fn flush(&mut self) -> Result<(), DriverError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_synchronous_write_is_timed_individually() {
+    let limit = Limit::new(Instant::now(), None, Some(64 << 10));
+    let result =
+        producer_loop().run_closed(&mut AtOnce::default(), Some(1 << 20), &limit, &Progress::default()).unwrap();
+    let median_us = crate::worker::histogram::at(&result.latencies.percentiles_us(), 50.0).unwrap();
+    assert!((1_000.0..30_000.0).contains(&median_us), "{median_us} µs; 64 of them take 64 ms");
+}
+
+#[test]
+fn rejected_records_are_not_in_the_acked_set() {
+    let mut system = Half { reject: Some(10), ..Half::default() };
+    let limit = Limit::new(Instant::now(), None, Some(100_000));
+    let result = producer_loop().run_closed(&mut system, Some(10_000), &limit, &Progress::default()).unwrap();
+    assert_eq!(result.rejected, 1);
+    assert!(!acks::contains(&result.acked_set.acked, 10));
+    assert_eq!(acks::count(&result.acked_set.acked), result.acked_set.sent - 1);
+}
+
+#[test]
+fn the_open_loop_follows_its_schedule() {
+    let start = Instant::now();
+    let schedule = Schedule::new(start, 1, 10_000.0, Duration::ZERO);
+    let limit = Limit::new(start, Some(0.1), None);
+    let mut system = Half::default();
+    let result = producer_loop().run_open(&mut system, &schedule, &limit, &Progress::default()).unwrap();
+    assert!(result.acked_set.sent <= 1000 && result.acked_set.sent > 500, "{}", result.acked_set.sent);
+    assert_eq!(schedule.due_after(0, 100), Duration::from_millis(10));
+}
