@@ -3,13 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
-use walrus_drivers::{Ack, Consumer, DriverError, Durability, Server, Session, Setup, System, Tools};
+use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -246,17 +245,6 @@ fn the_java_client_speaks_the_workers_protocol() {
     assert_eq!(drained["records"].as_u64(), Some(sent_by_all), "{drained}");
     drop(session);
     server.stop().unwrap();
-}
-
-#[test]
-fn a_taken_port_is_named() {
-    let dir = tempfile::tempdir().unwrap();
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port();
-    let mut setup = setup(dir.path());
-    setup.settings.insert("port".into(), i64::from(port).into());
-    let Err(error) = Kafka.start(&setup) else { panic!("the port is taken") };
-    assert!(matches!(&error, DriverError::Unavailable { cause, .. } if cause.contains(&port.to_string())), "{error}");
 }
 
 #[test]

@@ -8,9 +8,7 @@
 //! | `g1_region_mb` | size of the heap's regions: a power of two up to 32 | the JVM's choice: 1 with such heaps |
 //! | `jvm` | JVM flags that replace Kafka's defaults | see [`SHIPPED_JVM_FLAGS`] |
 //! | `instances` | librdkafka producers that share the work; 0: one for each producer | 0 |
-//! | `port` | the broker's port; 0: any free one | 0 |
 //! | `client_heap_mb`, `client_warmup_s` | `kafka-java` only: heap of the client's JVM, and how long it writes to a scratch topic before the clock starts | 512, 4 |
-//! | `ready_timeout_s` | timeout for the broker to start | 120 |
 //!
 //! The light client reads `producer.linger.ms`, `producer.batch.size` and `consumer.fetch.message.max.bytes`, with
 //! librdkafka's defaults. It has no equivalent of the other client settings.
@@ -39,20 +37,8 @@ const SHIPPED_JVM_FLAGS: [&str; 5] = [
     "-XX:MaxInlineLevel=15",
 ];
 
-/// The settings in Kafka's default `config/server.properties`.
-const SHIPPED_PROPERTIES: [(&str, &str); 7] = [
-    ("num.network.threads", "3"),
-    ("num.io.threads", "8"),
-    ("socket.send.buffer.bytes", "102400"),
-    ("socket.receive.buffer.bytes", "102400"),
-    ("socket.request.max.bytes", "104857600"),
-    ("log.segment.bytes", "1073741824"),
-    ("log.retention.hours", "168"),
-];
-
 /// Numeric settings that the driver itself reads.
-const OWN_KEYS: [&str; 7] =
-    ["heap_mb", "g1_region_mb", "instances", "port", "ready_timeout_s", "client_heap_mb", "client_warmup_s"];
+const OWN_KEYS: [&str; 5] = ["heap_mb", "g1_region_mb", "instances", "client_heap_mb", "client_warmup_s"];
 
 /// The settings of one run, flattened and checked.
 #[derive(Debug, Clone)]
@@ -118,22 +104,9 @@ impl Settings {
         Ok(if asked == 0 { each } else { asked.min(each) })
     }
 
-    /// Returns the configured port, if any.
-    pub(super) fn port(&self) -> Result<Option<u16>, DriverError> {
-        let port = self.number("port", 0)?;
-        let port = u16::try_from(port).map_err(|_| bad_setting("port", "a port number"))?;
-        Ok((port != 0).then_some(port))
-    }
-
-    /// Returns the timeout for the broker to start.
-    pub(super) fn ready_timeout(&self) -> Result<Duration, DriverError> {
-        self.number("ready_timeout_s", 120).map(Duration::from_secs)
-    }
-
     /// Renders `server.properties`. The `fixed` entries (ports, directories) override the settings.
     pub(super) fn server_properties(&self, fixed: &[(&str, String)]) -> String {
-        let mut lines: BTreeMap<String, String> =
-            SHIPPED_PROPERTIES.iter().map(|&(k, v)| (k.into(), v.into())).collect();
+        let mut lines: BTreeMap<String, String> = BTreeMap::new();
         for internal in ["offsets.topic", "transaction.state.log", "share.coordinator.state.topic"] {
             lines.insert(format!("{internal}.replication.factor"), "1".into());
         }

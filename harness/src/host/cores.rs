@@ -27,8 +27,7 @@ pub fn split() -> Option<&'static Split> {
             std::fs::read_to_string(format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")).ok()
         };
         // A container's CPU quota can be much lower than the number of CPUs that it may use.
-        let is_large = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= CPUS_MIN)
-            || std::env::var_os("PIN").is_some(); // DEBUG
+        let is_large = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= CPUS_MIN);
         Split::of(&allowed_cpus(), siblings).filter(|_| is_large)
     });
     SPLIT.as_ref()

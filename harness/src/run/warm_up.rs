@@ -139,16 +139,9 @@ fn round(server: &dyn Server, parts: &[Part]) -> Result<Option<f64>, RunError> {
     }
     let jit = Jit::start(&server.pids());
     workers.iter_mut().try_for_each(|worker| worker.send("go"))?;
-    let mut dbg = Vec::new(); // DEBUG
     for worker in &workers {
-        while !matches!(
-            worker.receive(WORKER_TIMEOUT, "warming up the server").inspect(|e| if let Event::Drained(d) = e {
-                dbg.push(d.records)
-            })?,
-            Event::Drained(_)
-        ) {}
+        while !matches!(worker.receive(WORKER_TIMEOUT, "warming up the server")?, Event::Drained(_)) {}
     }
-    eprintln!("DEBUG {} round {dbg:?} {:.1?}", crate::run::provenance::utc_now(), jit.busiest_pct());
     Ok(jit.busiest_pct())
 }
 
