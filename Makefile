@@ -16,6 +16,13 @@ PROFILE ?= quick
 BENCH_DIR ?=
 OUT ?=
 WORKLOAD ?=
+# Measure running Kafka-compatible clusters instead: make bench-all BOOTSTRAP=a:9092,b:9092 REPLICAS=3
+# Compare two, with optional names: make bench-all BOOTSTRAP="old=a:9092,b:9092 new=c:9092,d:9092"
+BOOTSTRAP ?=
+REPLICAS ?=
+ifneq ($(if $(BOOTSTRAP),$(SYSTEMS),$(REPLICAS)),)
+$(error $(if $(BOOTSTRAP),BOOTSTRAP replaces SYSTEMS; give only one of them,REPLICAS applies only together with BOOTSTRAP))
+endif
 
 # The revision to compare against: make bench-baseline REV=main~20
 REV ?= 3861fd3
@@ -36,10 +43,10 @@ DURABILITY ?= $(TIER)
 MINUTES ?=
 
 # On x86_64 Linux, a prebuilt RocksDB is used, in the version that the binding in Cargo.lock expects. On other platforms,
-# with ROCKSDB=source, and for the profiles `reference` and `full`, it is compiled for this CPU, which takes about
+# with ROCKSDB=source, and for the profile `reference`, it is compiled for this CPU, which takes about
 # twenty minutes on two cores.
 HOST := $(shell rustc -vV 2> /dev/null | sed -n 's/^host: //p')
-ROCKSDB ?= $(if $(filter reference full,$(PROFILE)),source,$(if $(filter x86_64-unknown-linux-gnu,$(HOST)),ready-made,source))
+ROCKSDB ?= $(if $(filter reference,$(PROFILE)),source,$(if $(filter x86_64-unknown-linux-gnu,$(HOST)),ready-made,source))
 ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
 ROCKSDB_HOME := $(TARGET)/rocksdb-$(ROCKSDB_VERSION)
 ifneq ($(ROCKSDB),source)
@@ -52,14 +59,16 @@ endif
 
 # Compile only the drivers of the selected systems.
 comma := ,
-chosen = $(if $(SYSTEMS),$(findstring $(comma)$(1),$(comma)$(SYSTEMS)),yes)
+# Remote clusters need the same client as walrus-kafka, and no broker.
+BUILT := $(if $(BOOTSTRAP),walrus-kafka,$(SYSTEMS))
+chosen = $(if $(BUILT),$(findstring $(comma)$(1),$(comma)$(BUILT)),yes)
 speaks_kafka = $(shell grep -ls '^protocol = "kafka"' $(patsubst %,drivers/systems/%/system.toml,$(subst $(comma), ,$(SYSTEMS))))
 FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb))
 
 PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
-# The profiles whose results are published use link-time optimisation and target this CPU. The other profiles favour
+# The profile whose results are published uses link-time optimisation and targets this CPU. The other profiles favour
 # a short first build.
-QUOTED := $(filter reference full,$(PROFILE))
+QUOTED := $(filter reference,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
@@ -70,7 +79,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
-  harness bench-all bench-baseline bench-micro publish \
+  harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
   power-cuts power-cuts-control soak needs-root raft-entries rollover-pause
 
@@ -78,7 +87,7 @@ help: ## Show this list
 	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
 
 setup: ## Install what the benchmark needs besides Rust, or print the command that does
-	@SYSTEMS=$(or $(SYSTEMS),all) ROCKSDB=$(ROCKSDB) scripts/setup.sh
+	@SYSTEMS=$(or $(BUILT),all) ROCKSDB=$(ROCKSDB) scripts/setup.sh
 
 build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
@@ -162,8 +171,13 @@ raft-entries: build ## Count the Raft entries per million records
 rollover-pause: build ## Measure how long writers wait during a segment rollover
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture measures_the_rollover_pause
 
-bench-all: setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
-	$(HARNESS) run --profile $(PROFILE) --yes $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT))
+bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
+	$(HARNESS) run --profile $(PROFILE) --yes $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT)) \
+	  $(if $(BOOTSTRAP),--bootstrap '$(BOOTSTRAP)') $(if $(REPLICAS),--replicas $(REPLICAS))
+
+# Rejects a wrong address before the long build.
+probe: | setup
+	@$(PLAIN) run -q --profile measure -p walrus-probe -- '$(REPLICAS)' '$(BOOTSTRAP)'
 
 # The baseline needs its own target directory: in a shared one, cargo treats two checkouts of a package as the same
 # package and may leave the wrong binary behind.
@@ -177,11 +191,11 @@ bench-baseline: build ## Compare the broker with revision REV in nine interleave
 # The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) | setup
 ifneq ($(QUOTED),)
-	$(PLAIN) build --release --bin walrus
+	$(if $(BOOTSTRAP),,$(PLAIN) build --release --bin walrus)
 	$(TUNED) build --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
-	@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus
+	$(if $(BOOTSTRAP),,@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus)
 else
-	$(PLAIN) build --profile measure -p walrus-engine --bin walrus -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))")
+	$(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

@@ -22,6 +22,7 @@ pub mod protocol;
 #[cfg(target_os = "linux")]
 pub mod raw;
 pub mod registry;
+pub mod remote;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 mod server_process;
@@ -128,7 +129,7 @@ impl Setup {
     }
 }
 
-/// Paths of programs that drivers start.
+/// The programs that drivers start, and the clusters that are already running.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Tools {
     /// The `walrus` release binary.
@@ -143,6 +144,9 @@ pub struct Tools {
     /// Directory of the system folders. Systems that it lacks use their built-in folder.
     #[serde(default)]
     pub systems_dir: Option<PathBuf>,
+    /// If there are any, they take the place of all other systems.
+    #[serde(default)]
+    pub clusters: Vec<remote::RemoteCluster>,
 }
 
 /// Errors of drivers; each text names the cause and the remedy.

@@ -5,6 +5,9 @@ use crate::{Deployment, System, Tools};
 
 /// Returns every system, including the ceilings. `raw` appears once per deployment.
 pub fn systems(tools: &Tools) -> Vec<Box<dyn System>> {
+    if !tools.clusters.is_empty() {
+        return tools.clusters.iter().map(|cluster| Box::new(cluster.clone()) as Box<dyn System>).collect();
+    }
     let mut systems = drivers();
     let dir = tools.systems_dir.as_deref();
     for name in folder::names(dir) {

@@ -32,6 +32,12 @@ impl From<walrus_drivers::DriverError> for RunError {
     }
 }
 
+impl From<walrus_faults::Error> for RunError {
+    fn from(error: walrus_faults::Error) -> Self {
+        RunError::System(error.to_string())
+    }
+}
+
 /// Fails if SIGINT or SIGTERM has been received.
 pub fn check_stop() -> Result<(), RunError> {
     if STOP.load(Ordering::Relaxed) { Err(RunError::Interrupted) } else { Ok(()) }

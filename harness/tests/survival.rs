@@ -1,5 +1,5 @@
 //! Runs real power cuts on the broker. Synced writes lose nothing, page-cache writes lose records, and so does a disk
-//! that ignores flushes. Without root, the rows only contain the command to run.
+//! that ignores flushes. A cluster loses records only if all of its nodes lose power. Needs root.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::HashMap;
@@ -14,29 +14,38 @@ fn synced_records_survive_and_ignored_flushes_are_detected() {
     assert!(broker.exists(), "{} is missing; `make test-harness` builds it", broker.display());
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let out = dir.path().join("results/one");
-    let status = Command::new(env!("CARGO_BIN_EXE_harness"))
-        .args(["run", "--yes", "--profile", "quick", "--systems", "walrus", "--workload", "survival"])
+    if walrus_faults::or_skip(walrus_faults::isolate_mounts()).is_none() {
+        return;
+    }
+    let cut = "[[survival.crash]]\nsystems = ['walrus']\nevent = 'power-cut'\nsetting = 'defaults'\nafter_s = [1, 2]";
+    let smoke = include_str!("../profiles/smoke.toml");
+    let profile = tempfile::NamedTempFile::with_suffix(".toml").unwrap();
+    std::fs::write(&profile, format!("{smoke}\n{cut}\nnodes = 3\n{cut}\nnodes = 3\none_node = true")).unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_harness"))
+        .args(["run", "--systems", "walrus", "--workload", "survival", "--profile"])
+        .arg(profile.path())
         .arg("--bench-dir")
         .arg(dir.path())
         .arg("--out")
         .arg(&out)
         .stdin(Stdio::null())
-        .status()
+        .output()
         .unwrap();
-    assert!(status.success());
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{log}");
     let rows = csv::Reader::from_path(out.join("survival.csv")).unwrap().into_deserialize();
     let rows: Vec<Row> = rows.map(Result::unwrap).collect();
-    assert_eq!(rows.len(), 5, "a SIGKILL and a power cut in each of two settings, plus the control");
+    assert_eq!(rows.len(), 5, "two settings on one node, two cuts of a cluster, and the control");
     for row in rows {
         let (setting, event) = (row["setting"].as_str(), row["event"].as_str());
-        if event != "kill" && row["error"].contains("make bench-all") {
-            continue;
-        }
         assert_eq!((row["error"].as_str(), row["starts"].as_str()), ("", "true"), "{row:?}");
         let number = |name: &str| row[name].parse::<u64>().unwrap();
-        let must_lose = event == "lying-disk" || (event == "power-cut" && setting == "shipped");
-        assert!(number("records_acked") > 10_000, "{row:?}");
+        let must_lose = event == "lying-disk" || (setting == "shipped" && row["nodes"] == row["nodes_cut"]);
         assert_eq!(number("lost") > 0, must_lose, "{row:?}");
+        let lost_s: f64 = row["lost_s"].parse().unwrap();
+        let lost_everything = number("lost") == number("records_acked");
+        assert_eq!(lost_s > 0.0, must_lose, "{row:?}");
+        assert_eq!(log.contains(&format!("at least {lost_s:.2} s")), lost_everything, "{log}");
         // The broker cannot know that its disk ignored flushes.
         let must_report = must_lose && event != "lying-disk";
         assert_eq!(!row["reported_loss"].is_empty(), must_report, "Walrus must report its data loss: {row:?}");

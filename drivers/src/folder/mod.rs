@@ -32,7 +32,7 @@ pub struct Folder {
     pub about: String,
     /// SPDX name of its licence.
     pub licence: String,
-    /// The version that `install.sh` installs, or that an external server runs.
+    /// The version that `install.sh` installs.
     pub version: Option<String>,
     /// Command that prints the installed version.
     pub version_command: Option<String>,
@@ -42,8 +42,6 @@ pub struct Folder {
     pub start: Option<String>,
     /// Text of the server's configuration file, with placeholders.
     pub config: Option<String>,
-    /// `host:port` of a server that is already running.
-    pub external: Option<String>,
     /// The system whose Kafka client settings this one uses.
     pub client_of: Option<String>,
     /// The system whose Kafka broker settings this one uses.

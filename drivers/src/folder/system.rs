@@ -11,7 +11,7 @@ use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System,
 /// Setting that goes to the server instead of the client.
 const SERVER: &str = "server";
 
-/// A server that speaks a supported protocol, and is either external or started by its folder's command.
+/// A server that speaks a supported protocol, and is started by its folder's command.
 #[derive(Debug)]
 pub struct FolderSystem {
     name: String,
@@ -23,9 +23,9 @@ pub struct FolderSystem {
 impl FolderSystem {
     /// Reads the folder. Errors in it are reported later, by [`System::check`].
     pub fn new(dir: Option<&Path>, name: &str) -> FolderSystem {
-        let folder = Folder::read(dir, name).and_then(|folder| match complete(&folder) {
-            Ok(()) => Ok(folder),
-            Err(why) => Err(invalid(&super::path(dir, name), &why)),
+        let folder = Folder::read(dir, name).and_then(|folder| match (&folder.protocol, &folder.start) {
+            (Some(_), Some(_)) => Ok(folder),
+            _ => Err(invalid(&super::path(dir, name), &"`protocol` and `start` are required")),
         });
         let has_synced = table(dir, name).is_ok_and(|table| table.contains_key("synced"));
         FolderSystem { name: name.to_owned(), folder: folder.map_err(|error| error.to_string()), has_synced }
@@ -48,15 +48,6 @@ impl FolderSystem {
             Err(DriverError::Unavailable { cause: format!("{} {cause}", self.name), remedy: remedy.into() })
         })
     }
-}
-
-/// Checks that the file has the keys needed to drive the system.
-fn complete(folder: &Folder) -> Result<(), &'static str> {
-    if folder.protocol.is_none() {
-        return Err("`protocol` is missing");
-    }
-    let has_one_source = folder.start.is_some() != folder.external.is_some();
-    if has_one_source { Ok(()) } else { Err("exactly one of `start` and `external` is required") }
 }
 
 impl System for FolderSystem {
@@ -97,7 +88,7 @@ impl System for FolderSystem {
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         self.check_supported(setup)?;
         let folder = self.folder()?;
-        let (None, Some(protocol)) = (&setup.endpoint, folder.protocol) else { return Ok(None) };
+        let Some(protocol) = folder.protocol else { return Ok(None) };
         let server = match setup.settings.get(SERVER) {
             None => "",
             Some(words) => words.as_str().ok_or_else(|| DriverError::Unavailable {

@@ -30,7 +30,7 @@ pub(crate) use broker::is_responding;
 pub use java::KafkaJava;
 pub use libs::{KAFKA_VERSION, default_libs_dir, ensure_libs};
 pub use on_walrus::WalrusKafka;
-pub(crate) use session::KafkaSession;
+pub(crate) use session::{KafkaSession, remove_prefixed};
 
 use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 

@@ -10,6 +10,8 @@ use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::groups::GroupInfo;
+use rdkafka::metadata::MetadataTopic;
 use rdkafka::types::RDKafkaType;
 
 use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
@@ -46,6 +48,8 @@ pub(crate) struct KafkaSession {
     producers: u32,
     /// Brokers of the cluster, with ids from 1.
     nodes: i32,
+    /// Replication factor of topics whose replicas the cluster places.
+    replicas: i32,
     /// librdkafka producer instances, created on first use. Producer `i` uses instance `i % len`.
     instances: Mutex<Vec<Option<Arc<Instance>>>>,
 }
@@ -74,6 +78,7 @@ impl KafkaSession {
             topic_config: limits.into_iter().filter_map(|(name, bytes)| Some((name, bytes?.to_string()))).collect(),
             producers: setup.producers,
             nodes: setup.nodes.cast_signed(),
+            replicas: setup.tools.clusters.first().map_or(1, |cluster| cluster.replicas.cast_signed()),
             instances: Mutex::new(vec![None; instances]),
         })
     }
@@ -101,7 +106,7 @@ impl KafkaSession {
                 .topics()
                 .iter()
                 .filter(|topic| topic.partitions().first().is_some_and(|p| p.leader() >= 0))
-                .map(rdkafka::metadata::MetadataTopic::name)
+                .map(MetadataTopic::name)
                 .collect();
             if self.topics.iter().all(|topic| led.contains(topic.as_str())) {
                 return Ok(());
@@ -149,7 +154,7 @@ impl Session for KafkaSession {
         let wanted: Vec<NewTopic<'_>> = (self.topics.iter().enumerate())
             .map(|(index, name)| {
                 let own = assignments.chunks(self.partitions).nth(index);
-                let replication = own.map_or(TopicReplication::Fixed(1), TopicReplication::Variable);
+                let replication = own.map_or(TopicReplication::Fixed(self.replicas), TopicReplication::Variable);
                 let topic = NewTopic::new(name, self.partitions as i32, replication);
                 self.topic_config.iter().fold(topic, |topic, (name, value)| topic.set(name, value))
             })
@@ -215,6 +220,33 @@ impl Session for KafkaSession {
         config.set("group.id", group);
         Ok(Box::new(KafkaGroupMember::new(&config, &self.topics, self.partitions)?))
     }
+}
+
+/// Deletes the topics and groups whose names start with `prefix`, and waits until the cluster no longer lists them.
+pub(crate) fn remove_prefixed(endpoint: &str, prefix: &str) -> Result<(), DriverError> {
+    let failed = |error| kafka_error("removing the topics and groups", &error);
+    let mut config = ClientConfig::new();
+    let admin: AdminClient<DefaultClientContext> =
+        config.set("bootstrap.servers", endpoint).create().map_err(failed)?;
+    let (deadline, options) = (Instant::now() + ADMIN_TIMEOUT, AdminOptions::new());
+    while Instant::now() < deadline {
+        // Lets a request of a killed worker, or the previous deletion, take effect.
+        std::thread::sleep(Duration::from_millis(500));
+        let metadata = admin.inner().fetch_metadata(None, ADMIN_TIMEOUT).map_err(failed)?;
+        let list = admin.inner().fetch_group_list(None, ADMIN_TIMEOUT).map_err(failed)?;
+        let is_ours = |name: &&str| name.starts_with(prefix);
+        let topics: Vec<&str> = metadata.topics().iter().map(MetadataTopic::name).filter(is_ours).collect();
+        let groups: Vec<&str> = list.groups().iter().map(GroupInfo::name).filter(is_ours).collect();
+        // The result for each name is ignored, because the next listing shows what is left.
+        if !topics.is_empty() {
+            block_on(admin.delete_topics(&topics, &options)).map_err(failed)?;
+        } else if !groups.is_empty() {
+            block_on(admin.delete_groups(&groups, &options)).map_err(failed)?;
+        } else {
+            return Ok(());
+        }
+    }
+    Err(DriverError::System(format!("the cluster still lists some of them after {ADMIN_TIMEOUT:?}")))
 }
 
 /// Creates a librdkafka client that delivers `events` through its queue instead of callbacks.

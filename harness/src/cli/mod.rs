@@ -1,9 +1,11 @@
 //! Parses the command line and dispatches to the subcommands.
 
 mod exit;
+mod select;
 pub mod show;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use std::sync::Arc;
 use clap::builder::ArgPredicate;
 use clap::{Args, Parser, Subcommand};
 use walrus_drivers::raw::server::RawServerConfig;
+use walrus_drivers::remote::RemoteCluster;
 use walrus_drivers::walrus::Baseline;
 use walrus_drivers::{System, Tools, registry};
 
@@ -23,7 +26,7 @@ use crate::plan::{Plan, RunOptions, profile, resume};
 use crate::run::preflight::Finding;
 use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
-use crate::run::{Env, estimate, preflight, progress, provenance};
+use crate::run::{Env, estimate, preflight, progress, provenance, remote};
 use crate::{host, worker};
 
 const RUN_EXIT_CODES: &str = "Exit codes: 0 all rows were measured and verified, with no regression against the \
@@ -82,21 +85,6 @@ struct RawServerArgs {
 }
 
 #[derive(Debug, Args)]
-struct Common {
-    /// Run only these systems (comma-separated).
-    #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
-    systems: Vec<String>,
-    /// Directory for the systems' data. The harness creates a temporary subdirectory in it.
-    #[arg(long, env = "BENCH_DIR", default_value = "/var/tmp")]
-    bench_dir: PathBuf,
-    #[command(flatten)]
-    folders: Folders,
-    /// Do not ask for confirmation before a long run.
-    #[arg(long, short)]
-    yes: bool,
-}
-
-#[derive(Debug, Args)]
 struct Folders {
     /// Directory of system definitions and settings. Systems not found there use their built-in definition.
     #[arg(long, value_name = "DIR", default_value = "drivers/systems")]
@@ -105,7 +93,7 @@ struct Folders {
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Profile that selects rows, durations and repeats: smoke, quick, reference (used for `results/reference`), full,
+    /// Profile that selects rows, durations and repeats: smoke, quick, reference (used for `results/reference`),
     /// baseline (the default with --baseline), or a TOML file like those in harness/profiles.
     #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
     profile: String,
@@ -127,8 +115,23 @@ struct RunArgs {
     /// results/<date>-<profile>.
     #[arg(long)]
     out: Option<PathBuf>,
+    /// Run only these systems (comma-separated).
+    #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
+    systems: Vec<String>,
+    /// Measure a running Kafka-compatible cluster instead of local systems. Repeat it to compare clusters.
+    #[arg(long, value_name = "[NAME=]HOST:PORT,...", conflicts_with_all = ["systems", "baseline"])]
+    bootstrap: Vec<String>,
+    /// Replication factor of the topics on those clusters. Default: 3, or the number of brokers if that is lower.
+    #[arg(long, requires = "bootstrap")]
+    replicas: Option<String>,
+    /// Directory for the systems' data. The harness creates a temporary subdirectory in it.
+    #[arg(long, env = "BENCH_DIR", default_value = "/var/tmp")]
+    bench_dir: PathBuf,
     #[command(flatten)]
-    common: Common,
+    folders: Folders,
+    /// Do not ask for confirmation before a long run.
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// Parses a run duration in seconds.
@@ -165,9 +168,9 @@ fn tools(baseline: Option<&Path>, folders: &Folders) -> Tools {
     Tools {
         walrus_bin: walrus_bin.filter(|path| path.exists()),
         baseline_bin,
-        kafka_libs: None,
         harness_bin,
         systems_dir: Some(folders.settings.clone()),
+        ..Tools::default()
     }
 }
 
@@ -185,16 +188,26 @@ fn systems(folders: &Folders) -> i32 {
 }
 
 fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
+    let clusters = args.clusters()?;
+    let tools = Tools { clusters: clusters.clone(), ..tools(args.baseline.as_deref(), &args.folders) };
     watch_signals()?;
     if args.baseline.is_some() {
-        Baseline.check(&args.tools()).map_err(|error| error.to_string())?;
+        Baseline.check(&tools).map_err(|error| error.to_string())?;
     }
     let throttle = Throttle::read();
-    let (mut plan, missing) = possible_plan(args, throttle)?;
+    let mut plan = Plan::make(&args.options(), throttle)?;
+    let mut skipped = if clusters.is_empty() { BTreeSet::new() } else { select::remote(&mut plan, &clusters) };
+    let missing = preflight::missing(&plan, &tools);
+    skipped.append(&mut select::local(&mut plan, &tools, &missing));
+    skipped.iter().for_each(|skipped| eprintln!("{skipped}"));
+    if plan.blocks.is_empty() && plan.survival.is_empty() {
+        report_findings(missing.into_values().collect())?;
+        return Err("nothing that was selected can run".into());
+    }
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.profile));
     let before = ResumeState::of(&out).map_err(|error| error.to_string())?;
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
-    announce(&plan, &out);
+    announce(&plan, &clusters, &out);
     if before.rows > 0 {
         println!("resuming with {} existing rows; incomplete repeats are run again", before.rows);
     }
@@ -203,15 +216,16 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
         return Ok(0);
     }
-    if !args.common.yes && !confirm(estimate::of_plan(&plan).seconds)? {
+    if !args.yes && !confirm(estimate::of_plan(&plan).seconds)? {
         return Ok(EXIT_INTERRUPTED);
     }
-    let bench = BenchDir::make(&args.common.bench_dir)?;
+    let bench = BenchDir::make(&args.bench_dir)?;
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
-    let env = Env { raw_settings: before.raw_settings, ..environment(args.tools(), &bench.0) };
+    let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
     let found = preflight::check(&plan, &bench.0, &env.tools);
-    let warnings = report_findings(missing.into_iter().chain(found).collect())?;
-    let described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
+    let warnings = report_findings(missing.into_values().chain(found).collect())?;
+    let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
+    described["skipped"] = serde_json::json!(skipped);
     resume::check(&out, &described["fingerprint"])?;
     let prepared = host::warm_memory(&env.bench_dir, plan.profile.warm_memory_bytes, plan.burst_bytes);
     let result = prepared.map_err(SessionError::from).and_then(|()| {
@@ -219,41 +233,34 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         Session::open(env, &plan, &out)?.run()
     });
     drop(bench);
+    for cluster @ RemoteCluster { name, prefix, .. } in &clusters {
+        eprintln!("{name}: removing the topics and groups named {prefix}*");
+        cluster.clean_up().unwrap_or_else(|error| eprintln!("warning: {name}: {error}; delete them by hand"));
+    }
     conclude(result, &out)
 }
 
-/// Builds the plan without the systems that cannot run here, and returns a warning for each of those.
-fn possible_plan(args: &RunArgs, throttle: Throttle) -> Result<(Plan, Vec<Finding>), String> {
-    let (mut plan, tools) = (Plan::make(&args.options(), throttle)?, args.tools());
-    let missing = preflight::missing(&plan, &tools);
-    let can_run = |name: &str, deployment, durability| {
-        !missing.contains_key(name)
-            && registry::find(&tools, name, deployment).is_some_and(|system| system.offers(durability))
-    };
-    plan.retain(|row, case| can_run(&row.system, row.deployment, case.durability));
-    crate::plan::survival::choose(&mut plan.survival, |subject| {
-        can_run(&subject.system, subject.deployment, subject.trial.setting.durability())
-    });
-    let findings: Vec<Finding> = missing.into_values().collect();
-    if plan.blocks.is_empty() && plan.survival.is_empty() {
-        let reasons: Vec<&str> = findings.iter().map(|finding| finding.text.as_str()).collect();
-        return Err(format!("none of the selected systems can run\n{}", reasons.join("\n")));
-    }
-    Ok((plan, findings))
-}
-
 impl RunArgs {
-    fn tools(&self) -> Tools {
-        tools(self.baseline.as_deref(), &self.common.folders)
+    /// Contacts the clusters of `--bootstrap`.
+    fn clusters(&self) -> Result<Vec<RemoteCluster>, String> {
+        if self.bootstrap.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (found, replicas) = walrus_probe::probe(&self.bootstrap, self.replicas.as_deref())?;
+        let cluster = |walrus_probe::Cluster { name, bootstrap, brokers }| {
+            let prefix = format!("walrus-{:016x}-", RandomState::new().hash_one(&name));
+            RemoteCluster { name, bootstrap, brokers: brokers as u32, replicas: replicas as u32, prefix }
+        };
+        Ok(found.into_iter().map(cluster).collect())
     }
 
     fn options(&self) -> RunOptions {
         let has_baseline = self.baseline.is_some();
-        let only_ours = has_baseline && self.common.systems.is_empty();
+        let only_ours = has_baseline && self.systems.is_empty();
         RunOptions {
             profile: self.profile.clone(),
             workloads: self.workload.clone(),
-            systems: if only_ours { vec!["walrus".to_owned()] } else { self.common.systems.clone() },
+            systems: if only_ours { vec!["walrus".to_owned()] } else { self.systems.clone() },
             repeats: self.repeats,
             seconds: self.seconds,
             has_baseline,
@@ -262,17 +269,22 @@ impl RunArgs {
     }
 }
 
-fn announce(plan: &Plan, out: &Path) {
-    let estimate = estimate::of_plan(plan);
-    let minutes = (estimate.seconds / 60.0).ceil();
-    let plural = if minutes > 1.0 { "s" } else { "" };
-    println!(
-        "{}: about {minutes:.0} minute{plural}, {:.0} GB written, {:.1} GB of disk; results in {}",
-        plan.profile.about,
-        estimate.written_bytes / 1e9,
-        estimate.held_bytes / 1e9,
-        out.display()
-    );
+/// Prints the minutes and gigabytes that the run will take.
+fn announce(plan: &Plan, clusters: &[RemoteCluster], out: &Path) {
+    let estimate::Estimate { mut seconds, written_bytes, held_bytes } = estimate::of_plan(plan);
+    let mut disk = format!("{:.0} GB written, {:.1} GB of disk", written_bytes / 1e9, held_bytes / 1e9);
+    if let Some(RemoteCluster { replicas, .. }) = clusters.first() {
+        let rows = plan.blocks.iter().map(|block| block.rows.len()).sum::<usize>() as f64;
+        let warm_ups = rows * (plan.profile.warmup_s_max / remote::WARM_UP_S).min(1.0);
+        seconds += warm_ups * remote::WARM_UP_S;
+        let bytes = (written_bytes + warm_ups * remote::WARM_UP_BYTES as f64) / clusters.len() as f64;
+        disk = format!("{:.1} GB written per replica, or more if the brokers are fast", bytes / 1e9);
+        for RemoteCluster { name, brokers, prefix, .. } in clusters {
+            println!("{name}: brokers: {brokers}, replicas: {replicas}, topics and groups: {prefix}*");
+        }
+    }
+    let about = if clusters.is_empty() { &plan.profile.about } else { "remote clusters" };
+    println!("{about}: about {:.0} min, {disk}; results in {}", (seconds / 60.0).ceil(), out.display());
 }
 
 /// Asks for confirmation if the run takes more than half an hour and stdin is a terminal.

@@ -92,7 +92,7 @@ pub struct Plan {
     /// The blocks, in execution order.
     pub blocks: Vec<Block>,
     /// The crash tests.
-    pub survival: Vec<survival::Subject>,
+    pub survival: Vec<survival::Round>,
 }
 
 /// Time limit in seconds for writing the records that a read case reads.
@@ -236,7 +236,7 @@ fn tables(profile: &Profile, workloads: &[String]) -> Result<Vec<BlockTable>, St
 }
 
 /// Returns the crash tests that the profile or the command line asks for.
-fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<survival::Subject>, String> {
+fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<survival::Round>, String> {
     let is_asked = options.workloads.iter().any(|name| name == SURVIVAL);
     if options.has_baseline || !(is_asked || options.workloads.is_empty()) {
         return Ok(Vec::new());
@@ -245,7 +245,7 @@ fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<surv
         None if is_asked => profile::find("reference")?.survival,
         table => table.clone(),
     };
-    Ok(table.map(|table| survival::subjects(&table, &options.systems)).unwrap_or_default())
+    Ok(table.map(|table| survival::rounds(&table, &options.systems)).unwrap_or_default())
 }
 
 fn add_blocks(

@@ -63,11 +63,6 @@ pub fn read(dir: Option<&Path>, system: &str) -> Result<toml::Table, DriverError
     folder::table(dir, if system == BASELINE { "walrus" } else { system })
 }
 
-/// Returns the `host:port` of an externally managed server, if the system's file names one.
-pub fn external(dir: Option<&Path>, system: &str) -> Result<Option<String>, DriverError> {
-    Ok(read(dir, system)?.get("external").and_then(|endpoint| endpoint.as_str()).map(str::to_owned))
-}
-
 /// Returns true if `name` is a settings table, as opposed to the system's description.
 pub fn is_profile(name: &str) -> bool {
     TABLES.contains(&name)

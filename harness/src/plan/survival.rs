@@ -1,118 +1,139 @@
 //! Plans the crash tests of the `survival` workload: which systems crash, in which way and when.
 
+use std::hash::{BuildHasher, RandomState};
+
 use serde::Deserialize;
-use walrus_drivers::Deployment;
 use walrus_drivers::walrus::BASELINE;
 
-use crate::plan::profile::natural_deployment;
 use crate::results::survival::{Crash, Event, Setting, Trial};
 
-/// Number of producers. Each has its own topic.
-pub const PRODUCERS: u32 = 10;
-
 /// Systems that are never crashed: the ceilings store nothing, and the others use a server that is already tested.
-const LEFT_OUT: [&str; 4] = ["null", "raw", "kafka-java", BASELINE];
+const LEFT_OUT: [&str; 5] = ["null", "raw", "kafka-java", "walrus-kafka", BASELINE];
+/// Maximum number of systems that write at the same time. Two cores sustain the load of three.
+const SYSTEMS_MAX: usize = 3;
+/// Seconds of writing before a crash whose outcome does not depend on its time.
+const EARLY_S: f64 = 3.0;
 
 /// The `[survival]` table of a profile.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Table {
-    /// Names of the systems.
-    pub systems: Vec<String>,
-    /// Times of the SIGKILLs, in seconds after writing starts.
-    pub kills_s: Vec<f64>,
-    /// Times of the power cuts, in seconds after writing starts.
-    pub power_cuts_s: Vec<f64>,
-    /// Times of additional power cuts with default settings only. With durable settings the time makes little
-    /// difference.
-    #[serde(default)]
-    pub late_power_cuts_s: Vec<f64>,
+    crash: Vec<CrashTable>,
 }
 
-/// A system and the crashes it is put through.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CrashTable {
+    systems: Vec<String>,
+    event: Event,
+    setting: Setting,
+    /// The earliest and the latest time of the crash, in seconds after writing starts.
+    after_s: [f64; 2],
+    nodes: Option<u32>,
+    /// Whether only one node of a cluster crashes.
+    #[serde(default)]
+    one_node: bool,
+    repeats: Option<u32>,
+}
+
+/// Systems that go through the same crash. They write at the same time, and restart one after the other.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Subject {
-    pub system: String,
-    pub deployment: Deployment,
+pub struct Round {
+    pub systems: Vec<String>,
     pub trial: Trial,
 }
 
-/// Returns each system with default and with durable settings. A non-empty `wanted` overrides the table's systems.
-pub fn subjects(table: &Table, wanted: &[String]) -> Vec<Subject> {
-    let names = if wanted.is_empty() { &table.systems } else { wanted };
-    let mut subjects = Vec::new();
-    for system in names.iter().filter(|name| !LEFT_OUT.contains(&name.as_str())) {
-        for setting in [Setting::Defaults, Setting::Durable] {
-            let trial = Trial { setting, crashes: crashes(table, setting) };
-            subjects.push(Subject { system: system.clone(), deployment: natural_deployment(system), trial });
+/// Returns the rounds for the `wanted` systems, or for all if it is empty. A wanted system that the table does not list
+/// joins Kafka's rounds on one node.
+pub fn rounds(table: &Table, wanted: &[String]) -> Vec<Round> {
+    let is_listed = |system: &String| table.crash.iter().any(|crash| crash.systems.contains(system));
+    let mut rounds = Vec::new();
+    for crash in &table.crash {
+        let (nodes, [earliest_s, latest_s]) = (crash.nodes.unwrap_or(1), crash.after_s);
+        let mut systems = crash.systems.clone();
+        if nodes == 1 && systems.iter().any(|system| system == "kafka") {
+            systems.extend(wanted.iter().filter(|system| !is_listed(system)).cloned());
+        }
+        systems.retain(|system| (wanted.is_empty() || wanted.contains(system)) && !LEFT_OUT.contains(&system.as_str()));
+        for repeat in 1..=crash.repeats.unwrap_or(1) {
+            // A fixed time would always hit the same phase of a system's fsync interval.
+            let fraction = RandomState::new().hash_one(repeat) as f64 / u64::MAX as f64;
+            let trial = Trial {
+                setting: crash.setting,
+                crash: Crash { event: crash.event, after_s: earliest_s },
+                delay_s: fraction * (latest_s - earliest_s).max(0.0),
+                nodes,
+                nodes_cut: if crash.one_node { 1 } else { nodes },
+                repeat,
+            };
+            rounds.extend(systems.chunks(SYSTEMS_MAX).map(|systems| Round { systems: systems.to_vec(), trial }));
         }
     }
-    subjects
+    rounds
 }
 
-/// Removes the subjects that cannot run here, and adds the control experiment to the first remaining durable one: a
-/// power cut on a disk that ignores flushes.
-pub fn choose(subjects: &mut Vec<Subject>, can_run: impl Fn(&Subject) -> bool) {
-    subjects.retain(can_run);
-    // One control is enough to show that the power cuts can detect data loss.
-    if let Some(control) = subjects.iter_mut().find(|subject| subject.trial.setting == Setting::Durable) {
-        let crashes = &mut control.trial.crashes;
-        let cut = crashes.iter().find(|crash| crash.event == Event::PowerCut).copied();
-        crashes.extend(cut.map(|cut| Crash { event: Event::LyingDisk, ..cut }));
+/// Removes the systems that cannot run here, and adds the control experiment: a power cut on a disk that ignores
+/// flushes. One control is enough to show that the power cuts can detect data loss.
+pub fn choose(rounds: &mut Vec<Round>, can_run: impl Fn(&str, Setting) -> bool) {
+    rounds.retain_mut(|round| {
+        round.systems.retain(|system| can_run(system, round.trial.setting));
+        !round.systems.is_empty()
+    });
+    let is_durable = |round: &&Round| round.trial.setting == Setting::Durable && round.trial.is_power_cut();
+    if let Some(round) = rounds.iter().find(is_durable) {
+        rounds.push(Round { systems: round.systems[..1].to_vec(), trial: early(Setting::Durable, Event::LyingDisk) });
     }
 }
 
-fn crashes(table: &Table, setting: Setting) -> Vec<Crash> {
-    let all = |event, times: &[f64]| -> Vec<Crash> { times.iter().map(|&after_s| Crash { event, after_s }).collect() };
-    let mut crashes = all(Event::Kill, &table.kills_s);
-    crashes.extend(all(Event::PowerCut, &table.power_cuts_s));
-    if setting == Setting::Defaults {
-        crashes.extend(all(Event::PowerCut, &table.late_power_cuts_s));
+/// Removes the power cuts. If no round is left, the first one gets SIGKILL instead, which still yields a restart time.
+pub fn without_power_cuts(rounds: &mut Vec<Round>) {
+    let kill = rounds.first().map(|round| Round { trial: early(round.trial.setting, Event::Kill), ..round.clone() });
+    rounds.retain(|round| !round.trial.is_power_cut());
+    if rounds.is_empty() {
+        rounds.extend(kill);
     }
-    crashes
+}
+
+fn early(setting: Setting, event: Event) -> Trial {
+    Trial { setting, crash: Crash { event, after_s: EARLY_S }, delay_s: 0.0, nodes: 1, nodes_cut: 1, repeat: 1 }
 }
 
 /// Estimates the total duration in seconds.
-pub fn seconds(subjects: &[Subject]) -> f64 {
-    let of = |subject: &Subject| {
-        let (start_s, restart_s) = if subject.system.starts_with("kafka") { (7.0, 8.0) } else { (1.0, 1.5) };
-        start_s + subject.trial.crashes.iter().map(|crash| crash.after_s + restart_s).sum::<f64>()
+pub fn seconds(rounds: &[Round]) -> f64 {
+    // Kafka's start and restart take far longer than those of the other systems.
+    let overhead_s = |system: &String, nodes| if system == "kafka" { 13.0 + 9.0 * f64::from(nodes) } else { 1.5 };
+    let of = |Round { systems, trial }: &Round| {
+        trial.at_s() + systems.iter().map(|system| overhead_s(system, trial.nodes)).sum::<f64>()
     };
-    subjects.iter().map(of).sum()
+    rounds.iter().map(of).sum()
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::plan::profile;
 
-    fn table() -> Table {
-        let text = "systems = ['walrus', 'kafka', 'rocksdb']\nkills_s = [2.0]\n\
-                    power_cuts_s = [2.8, 3.0]\nlate_power_cuts_s = [45.0]";
-        toml::from_str(text).unwrap()
+    fn of(profile: &str, wanted: &[&str]) -> Vec<Round> {
+        let wanted: Vec<String> = wanted.iter().map(|&name| name.to_owned()).collect();
+        rounds(&profile::find(profile).unwrap().survival.unwrap(), &wanted)
     }
 
     #[test]
-    fn the_first_durable_setting_that_can_run_is_the_control() {
-        for missing in ["", "walrus"] {
-            let mut subjects = subjects(&table(), &[]);
-            choose(&mut subjects, |subject| subject.system != missing);
-            let lies = |subject: &Subject| subject.trial.crashes.iter().any(|crash| crash.event == Event::LyingDisk);
-            let controls: Vec<usize> = (0..subjects.len()).filter(|&index| lies(&subjects[index])).collect();
-            assert_eq!(controls, [1], "{subjects:?}");
-            assert_eq!(subjects[1].trial.setting, Setting::Durable);
-        }
+    fn the_first_durable_system_that_can_run_is_the_control() {
+        let mut rounds = of("quick", &["walrus", "raw", "mine"]);
+        choose(&mut rounds, |system, _| system != "walrus");
+        assert!(rounds.iter().all(|round| round.systems == ["mine"]), "{rounds:?}");
+        assert_eq!(rounds.last().unwrap().trial, early(Setting::Durable, Event::LyingDisk));
     }
 
     #[test]
-    fn only_available_servers_are_crashed_and_late_cuts_use_default_settings() {
-        let names = ["kafka", "kafka-java", "raw", "redis"].map(str::to_owned);
-        let mut subjects = subjects(&table(), &names);
-        choose(&mut subjects, |subject| subject.system != "redis");
-        assert!(subjects.len() == 2 && subjects.iter().all(|subject| subject.system == "kafka"));
-        for subject in &subjects {
-            let is_late = subject.trial.crashes.iter().any(|crash| crash.after_s > 40.0);
-            assert_eq!(is_late, subject.trial.setting == Setting::Defaults);
+    fn reference_cuts_one_and_all_nodes_at_random_times_after_the_first_minute() {
+        let cuts = |system| of("reference", &[system]).into_iter().map(|round| round.trial).filter(Trial::is_power_cut);
+        assert!(cuts("kafka").all(|trial| trial.at_s() >= 60.0) && cuts("redis").all(|trial| trial.at_s() < 60.0));
+        assert!(cuts("walrus").ne(cuts("walrus")), "the times differ between runs");
+        for cut in [(1, 1), (3, 1), (3, 3)] {
+            assert!(cuts("kafka").any(|trial| (trial.nodes, trial.nodes_cut) == cut), "{cut:?}");
         }
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  plan/survival.rs        chooses the systems and the crashes
-//!  run/survival.rs         sends Job::Crash to one worker per system and setting, and writes survival.csv
-//!  worker/crash_trial.rs   in a private mount namespace, on a simulated disk (faults/), for each crash:
-//!                            1. a client writes at a fixed rate and logs its acks outside that disk
+//!  run/survival.rs         sends Job::Crash to one worker per system of a round, and writes survival.csv
+//!  worker/crash_trial.rs   in a private mount namespace, with a simulated disk (faults/) for each node:
+//!                            1. a client writes at a fixed rate and logs its acks outside those disks
 //!                            2. SIGKILL or power cut, then restart
 //!                            3. a client writes one more record to each topic and reads everything back
 //! ```
@@ -26,7 +26,7 @@ pub const FILE: &str = "survival.csv";
 #[serde(rename_all = "kebab-case")]
 pub enum Setting {
     /// The system's default settings.
-    #[serde(rename = "shipped")]
+    #[serde(rename = "shipped", alias = "defaults")]
     Defaults,
     /// The settings with which its vendor guarantees that acknowledged records survive a power cut.
     Durable,
@@ -85,16 +85,34 @@ impl Event {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Crash {
     pub event: Event,
-    /// Seconds after writing began.
+    /// The earliest time of the crash, in seconds after writing began.
     pub after_s: f64,
 }
 
-/// The crashes that one system goes through with one setting.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// A crash and the conditions under which it happens.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Trial {
     pub setting: Setting,
-    /// Run in order, each with new topics.
-    pub crashes: Vec<Crash>,
+    pub crash: Crash,
+    /// Random seconds that are added to the crash's earliest time.
+    pub delay_s: f64,
+    pub nodes: u32,
+    /// Number of nodes that crash: one or all.
+    pub nodes_cut: u32,
+    /// Number of the repeat, from 1.
+    pub repeat: u32,
+}
+
+impl Trial {
+    /// Returns the time of the crash in seconds after writing began.
+    pub fn at_s(&self) -> f64 {
+        self.crash.after_s + self.delay_s
+    }
+
+    /// Returns true if the crash needs simulated disks.
+    pub fn is_power_cut(&self) -> bool {
+        self.crash.event != Event::Kill
+    }
 }
 
 /// One row of `survival.csv`: one crash.
@@ -104,7 +122,7 @@ pub struct SurvivalRow {
     pub deployment: Deployment,
     pub setting: Setting,
     pub event: Event,
-    /// Planned time of the crash in seconds after writing started. Forms the row's key with the preceding columns.
+    /// The earliest time that the profile allows for the crash, in seconds after writing started.
     pub planned_s: f64,
     /// Actual time of the crash in seconds after writing started.
     pub after_s: f64,
@@ -126,6 +144,20 @@ pub struct SurvivalRow {
     pub reported_loss: String,
     /// Why there is no result; empty if there is one.
     pub error: String,
+    /// The value of [`SurvivalRow::lost_s`], for readers of the file. Older files lack it.
+    #[serde(default)]
+    pub lost_s: Option<f64>,
+    #[serde(default = "one")]
+    pub nodes: u32,
+    /// Number of nodes that crashed.
+    #[serde(default = "one")]
+    pub nodes_cut: u32,
+    #[serde(default = "one")]
+    pub repeat: u32,
+}
+
+fn one() -> u32 {
+    1
 }
 
 impl SurvivalRow {
@@ -147,7 +179,29 @@ impl SurvivalRow {
             serves_after_s: None,
             reported_loss: String::new(),
             error: String::new(),
+            lost_s: None,
+            nodes: 1,
+            nodes_cut: 1,
+            repeat: 1,
         }
+    }
+
+    /// Returns the row of a trial, without results.
+    pub(crate) fn of(system: &str, deployment: Deployment, trial: &Trial) -> SurvivalRow {
+        let Trial { setting, crash, nodes, nodes_cut, repeat, .. } = *trial;
+        SurvivalRow { nodes, nodes_cut, repeat, ..SurvivalRow::blank(system, deployment, setting, crash) }
+    }
+
+    /// Returns true if this is the row of `system` in `trial`.
+    pub(crate) fn is_of(&self, system: &str, trial: &Trial) -> bool {
+        let crash = Crash { event: self.event, after_s: self.planned_s };
+        (self.system.as_str(), self.setting, crash) == (system, trial.setting, trial.crash)
+            && (self.nodes, self.nodes_cut, self.repeat) == (trial.nodes, trial.nodes_cut, trial.repeat)
+    }
+
+    /// Returns true if no record survived. A later crash could have lost more, so the loss is then a lower bound.
+    pub fn lost_everything(&self) -> bool {
+        self.is_dead() || (self.lost > 0 && self.lost == self.records_acked)
     }
 
     /// Returns true if the system did not recover from the crash, which counts as losing every record.
@@ -164,7 +218,7 @@ impl SurvivalRow {
         is_known.then(|| self.lost as f64 * 100.0 / self.records_acked as f64)
     }
 
-    /// Returns the loss in seconds of writes.
+    /// Returns the loss in seconds of acknowledged writes.
     pub fn lost_s(&self) -> Option<f64> {
         self.lost_pct().map(|pct| pct / 100.0 * self.after_s)
     }

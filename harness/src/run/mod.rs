@@ -13,6 +13,7 @@ pub mod noise;
 pub mod preflight;
 pub mod progress;
 pub mod provenance;
+pub mod remote;
 mod row;
 pub mod session;
 mod setup;
@@ -134,10 +135,9 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
     // A failover run has already killed a node, and verification reads from the remaining two.
     let kill = task.kill && task.case.kind != Kind::Failover;
     let mut run = Run { env, task, system: system.as_ref(), setup, kill };
-    if run.setup.endpoint.is_some() {
-        // An external server may hold other data, so use new topics.
+    if let Some(cluster) = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system) {
         run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
-        return run.measure_external(outcome);
+        return run.measure_remote(cluster, servers.warm_up.s_max, outcome);
     }
     system.check(&env.tools)?;
     host::cores::pin_servers();
@@ -181,15 +181,6 @@ impl Run<'_> {
             setup: self.setup.clone(),
             job,
         }
-    }
-
-    /// Measures an externally managed server. It is never killed, and the run's topics are removed afterwards.
-    fn measure_external(mut self, outcome: &mut Outcome) -> Result<(), RunError> {
-        self.kill = false;
-        outcome.summary.add_flag("external");
-        let measured = self.measure(&mut None, outcome);
-        warm_up::remove_topics(self.system, &self.setup)?;
-        measured
     }
 
     fn measure(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {

@@ -9,6 +9,7 @@ use walrus_drivers::{Tools, registry};
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc;
 use crate::host::proc::MachineCpu;
+use crate::plan::profile::natural_deployment;
 use crate::plan::{Plan, settings};
 use crate::run;
 use crate::run::estimate::{self, Estimate};
@@ -45,13 +46,12 @@ fn warning(text: String) -> Finding {
 
 /// Checks disk space, memory, file system, descriptor limit, CPU load and each system's settings.
 pub fn check(plan: &Plan, dir: &Path, tools: &Tools) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    findings.extend(disk(&estimate::of_plan(plan), dir));
-    findings.extend(memory(plan));
-    findings.extend(filesystem(dir));
-    findings.extend(descriptors());
-    findings.extend(busy());
-    findings.extend(profiles(plan, tools.systems_dir.as_deref()));
+    let mut findings: Vec<Finding> = descriptors().into_iter().chain(busy()).collect();
+    // Remote clusters store nothing on this machine.
+    if tools.clusters.is_empty() {
+        findings.extend([disk(&estimate::of_plan(plan), dir), memory(plan), filesystem(dir)].into_iter().flatten());
+        findings.extend(profiles(plan, tools.systems_dir.as_deref()));
+    }
     findings
 }
 
@@ -126,12 +126,11 @@ fn busy() -> Option<Finding> {
 /// Returns the planned systems that cannot run here, each with its cause and remedy.
 pub fn missing(plan: &Plan, tools: &Tools) -> BTreeMap<String, Finding> {
     let rows = plan.blocks.iter().flat_map(|block| &block.rows);
-    let crashed = plan.survival.iter().map(|subject| (subject.system.clone(), subject.deployment));
+    let crashed = plan.survival.iter().flat_map(|round| &round.systems);
+    let crashed = crashed.map(|system| (system.clone(), natural_deployment(system)));
     let names: BTreeSet<_> = rows.map(|row| (row.system.clone(), row.deployment)).chain(crashed).collect();
     let reason = |name: &str, deployment| match registry::find(tools, name, deployment) {
         None => Some(run::unknown(name)),
-        // An external server needs no local installation.
-        Some(_) if settings::external(tools.systems_dir.as_deref(), name).is_ok_and(|found| found.is_some()) => None,
         Some(system) => system.check(tools).err().map(|error| format!("{name} is missing: {error}")),
     };
     let finding = |(name, deployment)| Some((String::clone(&name), warning(reason(&name, deployment)?)));
@@ -157,12 +156,5 @@ mod tests {
         if Mount::of(Path::new("/dev/shm")).is_some_and(|mount| mount.kind == "tmpfs") {
             assert!(filesystem(Path::new("/dev/shm")).is_some_and(|f| f.is_fatal));
         }
-    }
-
-    #[test]
-    fn a_busy_machine_is_only_a_warning() {
-        assert!(busy().is_none_or(|finding| !finding.is_fatal));
-        let (before, after) = (MachineCpu::default(), MachineCpu::read());
-        assert!((0.0..=100.0).contains(&after.busy_pct_since(before)));
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn outline(plan: &Plan) -> String {
         lines.push(line(estimate::of_block(plan, block).seconds, &title(block), &rows));
     }
     if !plan.survival.is_empty() {
-        let settings = format!("{} settings", plan.survival.len());
+        let settings = format!("{} rounds", plan.survival.len());
         lines.push(line(crate::plan::survival::seconds(&plan.survival), survival::NAME, &settings));
     }
     lines.concat()

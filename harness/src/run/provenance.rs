@@ -190,20 +190,22 @@ fn versions(env: &Env) -> BTreeMap<String, String> {
 }
 
 fn licences(env: &Env) -> BTreeMap<String, Value> {
-    let licence =
-        |name: &str| settings::read(env.tools.systems_dir.as_deref(), name).ok()?.get("licence").map(|v| json!(v));
-    systems(env).iter().filter_map(|system| Some((system.name().to_owned(), licence(system.name())?))).collect()
+    let dir = env.tools.systems_dir.as_deref();
+    // The name of a remote cluster says nothing about its software.
+    let licence = |name| settings::read(dir, name).ok()?.remove("licence").filter(|_| env.tools.clusters.is_empty());
+    systems(env).iter().filter_map(|system| Some((system.name().to_owned(), json!(licence(system.name())?)))).collect()
 }
 
 fn system_settings(env: &Env) -> BTreeMap<String, Value> {
-    systems(env)
-        .iter()
-        .filter_map(|system| {
-            let mut table = settings::read(env.tools.systems_dir.as_deref(), system.name()).ok()?;
-            table.retain(|name, _| settings::is_profile(name));
-            Some((system.name().to_owned(), json!(table)))
-        })
-        .collect()
+    let of = |name: &str| {
+        let cluster = env.tools.clusters.iter().find(|cluster| cluster.name == name);
+        let mut table = settings::read(env.tools.systems_dir.as_deref(), cluster.map_or(name, |_| "kafka")).ok()?;
+        table.retain(|name, _| settings::is_profile(name));
+        // The fingerprint then prevents resuming a run with another cluster or replication factor.
+        let remote = cluster.map(|cluster| json!({ "bootstrap": cluster.bootstrap, "replicas": cluster.replicas }));
+        Some((name.to_owned(), remote.map_or_else(|| json!(table), |remote| json!([remote, table]))))
+    };
+    systems(env).iter().filter_map(|system| of(system.name())).collect()
 }
 
 /// Returns the settings that won the `raw` trials.

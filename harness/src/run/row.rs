@@ -78,7 +78,7 @@ impl Run<'_> {
     fn require_flushes(&self, row: &mut SummaryRow) {
         let Some(flushes) = row.device_flushes else { return };
         let is_counted = self.env.device.as_ref().is_some_and(Device::counts_every_flush);
-        if flushes == 0 && (!is_counted || row.has_flag("external")) {
+        if flushes == 0 && !is_counted {
             return;
         }
         let per_1000 = flushes as f64 * 1000.0 / row.records_acked.max(1) as f64;

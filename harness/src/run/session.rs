@@ -16,10 +16,8 @@ use walrus_drivers::{Deployment, registry};
 
 use crate::error::{RunError, check_stop};
 use crate::plan::profile::RowName;
-use crate::plan::survival::Subject;
 use crate::plan::{Block, Plan};
 use crate::results::csv::{CsvError, LatencyRow, LoadMode, SummaryRow, ThroughputRow};
-use crate::results::survival::SurvivalRow;
 use crate::results::{csv, survival};
 use crate::run;
 use crate::run::estimate::Pace;
@@ -114,12 +112,8 @@ impl<'a> Session<'a> {
 
     /// Estimates the seconds needed for the remaining runs.
     fn left_s(&self) -> f64 {
-        // An unreadable file is reported later, when the crash tests run.
-        let survived: Vec<SurvivalRow> = csv::read(&self.out.join(survival::FILE)).unwrap_or_default();
-        let is_of =
-            |row: &SurvivalRow, subject: &Subject| row.system == subject.system && row.setting == subject.trial.setting;
-        let is_there = |subject: &Subject| survived.iter().any(|row| is_of(row, subject));
-        let crashes: Vec<Subject> = self.plan.survival.iter().filter(|subject| !is_there(subject)).cloned().collect();
+        let crashes: Vec<_> =
+            self.plan.survival.iter().filter_map(|round| super::survival::pending(round, &self.out)).collect();
         let mut left_s = crate::plan::survival::seconds(&crashes);
         for block in &self.plan.blocks {
             for repeat in 1..=block.repeats {
@@ -133,10 +127,10 @@ impl<'a> Session<'a> {
     }
 
     fn run_survival(&mut self) -> Result<(), SessionError> {
-        for subject in &self.plan.survival {
-            self.progress.set_message(format!("{} {}", survival::NAME, subject.system));
-            super::survival::run(&self.env, subject, &self.out, |line| self.log(line))?;
-            self.done_s += crate::plan::survival::seconds(std::slice::from_ref(subject));
+        for round in &self.plan.survival {
+            self.progress.set_message(format!("{} {}", survival::NAME, round.systems.join(", ")));
+            super::survival::run(&self.env, round, &self.out, |line| self.log(line))?;
+            self.done_s += crate::plan::survival::seconds(std::slice::from_ref(round));
             self.progress.set_position(ticks(self.done_s));
         }
         Ok(())

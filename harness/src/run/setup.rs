@@ -14,17 +14,17 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let is_latency = task.case.kind.has_rate() && task.case.partitions == 1;
     let best_raw =
         env.raw_settings.get(&task.case.ceiling_key()).filter(|_| is_embedded_raw(&task.row) && !task.load.has_ramp);
-    // The networked ceiling uses the Walrus client and its settings.
+    // The networked ceiling uses the client settings of Walrus, and a remote cluster those of Kafka.
     let is_networked_raw = task.row.system == "raw" && task.row.deployment == Deployment::Networked;
-    let whose = if is_networked_raw { "walrus" } else { &task.row.system };
+    let cluster = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system);
+    let whose = cluster.map_or(if is_networked_raw { "walrus" } else { &task.row.system }, |_| "kafka");
     let mut words = variant.clone();
     words.extend((task.case.nodes > 1).then(|| "cluster".to_owned()));
     words.extend(matches!(task.case.kind, Kind::ReadCold | Kind::ReadWarm).then(|| "read".to_owned()));
     let dir = env.tools.systems_dir.as_deref();
-    let wrong = |error: walrus_drivers::DriverError| RunError::System(error.to_string());
     let mut settings = match best_raw {
         Some(table) => table.clone(),
-        None => settings::for_row(dir, whose, &words, task.case.durability, is_latency).map_err(wrong)?,
+        None => settings::for_row(dir, whose, &words, task.case.durability, is_latency)?,
     };
     if is_networked_raw {
         settings.remove("server");
@@ -41,7 +41,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         variant,
         settings,
         tools: env.tools.clone(),
-        endpoint: settings::external(dir, &task.row.system).map_err(wrong)?,
+        endpoint: cluster.map(|cluster| cluster.bootstrap.clone()),
         nodes: task.case.nodes,
         partitions: task.case.partitions,
         retention_bytes: task.case.retention_bytes,

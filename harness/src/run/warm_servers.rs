@@ -49,7 +49,7 @@ impl Drop for Running {
 pub struct WarmServers {
     dir: PathBuf,
     suspended: Vec<Running>,
-    warm_up: WarmUp,
+    pub warm_up: WarmUp,
     runs: u32,
 }
 

@@ -1,247 +1,175 @@
-//! Runs a series of crash tests on one system, inside a worker process.
+//! Runs one crash test on one system, inside a worker process.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{DriverError, Server, Setup, System};
+use walrus_drivers::{Server, System};
 use walrus_faults::{DiskCache, DiskSize, Machine, cut_power};
 
 use crate::error::RunError;
-use crate::results::survival::{Crash, Event, SurvivalRow, Trial};
+use crate::results::survival::{Event, SurvivalRow, Trial};
 use crate::worker::load::ack_log;
 use crate::worker::process::Worker;
 use crate::worker::protocol::{Job, Load, Spec};
 use crate::worker::record::RecordBytes;
-use crate::worker::verify::{AckedSet, Verification};
-use crate::worker::{WorkerError, protocol, send_event};
+use crate::worker::verify::AckedSet;
+use crate::worker::{WorkerError, protocol, ready, send_event};
 
 /// Total records per second. Low enough for most systems to sustain even with an fsync per acknowledgement.
 const RATE_PER_S: f64 = 10_000.0;
 const RECORD_BYTES: RecordBytes = RecordBytes { min: 500, max: 1024 };
-/// Size of the simulated disk. Only written blocks use memory.
-const DISK: DiskSize = DiskSize::bytes(4 << 30);
-/// Age at which the harness forces writeback. Most kernels write dirty pages back after 30 s, but some wait for
+/// Size of a simulated disk. Only written blocks use memory.
+const DISK: DiskSize = DiskSize::bytes(8 << 30);
+/// Interval at which the harness forces writeback. Most kernels write dirty pages back after 30 s, but some wait for
 /// minutes, so forcing it makes results comparable. It does not flush the disk cache; file systems do that every few
 /// seconds on their own.
-const WRITE_BACK_AFTER: Duration = Duration::from_secs(30);
+const WRITE_BACK_EVERY: Duration = Duration::from_secs(30);
 /// A client that sends nothing for this long is considered stuck.
 const WORKER_TIMEOUT: Duration = Duration::from_mins(3);
 /// Extra seconds of load beyond the planned crash time, so that the load is still running at the crash.
 const SPARE_S: f64 = 60.0;
 
-/// The error for a user who may not mount file systems.
-const NEEDS_ROOT: &str =
-    "power cuts need root; run: sudo env \"PATH=$PATH\" \"HOME=$HOME\" make bench-all WORKLOAD=survival";
-
-/// Runs a `crash` job. `setup.data_dir` must be empty; it will hold the simulated disk and the ack log.
+/// Runs a `crash` job: sends `ready` after the crash, and restarts the system on `go`. The ack log is written next to
+/// `setup.data_dir`.
 pub(crate) fn run(spec: &Spec, trial: &Trial, system: &dyn System) -> Result<(), WorkerError> {
-    let dir = &spec.setup.data_dir;
-    let disk = dir.join("disk");
-    std::fs::create_dir_all(&disk)?;
-    let machine = Machine::start(&disk, DISK).and_then(|mut machine| {
-        machine.enter()?;
-        Ok(machine)
-    });
-    let mut subject = Subject { spec, system, machine, disk, ack_log: dir.join("acks"), server: None };
-    for (number, crash) in trial.crashes.iter().enumerate() {
-        let mut row = SurvivalRow::blank(&spec.system, spec.deployment, trial.setting, *crash);
-        if let Err(error) = subject.run_crash(number, *crash, &mut row) {
-            row.error = error.to_string();
-            // Start a new server for the next crash.
-            subject.server = None;
+    let row = SurvivalRow::of(&spec.system, spec.deployment, trial);
+    let mut subject = Subject { spec: spec.clone(), trial, server: None, machines: Vec::new(), row };
+    let crashed = subject.crash(system);
+    if ready()? {
+        if let Err(error) = crashed.and_then(|acked_sets| subject.recover(acked_sets)) {
+            subject.row.error = error.to_string();
         }
-        send_event(&protocol::Event::Survived { row: Box::new(row) })?;
+        subject.row.lost_s = subject.row.lost_s();
+        // The data is discarded, and a clean shutdown would only delay the next restart.
+        subject.server.as_mut().map(|server| server.kill()).transpose()?;
+        send_event(&protocol::Event::Survived { row: Box::new(subject.row) })?;
     }
     Ok(())
 }
 
-/// A system under test and its simulated machine.
+/// A system under test and its simulated machines.
 struct Subject<'a> {
-    spec: &'a Spec,
-    system: &'a dyn System,
-    /// If this is an error, power cuts are unavailable.
-    machine: Result<Machine, walrus_faults::Error>,
-    /// The mount point of the simulated disk, or a plain directory without one.
-    disk: PathBuf,
-    /// Path of the ack log.
-    ack_log: PathBuf,
-    /// Reused across crashes. `None` for embedded systems, which get a new data directory each time.
+    spec: Spec,
+    trial: &'a Trial,
+    /// `None` for embedded systems.
     server: Option<Box<dyn Server>>,
+    /// One per node for a power cut, and none for SIGKILL.
+    machines: Vec<Machine>,
+    row: SurvivalRow,
 }
 
 impl Subject<'_> {
-    fn run_crash(&mut self, number: usize, crash: Crash, row: &mut SurvivalRow) -> Result<(), RunError> {
-        match &self.machine {
-            Err(walrus_faults::Error::NotAllowed) if crash.event != Event::Kill => {
-                return Err(RunError::System(NEEDS_ROOT.to_owned()));
-            }
-            Err(error) if crash.event != Event::Kill => {
-                return Err(RunError::System(format!("failed to set up power cuts: {error}")));
-            }
-            _ => {}
-        }
-        let setup = self.start(number)?;
-        let mut client = self.client(&setup, Job::Load(self.load(crash)))?;
-        expect(&client, "opening the system", |event| matches!(event, protocol::Event::Ready).then_some(()))?;
-        if let Ok(machine) = &self.machine {
-            // Flush the installation and the topics first, as on a long-running server, so that only records are at
-            // risk.
-            let ready = if crash.event == Event::LyingDisk { machine.lie_about_flushes() } else { machine.flush() };
-            ready.map_err(failed)?;
-        }
+    /// Starts the system, writes until the crash, and returns the records that were acknowledged by then.
+    fn crash(&mut self, system: &dyn System) -> Result<Vec<AckedSet>, RunError> {
+        self.start(system)?;
+        let ack_log = self.spec.setup.data_dir.with_file_name("acks");
+        let mut client = self.client(Job::Load(Load {
+            record_bytes: RECORD_BYTES,
+            seconds: Some(self.trial.at_s() + SPARE_S),
+            rate_per_s: Some(RATE_PER_S),
+            ack_log: Some(ack_log.clone()),
+            ..Load::default()
+        }))?;
+        client.receive(WORKER_TIMEOUT, "opening the system")?;
+        // Flush the installation and the topics first, as on a long-running server, so that only records are at risk.
+        let prepare = if self.row.event == Event::LyingDisk { Machine::lie_about_flushes } else { Machine::flush };
+        self.machines.iter().try_for_each(prepare)?;
         client.send("go")?;
         let writing = Instant::now();
-        self.wait_until(&client, writing, Duration::from_secs_f64(crash.after_s))?;
+        let crash_at = writing + Duration::from_secs_f64(self.trial.at_s());
+        for write_back_at in (1..).map(|count| writing + WRITE_BACK_EVERY * count).take_while(|at| *at < crash_at) {
+            listen(&client, write_back_at)?;
+            self.machines.iter().try_for_each(Machine::write_back)?;
+        }
+        listen(&client, crash_at)?;
 
         // Records acknowledged after this point are not checked, and may or may not survive.
-        let acked = ack_log::read(&self.ack_log, setup.producers)?;
-        row.after_s = writing.elapsed().as_secs_f64();
-        row.records_acked = acked.iter().sum();
-        self.inject(crash.event, client)?;
-        row.starts = Some(false);
-
-        let restarted = Instant::now();
-        if let Some(server) = &mut self.server {
-            server.restart()?;
+        let acked = ack_log::read(&ack_log, self.spec.setup.producers)?;
+        self.row.after_s = writing.elapsed().as_secs_f64();
+        self.row.records_acked = acked.iter().sum();
+        self.inject(client)?;
+        if self.row.records_acked == 0 {
+            return Err(RunError::System("no record was acknowledged before the crash".into()));
         }
-        let acked_sets = acked_sets(&acked, restarted - writing);
-        let reader = self.client(&setup, Job::Inspect { acked_sets })?;
-        expect(&reader, "waiting for the system to recover", |event| {
-            matches!(event, protocol::Event::Serving).then_some(())
-        })?;
-        row.starts = Some(true);
-        row.serves_after_s = Some(restarted.elapsed().as_secs_f64());
-        let (verification, reported_loss) = expect(&reader, "reading the surviving records", |event| match event {
-            protocol::Event::Inspected { verification, reported_loss } => Some((verification, reported_loss)),
-            _ => None,
-        })?;
-        fill(row, &verification, reported_loss);
-        reader.quit()?;
-        check_control(row)
+        // The schedule bounds the number of records that each producer has sent.
+        let sent = (writing.elapsed().as_secs_f64() * RATE_PER_S / acked.len() as f64).ceil() as u64 + 1;
+        Ok((0..).zip(acked).map(|(producer, end)| AckedSet { producer, sent, acked: vec![(0, end)] }).collect())
     }
 
-    /// Chooses new topics, starts a server if none is running, and returns the setup for its clients.
-    fn start(&mut self, number: usize) -> Result<Setup, RunError> {
-        if self.ack_log.exists() {
-            std::fs::remove_file(&self.ack_log)?;
+    fn start(&mut self, system: &dyn System) -> Result<(), RunError> {
+        let setup = &mut self.spec.setup;
+        for node in 1..=setup.nodes {
+            // The drivers give each node of a cluster such a directory.
+            let dir = if setup.nodes > 1 { setup.data_dir.join(format!("node{node}")) } else { setup.data_dir.clone() };
+            std::fs::create_dir_all(&dir)?;
+            if self.trial.is_power_cut() {
+                self.machines.push(Machine::start(&dir, DISK)?);
+            }
         }
-        let topics = (0..self.spec.setup.producers).map(|topic| format!("survival-{number}-{topic}")).collect();
-        let mut setup = Setup { topics, ..self.spec.setup.clone() };
-        if self.server.is_none() {
-            setup.data_dir = self.disk.join(format!("data{number}"));
-            std::fs::create_dir_all(&setup.data_dir)?;
-            self.server = self.system.start(&setup)?;
-        }
+        self.server = system.start(setup)?;
         setup.endpoint = self.server.as_ref().map(|server| server.endpoint().to_owned());
-        Ok(setup)
+        Ok(())
     }
 
-    fn load(&self, crash: Crash) -> Load {
-        Load {
-            record_bytes: RECORD_BYTES,
-            seconds: Some(crash.after_s + SPARE_S),
-            rate_per_s: Some(RATE_PER_S),
-            ack_log: Some(self.ack_log.clone()),
-            ..Load::default()
-        }
-    }
-
-    fn client(&self, setup: &Setup, job: Job) -> Result<Worker, RunError> {
-        Worker::spawn(&Spec { setup: setup.clone(), job, ..self.spec.clone() }, None)
-    }
-
-    /// Lets the load run until `moment` after its start, forcing writeback on the way if it is due.
-    fn wait_until(&self, client: &Worker, writing: Instant, moment: Duration) -> Result<(), RunError> {
-        if let (true, Ok(machine)) = (moment > WRITE_BACK_AFTER, &self.machine) {
-            listen(client, writing + WRITE_BACK_AFTER)?;
-            machine.write_back().map_err(failed)?;
-        }
-        listen(client, writing + moment)
-    }
-
-    /// Executes the crash. Afterwards all processes are dead and power is restored.
-    fn inject(&mut self, event: Event, mut client: Worker) -> Result<(), RunError> {
-        let machine = self.machine.as_mut().ok().filter(|_| event != Event::Kill);
-        if let Some(machine) = &machine {
-            cut_power([&**machine], DiskCache::Lost).map_err(failed)?;
-        }
-        if let Some(server) = &mut self.server {
-            server.kill()?;
+    /// Executes the crash. Afterwards the client and the affected nodes are dead, and power is restored.
+    fn inject(&mut self, mut client: Worker) -> Result<(), RunError> {
+        let mut cut: Vec<&mut Machine> = self.machines.iter_mut().collect();
+        match &mut self.server {
+            Some(server) if self.trial.nodes_cut < self.trial.nodes => {
+                // The driver chooses the node, so its machine is known only after the kill.
+                let mut pids = server.pids().into_iter();
+                server.kill_leader_of(&self.spec.setup.topics[0])?;
+                let alive = server.pids();
+                cut.retain(|_| pids.next().is_some_and(|pid| !alive.contains(&pid)));
+                cut_power(cut.iter().map(|machine| &**machine), DiskCache::Lost)?;
+            }
+            server => {
+                cut_power(cut.iter().map(|machine| &**machine), DiskCache::Lost)?;
+                server.as_mut().map(|server| server.kill()).transpose()?;
+            }
         }
         client.kill()?;
-        machine.map_or(Ok(()), |machine| machine.restore().map_err(failed))
+        cut.iter_mut().try_for_each(|machine| machine.restore())?;
+        // Processes that start from now on see a new boot id.
+        Ok(cut.first_mut().map_or(Ok(()), |machine| machine.enter())?)
+    }
+
+    /// Restarts the system and counts the records that it lost.
+    fn recover(&mut self, acked_sets: Vec<AckedSet>) -> Result<(), RunError> {
+        self.row.starts = Some(false);
+        let restarted = Instant::now();
+        self.server.as_mut().map(|server| server.restart()).transpose()?;
+        let reader = self.client(Job::Inspect { acked_sets })?;
+        reader.receive(WORKER_TIMEOUT, "waiting for the system to recover")?;
+        let row = &mut self.row;
+        (row.starts, row.serves_after_s) = (Some(true), Some(restarted.elapsed().as_secs_f64()));
+        let protocol::Event::Inspected { verification: found, reported_loss } =
+            reader.receive(WORKER_TIMEOUT, "reading the surviving records")?
+        else {
+            return Err(RunError::WorkerDied);
+        };
+        (row.lost, row.holes, row.altered, row.invented) =
+            (found.missing, found.holes, found.altered, found.never_sent);
+        row.reported_loss = reported_loss.unwrap_or_default();
+        if row.event == Event::LyingDisk && row.lost == 0 {
+            let text = "the control experiment lost no records although its disk ignored flushes, so the power cuts \
+                of this run are inconclusive";
+            return Err(RunError::System(text.to_owned()));
+        }
+        Ok(())
+    }
+
+    fn client(&self, job: Job) -> Result<Worker, RunError> {
+        Worker::spawn(&Spec { job, ..self.spec.clone() }, None)
     }
 }
 
 /// Discards samples until `until`. Fails if the client fails.
 fn listen(client: &Worker, until: Instant) -> Result<(), RunError> {
     loop {
-        let left = until.saturating_duration_since(Instant::now());
-        match client.receive(left, "running the load") {
+        match client.receive(until.saturating_duration_since(Instant::now()), "running the load") {
             Ok(_) => {}
             Err(RunError::Timeout(..)) => return Ok(()),
             Err(error) => return Err(error),
         }
-    }
-}
-
-/// Receives the next event, and fails unless `wanted` accepts it.
-fn expect<T>(
-    worker: &Worker,
-    doing: &'static str,
-    wanted: impl Fn(protocol::Event) -> Option<T>,
-) -> Result<T, RunError> {
-    wanted(worker.receive(WORKER_TIMEOUT, doing)?).ok_or(RunError::WorkerDied)
-}
-
-/// Converts the ack log's prefixes to acked sets. The number of records sent is bounded using the schedule.
-fn acked_sets(acked: &[u64], writing: Duration) -> Vec<AckedSet> {
-    let due = (writing.as_secs_f64() * RATE_PER_S / acked.len().max(1) as f64).ceil() as u64 + 1;
-    (0..).zip(acked).map(|(producer, &end)| AckedSet { producer, sent: due, acked: vec![(0, end)] }).collect()
-}
-
-fn fill(row: &mut SurvivalRow, verification: &Verification, reported_loss: Option<String>) {
-    row.lost = verification.missing;
-    row.holes = verification.holes;
-    row.altered = verification.altered;
-    row.invented = verification.never_sent;
-    row.reported_loss = reported_loss.unwrap_or_default();
-}
-
-/// Fails if the control experiment lost nothing. The setup then cannot detect data loss in any system.
-fn check_control(row: &SurvivalRow) -> Result<(), RunError> {
-    if row.event == Event::LyingDisk && row.lost == 0 {
-        let text = "the control experiment lost no records although its disk ignored flushes, so the power cuts of \
-            this run are inconclusive";
-        return Err(RunError::System(text.to_owned()));
-    }
-    Ok(())
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "fits `map_err`")]
-fn failed(error: walrus_faults::Error) -> RunError {
-    DriverError::System(error.to_string()).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use walrus_drivers::Deployment;
-
-    use super::*;
-    use crate::results::survival::Setting;
-
-    #[test]
-    fn a_control_that_loses_nothing_is_an_error() {
-        let mut row = SurvivalRow::blank(
-            "walrus",
-            Deployment::Networked,
-            Setting::Durable,
-            Crash { event: Event::LyingDisk, after_s: 2.8 },
-        );
-        assert!(check_control(&row).is_err());
-        row.lost = 1;
-        assert!(check_control(&row).is_ok());
-        (row.event, row.lost) = (Event::PowerCut, 0);
-        assert!(check_control(&row).is_ok());
     }
 }

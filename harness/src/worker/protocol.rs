@@ -55,7 +55,7 @@ pub enum Job {
         #[serde(rename = "claims")]
         acked_sets: Vec<AckedSet>,
     },
-    /// Run a series of crash tests. See [`crate::results::survival`].
+    /// Run a crash test. See [`crate::results::survival`].
     Crash(Trial),
 }
 
