@@ -54,7 +54,7 @@ ROCKSDB_LIB := $(ROCKSDB_HOME)/librocksdb.so
 export ROCKSDB_LIB_DIR := $(ROCKSDB_HOME)
 
 $(ROCKSDB_LIB): | setup
-	scripts/rocksdb.sh $(ROCKSDB_VERSION) $@
+	scripts/download.sh rocksdb $(ROCKSDB_VERSION) $@
 endif
 
 # Compile only the drivers of the selected systems.
@@ -188,14 +188,16 @@ bench-baseline: build ## Compare the broker with revision REV in nine interleave
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
 
+# Kafka's jars are downloaded during the build. If that fails, the harness reports Kafka as missing.
+WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka & trap wait EXIT;)
 # The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) | setup
 ifneq ($(QUOTED),)
 	$(if $(BOOTSTRAP),,$(PLAIN) build --release --bin walrus)
-	$(TUNED) build --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
+	$(WITH_JARS) $(TUNED) build --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
 	$(if $(BOOTSTRAP),,@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus)
 else
-	$(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))")
+	$(WITH_JARS) $(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

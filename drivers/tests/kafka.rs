@@ -1,4 +1,4 @@
-//! The Kafka driver against a real broker. Needs Java and, at the first run, Maven and a network.
+//! The Kafka driver against a real broker. Needs Java, and the jars that `make harness` downloads.
 #![cfg(feature = "kafka")]
 #![allow(clippy::unwrap_used)]
 

@@ -15,7 +15,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use walrus_client::Client;
-use walrus_drivers::kafka::{default_libs_dir, ensure_libs};
+use walrus_drivers::kafka::default_libs_dir;
 use walrus_drivers::walrus::Walrus;
 use walrus_drivers::{Server, System};
 
@@ -74,7 +74,6 @@ fn the_java_client_produces_and_a_group_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = start(dir.path());
     let libs = default_libs_dir();
-    ensure_libs(&libs).unwrap();
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("kafka/GroupResumes.java");
     let mut java = Command::new("java");
     java.arg("-cp").arg(libs.join("*")).arg(program).arg(server.endpoint());

@@ -1,4 +1,4 @@
-//! Locates Java and Maven, and downloads the broker's jars.
+//! Locates Java, and the broker's jars that `scripts/download.sh` downloads.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -16,9 +16,6 @@ const JAVA_MAJOR_MIN: u32 = 17;
 /// Limits the broker and the Java client to warnings and errors.
 pub(super) const QUIET_FLAG: &str = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn";
 
-/// Embedded so that the binary runs without a checkout.
-const POM: &str = include_str!("../../kafka/pom.xml");
-
 /// Returns the default directory for the jars. It is outside the checkout, so a clean build does not download 43 MB
 /// again.
 pub fn default_libs_dir() -> PathBuf {
@@ -26,67 +23,9 @@ pub fn default_libs_dir() -> PathBuf {
     home.join(".cache/walrus").join(format!("kafka-libs-{KAFKA_VERSION}"))
 }
 
-/// Downloads the broker's jars into `dir` with Maven, unless they are already there. An interrupted download leaves no
-/// partial directory.
-///
-/// # Errors
-/// [`DriverError::Unavailable`] names what is missing (Maven, Java, the network) and the remedy.
-pub fn ensure_libs(dir: &Path) -> Result<(), DriverError> {
-    ensure_libs_with(dir, &search_path())
-}
-
-fn ensure_libs_with(dir: &Path, path: &OsStr) -> Result<(), DriverError> {
-    if has_jars(dir) {
-        return Ok(());
-    }
-    let maven = maven(path)?;
-    java_in(path)?;
-    let parent = dir.parent().unwrap_or(Path::new("."));
-    let work = parent.join(format!(".kafka-libs-{}.partial", std::process::id()));
-    std::fs::create_dir_all(&work).map_err(|source| io_error(&format!("creating {}", work.display()), source))?;
-    let resolved = resolve(&maven, &work).and_then(|jars| move_into_place(&jars, dir));
-    let _ = std::fs::remove_dir_all(&work);
-    resolved
-}
-
-/// Runs Maven on a copy of the build file and returns the directory with the jars.
-fn resolve(maven: &Path, work: &Path) -> Result<PathBuf, DriverError> {
-    let pom = work.join("pom.xml");
-    let jars = work.join("jars");
-    std::fs::write(&pom, POM).map_err(|source| io_error("writing pom.xml", source))?;
-    let mut command = Command::new(maven);
-    command.args(["-q", "-B", "-f"]).arg(&pom).arg("dependency:copy-dependencies");
-    command.arg(format!("-DoutputDirectory={}", jars.display()));
-    let output = run(&mut command)?;
-    if !output.status.success() || !has_jars(&jars) {
-        return Err(DriverError::Unavailable {
-            cause: format!("Maven could not resolve Kafka {KAFKA_VERSION}: {}", last_lines(&output)),
-            remedy: "check the network (or Maven's mirror in ~/.m2/settings.xml) and try again".into(),
-        });
-    }
-    Ok(jars)
-}
-
-/// Renames `jars` to `dir`. Succeeds too if another process got there first.
-fn move_into_place(jars: &Path, dir: &Path) -> Result<(), DriverError> {
-    let _ = std::fs::remove_dir(dir); // Only if it is empty.
-    match std::fs::rename(jars, dir) {
-        Err(source) if !has_jars(dir) => Err(io_error(&format!("moving the jars to {}", dir.display()), source)),
-        _ => Ok(()),
-    }
-}
-
-fn has_jars(dir: &Path) -> bool {
-    dir.join(format!("kafka_2.13-{KAFKA_VERSION}.jar")).is_file()
-}
-
-/// Checks for Java, and for either the jars or Maven to download them.
+/// Checks for Java and the jars.
 pub(super) fn check(tools: &Tools) -> Result<(), DriverError> {
-    java()?;
-    if has_jars(&libs_dir(tools)) {
-        return Ok(());
-    }
-    maven(&search_path()).map(drop)
+    java().and_then(|_| class_path(tools)).map(drop)
 }
 
 /// Checks for a JDK, because the Java worker is compiled when it starts.
@@ -101,15 +40,16 @@ pub(super) fn check_compiler() -> Result<(), DriverError> {
     })
 }
 
-/// Returns the broker's class path, downloading the jars on first use.
+/// Returns the broker's class path.
 pub(super) fn class_path(tools: &Tools) -> Result<OsString, DriverError> {
-    let dir = libs_dir(tools);
-    ensure_libs(&dir)?;
-    Ok(dir.join("*").into_os_string())
-}
-
-fn libs_dir(tools: &Tools) -> PathBuf {
-    tools.kafka_libs.clone().unwrap_or_else(default_libs_dir)
+    let dir = tools.kafka_libs.clone().unwrap_or_else(default_libs_dir);
+    if dir.join(format!("kafka_2.13-{KAFKA_VERSION}.jar")).is_file() {
+        return Ok(dir.join("*").into_os_string());
+    }
+    Err(DriverError::Unavailable {
+        cause: format!("Kafka's jars are not in {}", dir.display()),
+        remedy: "install Maven (`sudo apt-get install -y maven`), and run `make harness` to download them".into(),
+    })
 }
 
 /// Returns a description such as `Apache Kafka 4.4.0 on Java 17.0.15`.
@@ -126,7 +66,7 @@ pub(super) fn java() -> Result<PathBuf, DriverError> {
             return new_enough(program);
         }
     }
-    java_in(&search_path())
+    java_in(&std::env::var_os("PATH").unwrap_or_default())
 }
 
 fn java_in(path: &OsStr) -> Result<PathBuf, DriverError> {
@@ -157,17 +97,6 @@ fn java_version(program: &Path) -> Result<String, DriverError> {
     Ok(version.to_owned())
 }
 
-fn maven(path: &OsStr) -> Result<PathBuf, DriverError> {
-    find_program("mvn", path).ok_or_else(|| DriverError::Unavailable {
-        cause: "Kafka's jars are missing, and Maven is not installed to download them".into(),
-        remedy: "install it: `make setup`, or `sudo apt-get install -y maven`".into(),
-    })
-}
-
-fn search_path() -> OsString {
-    std::env::var_os("PATH").unwrap_or_default()
-}
-
 fn find_program(name: &str, path: &OsStr) -> Option<PathBuf> {
     std::env::split_paths(path).map(|dir| dir.join(name)).find(|program| program.is_file())
 }
@@ -177,7 +106,7 @@ fn run(command: &mut Command) -> Result<Output, DriverError> {
     command.output().map_err(|source| io_error(&what, source))
 }
 
-/// Returns the last lines of a failed program's stdout (where Maven writes errors) and stderr, without stack frames.
+/// Returns the last lines of a failed program's stdout and stderr, without stack frames.
 pub(super) fn last_lines(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     let text = String::from_utf8_lossy(&text);
@@ -192,18 +121,13 @@ mod tests {
 
     #[test]
     fn the_build_file_names_the_same_version() {
-        assert!(POM.contains(&format!("<version>{KAFKA_VERSION}</version>")));
+        assert!(include_str!("../../kafka/pom.xml").contains(&format!("<version>{KAFKA_VERSION}</version>")));
     }
 
     #[test]
-    fn without_java_or_maven_the_remedy_is_named() {
+    fn without_java_the_remedy_is_named() {
         let java = java_in(OsStr::new("")).unwrap_err();
         assert!(matches!(&java, DriverError::Unavailable { remedy, .. } if remedy.contains("openjdk")), "{java}");
-
-        let dir = tempfile::tempdir().unwrap();
-        let maven = ensure_libs_with(&dir.path().join("libs"), OsStr::new("")).unwrap_err();
-        assert!(matches!(&maven, DriverError::Unavailable { remedy, .. } if remedy.contains("maven")), "{maven}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left behind");
     }
 
     #[test]
@@ -215,12 +139,5 @@ mod tests {
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         let error = java_in(dir.path().as_os_str()).unwrap_err().to_string();
         assert!(error.contains("11.0.2") && error.contains("openjdk-17"), "{error}");
-    }
-
-    #[test]
-    fn jars_that_are_there_need_no_maven() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(format!("kafka_2.13-{KAFKA_VERSION}.jar")), "").unwrap();
-        ensure_libs_with(dir.path(), OsStr::new("")).unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Apache Kafka: a real broker in KRaft mode, or a cluster of them, driven through librdkafka.
 //!
 //! ```text
-//! libs.rs      Java, Maven and the broker's jars        settings.rs  broker and client settings
+//! libs.rs      Java and the broker's jars               settings.rs  broker and client settings
 //! broker.rs    the broker processes                     session.rs   topics and clients
 //! producer.rs  produce and delivery reports             consumer.rs  reading back
 //! java.rs      the same broker with the Java client
@@ -28,7 +28,7 @@ mod unpace;
 
 pub(crate) use broker::is_responding;
 pub use java::KafkaJava;
-pub use libs::{KAFKA_VERSION, default_libs_dir, ensure_libs};
+pub use libs::{KAFKA_VERSION, default_libs_dir};
 pub use on_walrus::WalrusKafka;
 pub(crate) use session::{KafkaSession, remove_prefixed};
 
