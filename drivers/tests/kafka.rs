@@ -1,15 +1,14 @@
-//! The Kafka driver against a real broker. Needs Java and, at the first run, Maven and a network.
+//! The Kafka driver against a real broker. Needs Java, and the jars that `make harness` downloads.
 #![cfg(feature = "kafka")]
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
-use walrus_drivers::{Ack, Consumer, DriverError, Durability, Server, Session, Setup, System, Tools};
+use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -26,6 +25,9 @@ fn setup(data_dir: &Path) -> Setup {
         tools: Tools::default(),
         endpoint: None,
         nodes: 1,
+        partitions: 1,
+        retention_bytes: None,
+        segment_bytes: None,
     }
 }
 
@@ -82,8 +84,13 @@ fn a_cluster_of_three_survives_the_loss_of_a_leader() {
     let session = Kafka.open(&setup).unwrap();
     session.create_topics().unwrap();
     produce(session.as_ref(), 0, 0, 1_000);
+    let light = Kafka.open(&Setup { variant: vec!["light".into()], ..setup.clone() }).unwrap();
+    let mut light_consumers = [0, 1].map(|topic| light.consumer(topic, false).unwrap());
     server.kill_leader_of(&setup.topics[0]).unwrap();
     assert_eq!(server.pids().len(), 2);
+    produce(light.as_ref(), 1, 1, 1_000);
+    let expected: Vec<Vec<u8>> = (0..1_000).map(record).collect();
+    assert!(light_consumers.iter_mut().all(|consumer| read(consumer.as_mut(), 1_000) == expected));
     drop(session);
     let session = Kafka.open(&setup).unwrap();
     // The other brokers notice after the session timeout, nine seconds by default.
@@ -238,17 +245,6 @@ fn the_java_client_speaks_the_workers_protocol() {
     assert_eq!(drained["records"].as_u64(), Some(sent_by_all), "{drained}");
     drop(session);
     server.stop().unwrap();
-}
-
-#[test]
-fn a_taken_port_is_named() {
-    let dir = tempfile::tempdir().unwrap();
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port();
-    let mut setup = setup(dir.path());
-    setup.settings.insert("port".into(), i64::from(port).into());
-    let Err(error) = Kafka.start(&setup) else { panic!("the port is taken") };
-    assert!(matches!(&error, DriverError::Unavailable { cause, .. } if cause.contains(&port.to_string())), "{error}");
 }
 
 #[test]

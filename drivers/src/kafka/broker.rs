@@ -1,7 +1,5 @@
 //! Manages Kafka's broker processes: format, start, wait for readiness, kill, restart and stop.
 
-use std::io::Read;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -15,7 +13,15 @@ use super::settings::Settings;
 use super::{STOP_GRACE, libs};
 use crate::ports::free_ports;
 use crate::process::{ChildProcess, Launch, io_error};
-use crate::{DriverError, Server, Setup};
+use crate::{DriverError, SUSPENDABLE, Server, Setup};
+
+/// Any 16 bytes in URL-safe base64.
+const CLUSTER_ID: &str = "d2FscnVzLWJlbmNobWFyaw";
+/// Generous, because a start includes crash recovery.
+const READY_TIMEOUT: Duration = Duration::from_mins(2);
+/// Timeouts of a day, so that brokers are not fenced and controllers do not resign when a suspended cluster continues.
+const NO_FAILURE_DETECTION: [&str; 2] =
+    ["broker.session.timeout.ms=86400000", "controller.quorum.fetch.timeout.ms=86400000"];
 
 /// A KRaft cluster on loopback. Each process is both broker and controller.
 pub(super) struct Broker {
@@ -43,20 +49,19 @@ impl Broker {
     /// Formats the data directory, starts the brokers, and waits until they are ready.
     pub(super) fn start(setup: &Setup) -> Result<Broker, DriverError> {
         let settings = Settings::new(setup)?;
-        let first_port = settings.port()?;
         let free = free_ports(2 * setup.nodes as usize)?;
-        let ports = free.chunks_exact(2).enumerate().map(|(index, pair)| {
-            let client = first_port.map_or(Ok(pair[0]), |port| claim(port + index as u16))?;
-            Ok(Ports { client, controller: pair[1] })
-        });
-        let ports: Vec<Ports> = ports.collect::<Result<_, DriverError>>()?;
-        let cluster_id = cluster_id()?;
+        let ports: Vec<Ports> =
+            free.chunks_exact(2).map(|pair| Ports { client: pair[0], controller: pair[1] }).collect();
         let mut nodes = Vec::new();
         for node_id in 1..=ports.len() {
-            let launch = prepare(setup, &settings, &ports, node_id, &cluster_id)?;
+            let launch = prepare(setup, &settings, &ports, node_id)?;
             let endpoint = format!("127.0.0.1:{}", ports[node_id - 1].client);
             let quorum_state = node_dir(setup, node_id).join("logs/__cluster_metadata-0/quorum-state");
-            nodes.push(Node { child: Some(launch.spawn()?), launch, endpoint, quorum_state });
+            // Only the first start gets the long timeouts: a restarted broker must wait until its old session expires.
+            let is_suspendable = setup.variant.iter().any(|word| word == SUSPENDABLE);
+            let overrides = NO_FAILURE_DETECTION.iter().filter(|_| is_suspendable);
+            let first = overrides.fold(launch.clone(), |launch, setting| launch.arg("--override").arg(setting));
+            nodes.push(Node { child: Some(first.spawn()?), launch, endpoint, quorum_state });
         }
         let endpoints: Vec<&str> = nodes.iter().map(|node| node.endpoint.as_str()).collect();
         let mut broker = Broker { endpoint: endpoints.join(","), nodes, settings };
@@ -66,14 +71,18 @@ impl Broker {
 
     /// Waits until every broker's metadata lists all brokers.
     fn wait_ready(&mut self) -> Result<(), DriverError> {
-        let (count, timeout) = (self.nodes.len(), self.settings.ready_timeout()?);
+        let count = self.nodes.len();
         for node in &mut self.nodes {
             let client = metadata_client(&self.settings.client(&node.endpoint))?;
             let Some(child) = &mut node.child else { continue };
-            child.wait_ready(timeout, || {
+            child.wait_ready(READY_TIMEOUT, || {
                 let metadata = client.fetch_metadata(None, Duration::from_millis(200));
                 metadata.is_ok_and(|metadata| metadata.brokers().len() == count)
             })?;
+            #[cfg(target_os = "linux")]
+            if let Err(error) = super::unpace::unpace_listeners(child.pid()) {
+                eprintln!("warning: failed to disable TCP pacing for Kafka ({error}); BBR, if in use, slows it down");
+            }
         }
         Ok(())
     }
@@ -115,13 +124,7 @@ fn node_dir(setup: &Setup, node_id: usize) -> PathBuf {
 }
 
 /// Formats a node's directory and returns the command that starts the node.
-fn prepare(
-    setup: &Setup,
-    settings: &Settings,
-    ports: &[Ports],
-    node_id: usize,
-    cluster_id: &str,
-) -> Result<Launch, DriverError> {
+fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) -> Result<Launch, DriverError> {
     let dir = node_dir(setup, node_id);
     let properties = write_properties(&dir, settings, ports, node_id)?;
     let mut launch = Launch::new(libs::java()?, dir.join("broker.log"));
@@ -129,11 +132,13 @@ fn prepare(
         launch = launch.arg(flag);
     }
     launch = launch
+        // Compiler threads that exit would take their CPU time with them, which the harness measures.
+        .arg("-XX:-UseDynamicNumberOfCompilerThreads")
         .arg(libs::QUIET_FLAG)
         .arg("-Dorg.slf4j.simpleLogger.showDateTime=true")
         .arg("-cp")
         .arg(libs::class_path(&setup.tools)?);
-    format_storage(&launch, &properties, cluster_id)?;
+    format_storage(&launch, &properties)?;
     Ok(launch.arg("kafka.Kafka").arg(&properties))
 }
 
@@ -176,17 +181,6 @@ impl Server for Broker {
     }
 }
 
-/// Checks that a port from the settings is free.
-fn claim(port: u16) -> Result<u16, DriverError> {
-    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-        Ok(_) => Ok(port),
-        Err(error) => Err(DriverError::Unavailable {
-            cause: format!("Kafka's port {port} cannot be used: {error}"),
-            remedy: format!("stop what listens there (`ss -ltnp 'sport = :{port}'`), or set another `port`"),
-        }),
-    }
-}
-
 /// Writes a node's `server.properties` into its directory and returns the file's path.
 fn write_properties(dir: &Path, settings: &Settings, ports: &[Ports], node_id: usize) -> Result<PathBuf, DriverError> {
     std::fs::create_dir_all(dir).map_err(|source| io_error(&format!("creating {}", dir.display()), source))?;
@@ -208,10 +202,10 @@ fn write_properties(dir: &Path, settings: &Settings, ports: &[Ports], node_id: u
 }
 
 /// Writes the cluster id to the storage directory. A broker does not start without it.
-fn format_storage(java: &Launch, properties: &Path, cluster_id: &str) -> Result<(), DriverError> {
+fn format_storage(java: &Launch, properties: &Path) -> Result<(), DriverError> {
     let output = Command::new(&java.program)
         .args(&java.args)
-        .args(["kafka.tools.StorageTool", "format", "-t", cluster_id, "-c"])
+        .args(["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c"])
         .arg(properties)
         .output()
         .map_err(|source| io_error("formatting Kafka's storage directory", source))?;
@@ -219,17 +213,4 @@ fn format_storage(java: &Launch, properties: &Path, cluster_id: &str) -> Result<
         return Ok(());
     }
     Err(DriverError::System(format!("failed to format Kafka's storage directory: {}", libs::last_lines(&output))))
-}
-
-/// Returns 16 random bytes in Kafka's format: URL-safe base64 without padding (22 characters).
-fn cluster_id() -> Result<String, DriverError> {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let mut bytes = [0_u8; 22];
-    std::fs::File::open("/dev/urandom")
-        .and_then(|mut source| source.read_exact(&mut bytes))
-        .map_err(|source| io_error("generating a cluster id", source))?;
-    // Avoid a leading `-`, which the tool would parse as a flag. The last character carries only 2 bits.
-    bytes[0] &= 0b0001_1111;
-    bytes[21] &= 0b0011_0000;
-    Ok(bytes.iter().map(|byte| char::from(ALPHABET[usize::from(byte & 63)])).collect())
 }

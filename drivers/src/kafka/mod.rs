@@ -1,10 +1,12 @@
 //! Apache Kafka: a real broker in KRaft mode, or a cluster of them, driven through librdkafka.
 //!
 //! ```text
-//! libs.rs      Java, Maven and the broker's jars        settings.rs  broker and client settings
+//! libs.rs      Java and the broker's jars               settings.rs  broker and client settings
 //! broker.rs    the broker processes                     session.rs   topics and clients
 //! producer.rs  produce and delivery reports             consumer.rs  reading back
 //! java.rs      the same broker with the Java client
+//! light/       a minimal client, for rows in which librdkafka would be the limit
+//! unpace.rs    the same congestion control as Walrus
 //! on_walrus.rs the same client with the Walrus broker
 //! ```
 //!
@@ -16,16 +18,19 @@ mod broker;
 mod consumer;
 mod java;
 mod libs;
+mod light;
 mod on_walrus;
 mod producer;
 mod session;
 mod settings;
+#[cfg(target_os = "linux")]
+mod unpace;
 
 pub(crate) use broker::is_responding;
 pub use java::KafkaJava;
-pub use libs::{KAFKA_VERSION, default_libs_dir, ensure_libs};
+pub use libs::{KAFKA_VERSION, default_libs_dir};
 pub use on_walrus::WalrusKafka;
-pub(crate) use session::KafkaSession;
+pub(crate) use session::{KafkaSession, remove_prefixed};
 
 use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 

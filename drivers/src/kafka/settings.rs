@@ -8,9 +8,10 @@
 //! | `g1_region_mb` | size of the heap's regions: a power of two up to 32 | the JVM's choice: 1 with such heaps |
 //! | `jvm` | JVM flags that replace Kafka's defaults | see [`SHIPPED_JVM_FLAGS`] |
 //! | `instances` | librdkafka producers that share the work; 0: one for each producer | 0 |
-//! | `port` | the broker's port; 0: any free one | 0 |
 //! | `client_heap_mb`, `client_warmup_s` | `kafka-java` only: heap of the client's JVM, and how long it writes to a scratch topic before the clock starts | 512, 4 |
-//! | `ready_timeout_s` | timeout for the broker to start | 120 |
+//!
+//! The light client reads `producer.linger.ms`, `producer.batch.size` and `consumer.fetch.message.max.bytes`, with
+//! librdkafka's defaults. It has no equivalent of the other client settings.
 //!
 //! Dots may be written as nested tables: `broker.num.io.threads = 4` and
 //! `"broker.num.io.threads" = 4` are the same.
@@ -21,6 +22,7 @@ use std::time::Duration;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
+use super::light;
 use crate::{DriverError, Durability, Setup};
 
 /// Size limit for broker and clients. Records of 1 MiB exceed Kafka's default of 1,048,588 bytes per batch.
@@ -35,20 +37,8 @@ const SHIPPED_JVM_FLAGS: [&str; 5] = [
     "-XX:MaxInlineLevel=15",
 ];
 
-/// The settings in Kafka's default `config/server.properties`.
-const SHIPPED_PROPERTIES: [(&str, &str); 7] = [
-    ("num.network.threads", "3"),
-    ("num.io.threads", "8"),
-    ("socket.send.buffer.bytes", "102400"),
-    ("socket.receive.buffer.bytes", "102400"),
-    ("socket.request.max.bytes", "104857600"),
-    ("log.segment.bytes", "1073741824"),
-    ("log.retention.hours", "168"),
-];
-
 /// Numeric settings that the driver itself reads.
-const OWN_KEYS: [&str; 7] =
-    ["heap_mb", "g1_region_mb", "instances", "port", "ready_timeout_s", "client_heap_mb", "client_warmup_s"];
+const OWN_KEYS: [&str; 5] = ["heap_mb", "g1_region_mb", "instances", "client_heap_mb", "client_warmup_s"];
 
 /// The settings of one run, flattened and checked.
 #[derive(Debug, Clone)]
@@ -58,6 +48,7 @@ pub(super) struct Settings {
     durability: Durability,
     nodes: u32,
     idempotent: bool,
+    is_light: bool,
     /// Set with one record in flight, where lingering only adds latency. The `vanilla` variant keeps the default.
     no_linger: bool,
 }
@@ -86,6 +77,7 @@ impl Settings {
             durability: setup.durability,
             nodes: setup.nodes,
             idempotent: has_word("idempotent"),
+            is_light: has_word("light"),
             no_linger: setup.one_in_flight && !has_word("vanilla"),
         })
     }
@@ -112,22 +104,9 @@ impl Settings {
         Ok(if asked == 0 { each } else { asked.min(each) })
     }
 
-    /// Returns the configured port, if any.
-    pub(super) fn port(&self) -> Result<Option<u16>, DriverError> {
-        let port = self.number("port", 0)?;
-        let port = u16::try_from(port).map_err(|_| bad_setting("port", "a port number"))?;
-        Ok((port != 0).then_some(port))
-    }
-
-    /// Returns the timeout for the broker to start.
-    pub(super) fn ready_timeout(&self) -> Result<Duration, DriverError> {
-        self.number("ready_timeout_s", 120).map(Duration::from_secs)
-    }
-
     /// Renders `server.properties`. The `fixed` entries (ports, directories) override the settings.
     pub(super) fn server_properties(&self, fixed: &[(&str, String)]) -> String {
-        let mut lines: BTreeMap<String, String> =
-            SHIPPED_PROPERTIES.iter().map(|&(k, v)| (k.into(), v.into())).collect();
+        let mut lines: BTreeMap<String, String> = BTreeMap::new();
         for internal in ["offsets.topic", "transaction.state.log", "share.coordinator.state.topic"] {
             lines.insert(format!("{internal}.replication.factor"), "1".into());
         }
@@ -140,6 +119,9 @@ impl Settings {
         lines.insert("log.segment.delete.delay.ms".into(), "1000".into());
         // Otherwise nothing is deleted in the first 30 s, and the warm-up's topics are deleted in the middle of a run.
         lines.insert("log.initial.task.delay.ms".into(), "1000".into());
+        // By default retention runs every five minutes, and a new consumer group waits 3 s for more members.
+        lines.insert("log.retention.check.interval.ms".into(), "1000".into());
+        lines.insert("group.initial.rebalance.delay.ms".into(), "0".into());
         lines.insert("message.max.bytes".into(), MESSAGE_BYTES_MAX.to_string());
         if self.nodes > 1 {
             // `acks=all` waits for all in-sync replicas, and fails if fewer than two are in sync.
@@ -151,6 +133,20 @@ impl Settings {
         }
         lines.extend(fixed.iter().map(|(k, v)| ((*k).to_string(), v.clone())));
         lines.iter().map(|(key, value)| format!("{key}={value}\n")).collect()
+    }
+
+    /// Returns the settings of the light client, if the variant selects it.
+    pub(super) fn light(&self) -> Result<Option<light::Config>, DriverError> {
+        if !self.is_light {
+            return Ok(None);
+        }
+        let linger_ms = if self.no_linger { 0 } else { self.number("producer.linger.ms", 5)? };
+        let fetch_bytes = self.number("consumer.fetch.message.max.bytes", 1 << 20)?;
+        Ok(Some(light::Config {
+            linger: Duration::from_millis(linger_ms),
+            batch_bytes: self.number("producer.batch.size", 1_000_000)? as usize,
+            fetch_bytes: i32::try_from(fetch_bytes).unwrap_or(i32::MAX),
+        }))
     }
 
     /// Returns the configuration of a producer instance.

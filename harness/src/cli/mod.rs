@@ -1,9 +1,11 @@
 //! Parses the command line and dispatches to the subcommands.
 
 mod exit;
+mod select;
 pub mod show;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use std::sync::Arc;
 use clap::builder::ArgPredicate;
 use clap::{Args, Parser, Subcommand};
 use walrus_drivers::raw::server::RawServerConfig;
+use walrus_drivers::remote::RemoteCluster;
 use walrus_drivers::walrus::Baseline;
 use walrus_drivers::{System, Tools, registry};
 
@@ -19,12 +22,11 @@ use crate::error::{RunError, STOP};
 use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
 use crate::host::proc::Device;
-use crate::plan::profile::RowName;
 use crate::plan::{Plan, RunOptions, profile, resume};
 use crate::run::preflight::Finding;
 use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
-use crate::run::{Env, estimate, preflight, progress, provenance, tune};
+use crate::run::{Env, estimate, preflight, progress, provenance, remote};
 use crate::{host, worker};
 
 const RUN_EXIT_CODES: &str = "Exit codes: 0 all rows were measured and verified, with no regression against the \
@@ -58,8 +60,6 @@ enum Command {
     Show(show::Show),
     /// List the known systems, each with its version or the reason it cannot run.
     Systems(Folders),
-    /// Search each system's settings grid. Trials are saved as tune.csv in the system's directory.
-    Tune(TuneArgs),
     /// Run the server of the networked `raw` ceiling (started by `run`).
     #[command(hide = true)]
     RawServer(RawServerArgs),
@@ -84,50 +84,6 @@ struct RawServerArgs {
     read_bytes: usize,
 }
 
-// Options shared by `run` and `tune`. Not a doc comment, because clap would use it as the help text of both.
-#[derive(Debug, Args)]
-struct Common {
-    /// Run only these systems (comma-separated).
-    #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
-    systems: Vec<String>,
-    /// Directory for the systems' data. The harness creates a temporary subdirectory in it.
-    #[arg(long, env = "BENCH_DIR", default_value = "/var/tmp")]
-    bench_dir: PathBuf,
-    #[command(flatten)]
-    folders: Folders,
-    /// Do not ask for confirmation before a long run.
-    #[arg(long, short)]
-    yes: bool,
-}
-
-/// The rows that `tune` searches by default.
-const TUNED_ROWS: [&str; 6] = [
-    "walrus/put-tuned",
-    "walrus-embedded/tuned",
-    "kafka/tuned",
-    "kafka-java/tuned",
-    "rocksdb/batch-tuned",
-    "upstream/batch-tuned",
-];
-
-#[derive(Debug, Args)]
-struct TuneArgs {
-    #[command(flatten)]
-    common: Common,
-    /// Workloads to tune for. One case of each is run.
-    #[arg(long, value_delimiter = ',', default_value = "writes-burst,latency,writes-synced")]
-    workload: Vec<String>,
-    /// Maximum duration of a trial in seconds.
-    #[arg(long, value_parser = seconds, default_value = "5")]
-    seconds: f64,
-    /// Rows to tune, as `system/variant`. Default: the tuned row of each system.
-    #[arg(long, value_delimiter = ',')]
-    rows: Vec<String>,
-    /// Number of trials per row and workload.
-    #[arg(long, default_value_t = 12)]
-    trials: usize,
-}
-
 #[derive(Debug, Args)]
 struct Folders {
     /// Directory of system definitions and settings. Systems not found there use their built-in definition.
@@ -137,7 +93,7 @@ struct Folders {
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Profile that selects rows, durations and repeats: smoke, quick, reference (used for `results/reference`), full,
+    /// Profile that selects rows, durations and repeats: smoke, quick, reference (used for `results/reference`),
     /// baseline (the default with --baseline), or a TOML file like those in harness/profiles.
     #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
     profile: String,
@@ -159,8 +115,23 @@ struct RunArgs {
     /// results/<date>-<profile>.
     #[arg(long)]
     out: Option<PathBuf>,
+    /// Run only these systems (comma-separated).
+    #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
+    systems: Vec<String>,
+    /// Measure a running Kafka-compatible cluster instead of local systems. Repeat it to compare clusters.
+    #[arg(long, value_name = "[NAME=]HOST:PORT,...", conflicts_with_all = ["systems", "baseline"])]
+    bootstrap: Vec<String>,
+    /// Replication factor of the topics on those clusters. Default: 3, or the number of brokers if that is lower.
+    #[arg(long, requires = "bootstrap")]
+    replicas: Option<String>,
+    /// Directory for the systems' data. The harness creates a temporary subdirectory in it.
+    #[arg(long, env = "BENCH_DIR", default_value = "/var/tmp")]
+    bench_dir: PathBuf,
     #[command(flatten)]
-    common: Common,
+    folders: Folders,
+    /// Do not ask for confirmation before a long run.
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// Parses a run duration in seconds.
@@ -175,7 +146,6 @@ pub(crate) fn main() -> i32 {
     match Cli::parse().command {
         Command::Worker => worker::main(),
         Command::RawServer(args) => raw_server(&args),
-        Command::Tune(args) => report(tune(&args)),
         Command::Systems(folders) => systems(&folders),
         Command::Show(command) => report(show::run(&command).map(|()| 0).map_err(|error| error.to_string())),
         Command::Run { args, plan } => report(run(&args, plan)),
@@ -198,9 +168,9 @@ fn tools(baseline: Option<&Path>, folders: &Folders) -> Tools {
     Tools {
         walrus_bin: walrus_bin.filter(|path| path.exists()),
         baseline_bin,
-        kafka_libs: None,
         harness_bin,
         systems_dir: Some(folders.settings.clone()),
+        ..Tools::default()
     }
 }
 
@@ -218,16 +188,26 @@ fn systems(folders: &Folders) -> i32 {
 }
 
 fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
+    let clusters = args.clusters()?;
+    let tools = Tools { clusters: clusters.clone(), ..tools(args.baseline.as_deref(), &args.folders) };
     watch_signals()?;
     if args.baseline.is_some() {
-        Baseline.check(&args.tools()).map_err(|error| error.to_string())?;
+        Baseline.check(&tools).map_err(|error| error.to_string())?;
     }
     let throttle = Throttle::read();
-    let (mut plan, missing) = possible_plan(args, throttle)?;
+    let mut plan = Plan::make(&args.options(), throttle)?;
+    let mut skipped = if clusters.is_empty() { BTreeSet::new() } else { select::remote(&mut plan, &clusters) };
+    let missing = preflight::missing(&plan, &tools);
+    skipped.append(&mut select::local(&mut plan, &tools, &missing));
+    skipped.iter().for_each(|skipped| eprintln!("{skipped}"));
+    if plan.blocks.is_empty() && plan.survival.is_empty() {
+        report_findings(missing.into_values().collect())?;
+        return Err("nothing that was selected can run".into());
+    }
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.profile));
     let before = ResumeState::of(&out).map_err(|error| error.to_string())?;
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
-    announce(&plan, &out);
+    announce(&plan, &clusters, &out);
     if before.rows > 0 {
         println!("resuming with {} existing rows; incomplete repeats are run again", before.rows);
     }
@@ -236,15 +216,16 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
         return Ok(0);
     }
-    if !args.common.yes && !confirm(estimate::of_plan(&plan).seconds)? {
+    if !args.yes && !confirm(estimate::of_plan(&plan).seconds)? {
         return Ok(EXIT_INTERRUPTED);
     }
-    let bench = BenchDir::make(&args.common.bench_dir)?;
+    let bench = BenchDir::make(&args.bench_dir)?;
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
-    let env = Env { raw_settings: before.raw_settings, ..environment(args.tools(), &bench.0) };
-    let found = preflight::check(&plan, &bench.0, &env.tools, env.cores);
-    let warnings = report_findings(missing.into_iter().chain(found).collect())?;
-    let described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
+    let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
+    let found = preflight::check(&plan, &bench.0, &env.tools);
+    let warnings = report_findings(missing.into_values().chain(found).collect())?;
+    let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle, &warnings);
+    described["skipped"] = serde_json::json!(skipped);
     resume::check(&out, &described["fingerprint"])?;
     let prepared = host::warm_memory(&env.bench_dir, plan.profile.warm_memory_bytes, plan.burst_bytes);
     let result = prepared.map_err(SessionError::from).and_then(|()| {
@@ -252,59 +233,58 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         Session::open(env, &plan, &out)?.run()
     });
     drop(bench);
+    for cluster @ RemoteCluster { name, prefix, .. } in &clusters {
+        eprintln!("{name}: removing the topics and groups named {prefix}*");
+        cluster.clean_up().unwrap_or_else(|error| eprintln!("warning: {name}: {error}; delete them by hand"));
+    }
     conclude(result, &out)
 }
 
-/// Builds the plan without the systems that cannot run here, and returns a warning for each of those.
-fn possible_plan(args: &RunArgs, throttle: Throttle) -> Result<(Plan, Vec<Finding>), String> {
-    let (mut plan, tools) = (Plan::make(&args.options(), throttle)?, args.tools());
-    let missing = preflight::missing(&plan, &tools);
-    let can_run = |name: &str, deployment, durability| {
-        !missing.contains_key(name)
-            && registry::find(&tools, name, deployment).is_some_and(|system| system.offers(durability))
-    };
-    plan.retain(|row, case| can_run(&row.system, row.deployment, case.durability));
-    crate::plan::survival::choose(&mut plan.survival, |subject| {
-        can_run(&subject.system, subject.deployment, subject.trial.setting.durability())
-    });
-    let findings: Vec<Finding> = missing.into_values().collect();
-    if plan.blocks.is_empty() && plan.survival.is_empty() {
-        let reasons: Vec<&str> = findings.iter().map(|finding| finding.text.as_str()).collect();
-        return Err(format!("none of the selected systems can run\n{}", reasons.join("\n")));
-    }
-    Ok((plan, findings))
-}
-
 impl RunArgs {
-    fn tools(&self) -> Tools {
-        tools(self.baseline.as_deref(), &self.common.folders)
+    /// Contacts the clusters of `--bootstrap`.
+    fn clusters(&self) -> Result<Vec<RemoteCluster>, String> {
+        if self.bootstrap.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (found, replicas) = walrus_probe::probe(&self.bootstrap, self.replicas.as_deref())?;
+        let cluster = |walrus_probe::Cluster { name, bootstrap, brokers }| {
+            let prefix = format!("walrus-{:016x}-", RandomState::new().hash_one(&name));
+            RemoteCluster { name, bootstrap, brokers: brokers as u32, replicas: replicas as u32, prefix }
+        };
+        Ok(found.into_iter().map(cluster).collect())
     }
 
     fn options(&self) -> RunOptions {
         let has_baseline = self.baseline.is_some();
-        let only_ours = has_baseline && self.common.systems.is_empty();
+        let only_ours = has_baseline && self.systems.is_empty();
         RunOptions {
             profile: self.profile.clone(),
             workloads: self.workload.clone(),
-            systems: if only_ours { vec!["walrus".to_owned()] } else { self.common.systems.clone() },
+            systems: if only_ours { vec!["walrus".to_owned()] } else { self.systems.clone() },
             repeats: self.repeats,
             seconds: self.seconds,
             has_baseline,
+            systems_dir: self.tools().systems_dir,
         }
     }
 }
 
-fn announce(plan: &Plan, out: &Path) {
-    let estimate = estimate::of_plan(plan);
-    let minutes = (estimate.seconds / 60.0).ceil();
-    let plural = if minutes > 1.0 { "s" } else { "" };
-    println!(
-        "{}: about {minutes:.0} minute{plural}, {:.0} GB written, {:.1} GB of disk; results in {}",
-        plan.profile.about,
-        estimate.written_bytes / 1e9,
-        estimate.held_bytes / 1e9,
-        out.display()
-    );
+/// Prints the minutes and gigabytes that the run will take.
+fn announce(plan: &Plan, clusters: &[RemoteCluster], out: &Path) {
+    let estimate::Estimate { mut seconds, written_bytes, held_bytes } = estimate::of_plan(plan);
+    let mut disk = format!("{:.0} GB written, {:.1} GB of disk", written_bytes / 1e9, held_bytes / 1e9);
+    if let Some(RemoteCluster { replicas, .. }) = clusters.first() {
+        let rows = plan.blocks.iter().map(|block| block.rows.len()).sum::<usize>() as f64;
+        let warm_ups = rows * (plan.profile.warmup_s_max / remote::WARM_UP_S).min(1.0);
+        seconds += warm_ups * remote::WARM_UP_S;
+        let bytes = (written_bytes + warm_ups * remote::WARM_UP_BYTES as f64) / clusters.len() as f64;
+        disk = format!("{:.1} GB written per replica, or more if the brokers are fast", bytes / 1e9);
+        for RemoteCluster { name, brokers, prefix, .. } in clusters {
+            println!("{name}: brokers: {brokers}, replicas: {replicas}, topics and groups: {prefix}*");
+        }
+    }
+    let about = if clusters.is_empty() { &plan.profile.about } else { "remote clusters" };
+    println!("{about}: about {:.0} min, {disk}; results in {}", (seconds / 60.0).ceil(), out.display());
 }
 
 /// Asks for confirmation if the run takes more than half an hour and stdin is a terminal.
@@ -326,7 +306,6 @@ fn environment(tools: Tools, bench_dir: &Path) -> Env {
         tools,
         raw_settings: HashMap::new(),
         cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
-        settings_override: None,
     }
 }
 
@@ -341,40 +320,6 @@ fn report_findings(findings: Vec<Finding>) -> Result<Vec<String>, String> {
         return Err(fatal.join("\n"));
     }
     Ok(findings.into_iter().map(|finding| finding.text).collect())
-}
-
-fn tune(args: &TuneArgs) -> Result<i32, String> {
-    watch_signals()?;
-    let Common { systems: wanted, bench_dir, folders, yes } = &args.common;
-    let rows = rows_to_tune(&args.rows, wanted)?;
-    if rows.is_empty() {
-        return Err(format!("no rows to tune for {}; name some with --rows system/variant", wanted.join(",")));
-    }
-    let sweep = tune::Sweep { rows, workloads: args.workload.clone(), trials: args.trials, seconds: args.seconds };
-    if !yes && !confirm(sweep.seconds_max())? {
-        return Ok(EXIT_INTERRUPTED);
-    }
-    let bench = BenchDir::make(bench_dir)?;
-    let env = environment(tools(None, folders), &bench.0);
-    let result = tune::sweep(&env, &sweep, &folders.settings);
-    drop(bench);
-    match result {
-        Ok(()) => Ok(0),
-        Err(tune::TuneError::Run(RunError::Interrupted)) => Ok(EXIT_INTERRUPTED),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
-/// Returns the `named` rows that belong to `systems`. If none are named, uses the default rows plus the `tuned` row of
-/// each custom system.
-fn rows_to_tune(named: &[String], systems: &[String]) -> Result<Vec<RowName>, String> {
-    let defaults = TUNED_ROWS.iter().map(|row| (*row).to_owned());
-    let is_known = |system: &String| TUNED_ROWS.iter().any(|row| row.split('/').next() == Some(system.as_str()));
-    let added = systems.iter().filter(|system| !is_known(system)).map(|system| format!("{system}/tuned"));
-    let all = if named.is_empty() { defaults.chain(added).collect() } else { named.to_vec() };
-    let mut rows: Vec<RowName> = all.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
-    rows.retain(|row| systems.is_empty() || systems.contains(&row.system));
-    Ok(rows)
 }
 
 fn raw_server(args: &RawServerArgs) -> i32 {
@@ -432,26 +377,5 @@ mod tests {
             assert!(text.contains("more than 0 seconds"), "{text}");
         }
         assert_eq!(seconds("2.5"), Ok(2.5));
-    }
-
-    #[test]
-    fn a_custom_system_is_tuned_when_it_is_named() {
-        let systems = |named: &[&str], wanted: &[&str]| {
-            let owned = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
-            let rows = rows_to_tune(&owned(named), &owned(wanted)).unwrap_or_default();
-            rows.into_iter().map(|row| row.system).collect::<Vec<_>>()
-        };
-        assert_eq!(systems(&[], &[]).len(), TUNED_ROWS.len());
-        assert_eq!(systems(&[], &["kafka", "mine"]), ["kafka", "mine"]);
-        assert!(systems(&["kafka/tuned"], &["walrus"]).is_empty());
-    }
-
-    #[test]
-    fn tune_rejects_options_that_it_would_ignore() {
-        for word in ["--profile=full", "--repeats=2", "--out=there", "--baseline=walrus"] {
-            assert!(rejected(&["tune", word]).contains("unexpected argument"), "{word}");
-        }
-        let words = ["harness", "tune", "--yes", "--systems=kafka", "--bench-dir=/var/tmp", "--workload=latency"];
-        assert!(Cli::try_parse_from(words).is_ok());
     }
 }

@@ -4,17 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Tools, registry};
 
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc;
 use crate::host::proc::MachineCpu;
+use crate::plan::profile::natural_deployment;
 use crate::plan::{Plan, settings};
 use crate::run;
-use crate::run::estimate::Estimate;
-use crate::run::tuned_host::Machine;
-use crate::run::{estimate, tuned_host};
+use crate::run::estimate::{self, Estimate};
 
 /// File descriptors needed for 1,000 topics and their clients.
 const DESCRIPTORS_MIN: u64 = 16_384;
@@ -47,14 +45,13 @@ fn warning(text: String) -> Finding {
 }
 
 /// Checks disk space, memory, file system, descriptor limit, CPU load and each system's settings.
-pub fn check(plan: &Plan, dir: &Path, tools: &Tools, cores: u32) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    findings.extend(disk(&estimate::of_plan(plan), dir));
-    findings.extend(memory(plan));
-    findings.extend(filesystem(dir));
-    findings.extend(descriptors());
-    findings.extend(busy());
-    findings.extend(profiles(plan, tools.systems_dir.as_deref(), &Machine::here(dir, cores)));
+pub fn check(plan: &Plan, dir: &Path, tools: &Tools) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = descriptors().into_iter().chain(busy()).collect();
+    // Remote clusters store nothing on this machine.
+    if tools.clusters.is_empty() {
+        findings.extend([disk(&estimate::of_plan(plan), dir), memory(plan), filesystem(dir)].into_iter().flatten());
+        findings.extend(profiles(plan, tools.systems_dir.as_deref()));
+    }
     findings
 }
 
@@ -129,27 +126,22 @@ fn busy() -> Option<Finding> {
 /// Returns the planned systems that cannot run here, each with its cause and remedy.
 pub fn missing(plan: &Plan, tools: &Tools) -> BTreeMap<String, Finding> {
     let rows = plan.blocks.iter().flat_map(|block| &block.rows);
-    let crashed = plan.survival.iter().map(|subject| (subject.system.clone(), subject.deployment));
+    let crashed = plan.survival.iter().flat_map(|round| &round.systems);
+    let crashed = crashed.map(|system| (system.clone(), natural_deployment(system)));
     let names: BTreeSet<_> = rows.map(|row| (row.system.clone(), row.deployment)).chain(crashed).collect();
     let reason = |name: &str, deployment| match registry::find(tools, name, deployment) {
         None => Some(run::unknown(name)),
-        // An external server needs no local installation.
-        Some(_) if settings::external(tools.systems_dir.as_deref(), name).is_ok_and(|found| found.is_some()) => None,
         Some(system) => system.check(tools).err().map(|error| format!("{name} is missing: {error}")),
     };
     let finding = |(name, deployment)| Some((String::clone(&name), warning(reason(&name, deployment)?)));
     names.into_iter().filter_map(finding).collect()
 }
 
-fn profiles(plan: &Plan, settings_dir: Option<&Path>, here: &Machine) -> Vec<Finding> {
-    let rows = plan.blocks.iter().flat_map(|block| &block.rows);
-    // The baseline has the settings of `walrus`.
-    let names: BTreeSet<&str> = rows.map(|row| row.system.as_str()).filter(|name| *name != BASELINE).collect();
-    let check = |name: &&str| match tuned_host::warning(settings_dir, name, here) {
-        Ok(found) => found.map(warning),
-        Err(error) => Some(fatal(error.to_string())),
-    };
-    names.iter().filter_map(check).collect()
+/// Reports the planned systems whose settings cannot be read.
+fn profiles(plan: &Plan, settings_dir: Option<&Path>) -> Vec<Finding> {
+    let names: BTreeSet<&str> =
+        plan.blocks.iter().flat_map(|block| &block.rows).map(|row| row.system.as_str()).collect();
+    names.iter().filter_map(|name| Some(fatal(settings::read(settings_dir, name).err()?.to_string()))).collect()
 }
 
 #[cfg(test)]
@@ -164,12 +156,5 @@ mod tests {
         if Mount::of(Path::new("/dev/shm")).is_some_and(|mount| mount.kind == "tmpfs") {
             assert!(filesystem(Path::new("/dev/shm")).is_some_and(|f| f.is_fatal));
         }
-    }
-
-    #[test]
-    fn a_busy_machine_is_only_a_warning() {
-        assert!(busy().is_none_or(|finding| !finding.is_fatal));
-        let (before, after) = (MachineCpu::default(), MachineCpu::read());
-        assert!((0.0..=100.0).contains(&after.busy_pct_since(before)));
     }
 }
