@@ -58,7 +58,12 @@ impl LogFile {
     /// Reserves the next `length` bytes of the file for one write and returns their offset.
     pub(super) fn reserve(&self, length: u64) -> u64 {
         if let Layout::Ring { bytes } | Layout::Retained { bytes } = self.layout {
-            return self.reserve_in_ring(length, bytes);
+            let start = self.reserve_in_ring(length, bytes);
+            if matches!(self.layout, Layout::Retained { .. }) {
+                // Overwriting a page that is still dirty would spare the disk a write.
+                writeback::finish(&self.file, start, length);
+            }
+            return start;
         }
         let start = self.end.fetch_add(length, Ordering::Relaxed);
         let allocated = self.allocated.load(Ordering::Relaxed);

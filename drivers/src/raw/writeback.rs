@@ -56,9 +56,19 @@ fn background_bytes() -> u64 {
 
 /// Starts to write the range to the device and does not wait for it.
 pub(super) fn start(file: &File, from: u64, bytes: u64) {
+    sync_range(file, from, bytes, libc::SYNC_FILE_RANGE_WRITE);
+}
+
+/// Writes the range to the device and waits for it.
+pub(super) fn finish(file: &File, from: u64, bytes: u64) {
+    let waits = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    sync_range(file, from, bytes, libc::SYNC_FILE_RANGE_WRITE | waits);
+}
+
+fn sync_range(file: &File, from: u64, bytes: u64, flags: u32) {
     // SAFETY: plain system call on an open descriptor. Its failure costs speed only.
     unsafe {
-        libc::sync_file_range(file.as_raw_fd(), from.cast_signed(), bytes.cast_signed(), libc::SYNC_FILE_RANGE_WRITE);
+        libc::sync_file_range(file.as_raw_fd(), from.cast_signed(), bytes.cast_signed(), flags);
     }
 }
 
