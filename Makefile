@@ -196,7 +196,6 @@ bench-micro: ## Run the engine's micro-benchmarks
 lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
-	python3 scripts/scorecard.py --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
 	$(PLAIN) clippy --profile measure --workspace --all-targets --test metadata --test cluster -- -D warnings

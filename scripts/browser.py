@@ -17,11 +17,11 @@ FLAGS = """--headless --disable-gpu --disable-quic --no-first-run --disable-back
 class Browser:
     """Chromium with its debugging pipe: messages are JSON, each ended by a zero byte."""
 
-    def __init__(self, program: str, profile: str, width: int, dark: bool):
-        self.width = width
+    def __init__(self, program: str, profile: str, width: int, height: int, dark: bool):
+        self.width, self.height = width, height
         to_browser, self.requests = os.pipe()
         self.answers, from_browser = os.pipe()
-        flags = [*FLAGS, f"--user-data-dir={profile}", f"--window-size={width},1000"]
+        flags = [*FLAGS, f"--user-data-dir={profile}", f"--window-size={width},{height}"]
         if dark:
             flags.append("--force-dark-mode")
         if os.geteuid() == 0:
@@ -36,6 +36,7 @@ class Browser:
         os.close(to_browser)
         os.close(from_browser)
         self.buffer, self.next_id, self.session, self.errors = b"", 1, None, []
+        self.urls = []  # Everything that the pages have requested.
 
     def call(self, method: str, **parameters):
         """Sends one command and returns its result."""
@@ -50,6 +51,8 @@ class Browser:
                 self.errors.append(answer["params"]["exceptionDetails"].get("text", "exception"))
             if answer.get("method") == "Log.entryAdded" and answer["params"]["entry"]["level"] == "error":
                 self.errors.append(answer["params"]["entry"]["text"])
+            if answer.get("method") == "Network.requestWillBeSent":
+                self.urls.append(answer["params"]["request"]["url"])
             if answer.get("id") == message["id"]:
                 if "error" in answer:
                     raise RuntimeError(f"{method}: {answer['error']}")
@@ -67,10 +70,11 @@ class Browser:
     def open_page(self, url: str):
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         self.session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        for domain in ("Page", "Runtime", "Log"):
+        for domain in ("Page", "Runtime", "Log", "Network"):
             self.call(f"{domain}.enable")
         # A real window cannot be as narrow as a phone screen.
-        self.call("Emulation.setDeviceMetricsOverride", width=self.width, height=1000, deviceScaleFactor=1, mobile=False)
+        size = {"width": self.width, "height": self.height}
+        self.call("Emulation.setDeviceMetricsOverride", **size, deviceScaleFactor=1, mobile=False)
         self.call("Page.navigate", url=url)
 
     def evaluate(self, expression: str):
@@ -87,14 +91,14 @@ class Browser:
 
 
 @contextlib.contextmanager
-def chromium(width: int = 1200, dark: bool = False):
+def chromium(width: int = 1200, dark: bool = False, height: int = 1000):
     """Yields a browser and closes it afterwards. Exits with NO_CHROMIUM if Chromium is not installed."""
     program = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
     if program is None:
         print("Chromium is not installed", file=sys.stderr)
         sys.exit(NO_CHROMIUM)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
-        browser = Browser(program, profile, width, dark)
+        browser = Browser(program, profile, width, height, dark)
         try:
             yield browser
         finally:

@@ -65,10 +65,10 @@ fn a_run_ends_with_its_charts_and_its_page() {
     assert!(output.status.success());
     let results = dir.path().join("results/one");
     if cfg!(feature = "png") {
-        let chart = std::fs::read(results.join("charts/headline-burst-page-cache-embedded.png")).unwrap();
+        let chart = std::fs::read(results.join("charts/writes-per-second.png")).unwrap();
         assert!(chart.starts_with(b"\x89PNG"));
     }
-    assert!(read(&results.join("index.html")).contains("<svg"));
+    assert!(read(&results.join("index.html")).contains("Writes per second"));
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(text.contains("index.html"), "{text}");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();

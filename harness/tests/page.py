@@ -1,82 +1,86 @@
 #!/usr/bin/env python3
-"""Tests a report in headless Chromium: filters, shared links, and the desktop and phone layouts.
+"""Tests reports in headless Chromium: the tabs, the height of the overview, the layout and the use of the network.
 
-    page.py index.html [--screenshots DIR]
+    page.py index.html... [--screenshots DIR]
 
 Fails at the first violated check. Exits with 77 if Chromium is not installed.
 """
 
 import argparse
-import json
 import pathlib
 import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "scripts"))
 from browser import chromium  # noqa: E402
 
-PAGE_STATE = """JSON.stringify({
-    address: location.hash,
-    bars: [...document.querySelectorAll(".bars li")].filter((bar) => bar.offsetParent).map((bar) => bar.innerText),
-    rows: [...document.querySelectorAll("tbody tr")].filter((row) => row.offsetParent).length,
-    crashed: [...document.querySelectorAll(".survival tbody tr:not([hidden]) th")].map((name) => name.textContent),
-    overflow: document.documentElement.scrollWidth > document.documentElement.clientWidth,
-    charts: [...document.querySelectorAll("figure svg")].map((svg) => svg.clientWidth),
-    cut: [...document.querySelectorAll(".scroll")].filter((box) => !box.querySelector(".all"))
-        .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.ariaLabel),
+TABS = ["overview", "throughput", "latency", "cost", "failures", "raw"]
+# The window's width and height, and the number of screens that the overview may fill.
+WINDOWS = {"wide": (1440, 900, 2), "narrow": (390, 844, 3)}
+STATE = """({
+    shown: [...document.querySelectorAll(".tab")].filter((tab) => tab.offsetParent).map((tab) => tab.id),
+    height: document.body.offsetHeight,
+    scrolled: scrollY,
+    overflow: [document.documentElement, ...document.querySelectorAll(".card:not(.scroll)")]
+        .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.innerText.slice(0, 60)),
+    broken: [...document.querySelectorAll("a[href^='#']")].map((link) => link.hash)
+        .filter((hash) => !document.getElementById(hash.slice(1))),
+    scripts: document.scripts.length,
 })"""
-LOADED = """new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", done))"""
 
 
-def page_state(browser, url=None):
-    if url:
-        browser.open_page(url)
-        browser.call("Runtime.evaluate", expression=LOADED, awaitPromise=True)
-    return json.loads(browser.evaluate(PAGE_STATE))
+def load(browser, url):
+    browser.open_page(url)
+    browser.call("Runtime.evaluate", awaitPromise=True, expression="""new Promise((done) =>
+        document.readyState === "complete" ? done() : addEventListener("load", done))""")
+    return browser.evaluate(STATE)
 
 
-def key(browser, name, code):
+def press(browser, key, code):
     for kind in ("keyDown", "keyUp"):
-        browser.call("Input.dispatchKeyEvent", type=kind, key=name, code=name, windowsVirtualKeyCode=code,
-                     text=name if kind == "keyDown" and len(name) == 1 else "")
+        browser.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code)
 
 
-def check(browser, url, is_wide):
-    everything = page_state(browser, url)
-    assert everything["bars"] and everything["rows"], everything
-    assert not everything["overflow"], "the page is wider than the window"
-    assert not (is_wide and everything["cut"]), everything["cut"]
-    assert all(width >= 800 for width in everything["charts"]), "a chart must scroll, not shrink"
-
-    # Deselect Kafka using only the keyboard.
-    browser.evaluate("document.querySelector('#choice [value=kafka]').focus()")
-    key(browser, " ", 32)
-    chosen = page_state(browser)
-    assert "kafka" not in chosen["address"] and "system=" in chosen["address"], chosen
-    assert chosen["bars"] and not any(bar.startswith("Kafka") for bar in chosen["bars"]), chosen
-    assert "Kafka" in everything["crashed"] and "Kafka" not in chosen["crashed"], chosen
-    assert chosen["rows"] <= everything["rows"], chosen
-
-    # In-page links keep the filters, and opening the URL restores them.
-    browser.evaluate("document.querySelector('nav li:last-child a').click()")
-    assert page_state(browser)["address"] == chosen["address"]
-    assert page_state(browser, url + chosen["address"]) == chosen
-
-    browser.evaluate("document.querySelector('#choice button').click()")
-    browser.call("Runtime.evaluate", expression="new Promise((done) => setTimeout(done, 50))", awaitPromise=True)
-    assert page_state(browser)["bars"] == everything["bars"]
-    assert not browser.errors, browser.errors
+def check(browser, url, height_max, save):
+    state = load(browser, url)
+    assert not (state["overflow"] or state["broken"] or state["scripts"]), state
+    # The page of all published runs has no tabs.
+    if not state["shown"]:
+        save("page")
+        return
+    assert state["shown"] == ["overview"] and state["height"] <= height_max, state
+    for tab in TABS:
+        browser.evaluate("document.querySelector('nav a').focus()")
+        for _ in range(TABS.index(tab)):
+            press(browser, "Tab", 9)
+        press(browser, "Enter", 13)
+        state = browser.evaluate(STATE)
+        assert state["shown"] == [tab] and not state["overflow"] and not state["scrolled"], state
+        save(tab)
+    assert load(browser, url + "#cost")["shown"] == ["cost"], "a link opens its tab"
+    assert load(browser, url + "#rows")["shown"] == ["raw"], "a link into a tab opens that tab"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("page", type=pathlib.Path)
-    parser.add_argument("--screenshots", type=pathlib.Path)
+    parser.add_argument("pages", type=pathlib.Path, nargs="+")
+    parser.add_argument("--screenshots", type=pathlib.Path, help="save each tab in the light and the dark scheme")
     arguments = parser.parse_args()
-    for name, width, dark in [("wide", 1200, False), ("phone", 390, True)]:
-        with chromium(width, dark) as browser:
-            check(browser, arguments.page.resolve().as_uri(), width > 1000)
-            if arguments.screenshots:
-                browser.screenshot(arguments.screenshots / f"{name}.png")
+    for window, (width, height, screens) in WINDOWS.items():
+        with chromium(width, height=height) as browser:
+            for page in arguments.pages:
+
+                def save(tab):
+                    for scheme in ("dark", "light") if arguments.screenshots else ():
+                        features = [{"name": "prefers-color-scheme", "value": scheme}]
+                        browser.call("Emulation.setEmulatedMedia", features=features)
+                        browser.screenshot(arguments.screenshots / f"{page.parent.name}-{tab}-{window}-{scheme}.png")
+
+                print(f"{page}, {window}", file=sys.stderr)
+                url = page.resolve().as_uri()
+                browser.urls.clear()
+                check(browser, url, screens * height, save)
+                assert set(browser.urls) == {url}, f"the page must load nothing else: {browser.urls}"
+            assert not browser.errors, browser.errors
 
 
 if __name__ == "__main__":

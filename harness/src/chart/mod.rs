@@ -1,116 +1,133 @@
-//! Draws charts from the CSV files.
+//! The data model of a chart, and its files. A chart is a list of bars with an optional plot below it.
 //!
 //! ```text
-//! Results ──▶ measurements ──▶ Figure (content) ──────▶ render (layout) ──▶ SVG ──▶ PNG
-//!             results/mod.rs   bars, curves, latency
+//! report/figures.rs ──▶ Figure ─┬─▶ report/html.rs   bars as HTML, which wraps on narrow screens
+//!                               └─▶ svg.rs ──▶ PNG   a standalone image in charts/
 //! ```
-//!
-//! Only verified rows are drawn. A workload without rows has no figure.
 
-mod bars;
-mod canvas;
-mod columns;
-mod curves;
-mod everyday;
-mod figure;
-mod latency;
 #[cfg(feature = "png")]
 mod png;
-mod render;
-mod scale;
-mod survival;
-pub mod theme;
+pub mod svg;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use walrus_drivers::walrus::BASELINE;
-
-use self::figure::Figure;
-use crate::results::{ReportError, Results};
+use crate::results::ReportError;
+use crate::results::measure::{Ratio, Reading};
 
 /// The subdirectory of a run that holds its charts.
 pub const CHART_DIR: &str = "charts";
+/// File name of the first chart, without its extension.
+pub const FIRST: &str = "writes-per-second";
+/// The colours of the systems and of the plots, shared by the page and the images.
+pub const PALETTE: &str = include_str!("palette.css");
 
-/// A finished chart.
+/// A chart of one measure under one load.
 #[derive(Debug, Clone)]
-pub struct Chart {
-    /// File name without its extension. It includes the durability and the deployments.
-    pub stem: String,
-    /// The workload whose rows it shows.
-    pub workload: String,
+pub struct Figure {
     pub title: String,
-    /// The caption shown next to the image on the page.
-    pub caption: String,
-    pub svg: String,
+    pub subtitle: String,
+    /// Never empty. All bars share one scale.
+    pub sections: Vec<Section>,
+    pub plot: Option<Plot>,
 }
 
-/// Draws every chart for which there are rows. The baseline build is left out, because it has its own table.
-pub fn draw(results: &Results) -> Result<Vec<Chart>, ReportError> {
-    let mut groups = results.groups();
-    groups.retain(|group| group.key.system != BASELINE);
-    let mut figures = bars::headline(&groups);
-    let beside_the_first = figures.len().min(1);
-    figures.splice(beside_the_first..beside_the_first, survival::figures(results));
-    figures.extend(everyday::cores(&groups));
-    figures.extend(curves::over_time(results, &groups));
-    figures.extend(bars::synced(&groups));
-    figures.extend(latency::against_rate(&groups));
-    figures.extend(latency::percentiles(results, &groups));
-    figures.extend(bars::read(&groups));
-    figures.extend(curves::over_producers(&groups));
-    figures.extend(curves::over_topics(&groups));
-    figures.extend(curves::over_sizes(&groups));
-    figures.extend(bars::cpu(&groups));
-    figures.extend(bars::cluster(&groups));
-    figures.extend(curves::failover(results, &groups));
-    figures.extend(bars::failover(&groups));
-    figures.iter().map(chart).collect()
+/// Bars that belong together, such as those of one client.
+#[derive(Debug, Clone)]
+pub struct Section {
+    pub title: String,
+    pub bars: Vec<Bar>,
+    /// The ratio of two comparable bars, with a label such as `Walrus ÷ Kafka`.
+    pub ratio: Option<(String, Ratio)>,
 }
 
-fn chart(figure: &Figure) -> Result<Chart, ReportError> {
-    let svg = render::svg(figure).map_err(|cause| ReportError::Draw { chart: figure.stem.clone(), cause })?;
-    Ok(Chart {
-        stem: figure.stem.clone(),
-        workload: figure.workload.clone(),
-        title: figure.title.clone(),
-        caption: figure.caption.clone(),
-        svg,
-    })
+/// One system's value.
+#[derive(Debug, Clone)]
+pub struct Bar {
+    pub name: String,
+    pub variant: String,
+    /// The class in [`PALETTE`] that gives the system its colour.
+    pub tone: String,
+    pub reading: Reading,
 }
 
-/// Replaces the contents of `dir/charts` with an SVG of each chart, plus a PNG if the `png` feature is enabled. Returns
-/// the files written.
-pub fn write(charts: &[Chart], dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
+/// A plot below the bars.
+#[derive(Debug, Clone)]
+pub enum Plot {
+    /// Throughput over time, in one strip per system. `limit` is a reference rate with its label.
+    Timeline { strips: Vec<Strip>, limit: Option<(String, f64)> },
+    /// Latency in µs over the percentile.
+    Percentiles(Vec<Series>),
+}
+
+/// A line in a plot.
+#[derive(Debug, Clone)]
+pub struct Series {
+    pub name: String,
+    pub tone: String,
+    pub points: Vec<(f64, f64)>,
+}
+
+/// One system's timeline.
+#[derive(Debug, Clone)]
+pub struct Strip {
+    /// The end of each interval in seconds, and the records per second during it.
+    pub series: Series,
+    /// Records per second after the ramp.
+    pub rate: f64,
+    /// The time at which measuring began.
+    pub ramp_s: f64,
+    /// The start and the length of the longest gap in seconds.
+    pub gap: Option<(f64, f64)>,
+}
+
+impl Figure {
+    /// Returns the value that spans the full width. A range beyond it is clipped, so that one outlier does not shrink
+    /// every bar.
+    pub fn scale(&self) -> f64 {
+        let bars = self.sections.iter().flat_map(|section| &section.bars);
+        let (median, max) = bars.fold((f64::MIN_POSITIVE, f64::MIN_POSITIVE), |(median, max), bar| {
+            (bar.reading.spread.median.max(median), bar.reading.spread.max.max(max))
+        });
+        max.min(1.25 * median)
+    }
+
+    /// Returns the file name without its extension, which is derived from the title.
+    fn stem(&self) -> String {
+        let title = self.title.to_lowercase().replace(',', "");
+        let words = title.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        words.collect::<Vec<_>>().join("-")
+    }
+}
+
+/// Replaces the contents of `dir/charts` with an SVG of each figure. With the `png` feature, the first chart is also
+/// written as PNG. Returns the files written.
+pub fn write<'f>(figures: impl Iterator<Item = &'f Figure>, dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     let dir = dir.join(CHART_DIR);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
-    remove_old(&dir)?;
-    let mut files = Vec::new();
-    let mut save = |stem: &str, ending: &str, bytes: &[u8]| {
-        let path = dir.join(format!("{stem}.{ending}"));
-        fs::write(&path, bytes).map_err(ReportError::io(&path))?;
-        files.push(path);
-        Ok::<(), ReportError>(())
-    };
-    for chart in charts {
-        save(&chart.stem, "svg", chart.svg.as_bytes())?;
-        #[cfg(feature = "png")]
-        {
-            let png = png::from_svg(&chart.svg);
-            let png = png.map_err(|cause| ReportError::Draw { chart: chart.stem.clone(), cause })?;
-            save(&chart.stem, "png", &png)?;
-        }
-    }
-    Ok(files)
-}
-
-/// Removes existing charts, which may show workloads that are no longer in the CSV files.
-fn remove_old(dir: &Path) -> Result<(), ReportError> {
-    for entry in fs::read_dir(dir).map_err(ReportError::io(dir))?.flatten() {
-        let path = entry.path();
+    for path in fs::read_dir(&dir).map_err(ReportError::io(&dir))?.flatten().map(|entry| entry.path()) {
         if path.extension().is_some_and(|ending| ending == "svg" || ending == "png") {
             fs::remove_file(&path).map_err(ReportError::io(&path))?;
         }
     }
-    Ok(())
+    let mut files: Vec<PathBuf> = Vec::new();
+    for figure in figures {
+        let (mut stem, svg) = (figure.stem(), svg::image(figure));
+        // A custom profile can have cases that differ in something that the title omits.
+        if files.contains(&dir.join(format!("{stem}.svg"))) {
+            stem = format!("{stem}-{}", files.len());
+        }
+        let mut save = |ending: &str, bytes: &[u8]| {
+            let path = dir.join(format!("{stem}.{ending}"));
+            fs::write(&path, bytes).map_err(ReportError::io(&path))?;
+            files.push(path);
+            Ok::<(), ReportError>(())
+        };
+        save("svg", svg.as_bytes())?;
+        #[cfg(feature = "png")]
+        if stem == FIRST {
+            save("png", &png::from_svg(&svg).map_err(|cause| ReportError::Draw { chart: stem.clone(), cause })?)?;
+        }
+    }
+    Ok(files)
 }

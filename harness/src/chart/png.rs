@@ -1,4 +1,4 @@
-//! Rasterizes SVG charts to PNG with an embedded font, so that both formats show the same drawing.
+//! Rasterizes SVG charts to PNG with an embedded font, so that no system fonts are needed.
 //!
 //! The libraries for this account for a third of the first build, so the `png` feature is optional.
 
@@ -34,16 +34,13 @@ fn font_database() -> &'static Arc<usvg::fontdb::Database> {
 #[cfg(test)]
 mod tests {
     use super::from_svg;
-    use crate::chart::canvas::{Align, Canvas, Font};
-    use crate::chart::theme;
 
     #[test]
     fn text_is_visible_without_installed_fonts() {
-        let draw = |words: &'static str| {
-            let svg = Canvas::svg((80.0, 40.0), "A", "b", |canvas| {
-                canvas.text((40.0, 20.0), words, Font::new(12.0, theme::INK), Align::Middle)
-            });
-            from_svg(&svg.expect("a drawing")).expect("a picture")
+        let draw = |words: &str| {
+            let text = format!("<style>{}</style><text y='20'>{words}</text>", crate::chart::PALETTE);
+            from_svg(&format!("<svg xmlns='http://www.w3.org/2000/svg' width='80' height='40'>{text}</svg>"))
+                .expect("a PNG")
         };
         assert_ne!(draw("Walrus"), draw(" "));
     }

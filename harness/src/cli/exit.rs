@@ -69,13 +69,13 @@ fn exit_code(is_complete: bool, pairs: &[BaselinePair]) -> i32 {
     }
 }
 
-/// Writes the charts and the page, then prints the summary sentence and the baseline comparison, if any.
+/// Writes the charts and the page, then prints the scorecard and the baseline comparison, if any.
 fn draw(out: &Path) -> Result<Vec<BaselinePair>, ReportError> {
     if !results::has_rows(out) {
         return Ok(Vec::new());
     }
     report::write(out)?;
-    println!("{}", report::sentence_of(out)?);
+    print!("{}", report::terminal(out)?);
     let pairs = report::baseline_pairs_of(out)?;
     if !pairs.is_empty() {
         print!("{}", difference::text(&pairs));

@@ -1,29 +1,25 @@
-//! The subcommands that present existing results: `chart`, `report`, `publish` and `compare`.
+//! The subcommands that present existing results: `report`, `publish` and `compare`.
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
+use crate::report;
 use crate::report::published::PublishError;
 use crate::report::{compare, published};
 use crate::results::{ReportError, Results};
-use crate::{chart, report};
 
 /// Subcommands that only read results.
 #[derive(Debug, Subcommand)]
 pub enum Show {
-    /// Redraw the charts of a run from its CSV files.
-    Chart {
-        /// Directory of the run, such as results/latest.
-        dir: PathBuf,
-    },
-    /// Redraw the charts and write a self-contained index.html.
+    /// Rewrite the charts, summary.md and index.html of a run from its CSV files.
+    #[command(alias = "chart")]
     Report {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,
-        /// Print the summary and the table of ratios as Markdown instead of writing files.
-        #[arg(long)]
-        markdown: bool,
+        /// Also replace the scorecard in this Markdown file.
+        #[arg(long, value_name = "FILE")]
+        readme: Option<PathBuf>,
     },
     /// Save a run as a single file for a pull request, and rebuild the page that compares all machines.
     Publish {
@@ -49,12 +45,13 @@ pub enum Show {
 /// Runs the subcommand and prints its results to standard output.
 pub fn run(command: &Show) -> Result<(), PublishError> {
     match command {
-        Show::Chart { dir } => {
-            let charts = chart::draw(&Results::load(dir)?)?;
-            list(&chart::write(&charts, dir)?);
+        Show::Report { dir, readme } => {
+            list(&report::write(dir)?);
+            if let Some(readme) = readme {
+                report::update_readme(dir, readme)?;
+            }
+            print!("{}", report::terminal(dir)?);
         }
-        Show::Report { dir, markdown: true } => print!("{}", report::markdown(dir)?),
-        Show::Report { dir, markdown: false } => list(&report::write(dir)?),
         Show::Publish { dir: Some(dir), results } => list(&published::publish(dir, results)?),
         Show::Publish { dir: None, results } => list(&[published::draw(results)?]),
         Show::Compare { before, after, json } => compare_runs(before, after, *json)?,

@@ -5,11 +5,10 @@
 
 use std::fmt;
 
-use maud::Markup;
 use walrus_drivers::walrus::BASELINE;
 
-use super::difference::Difference;
-use super::html::{Cell, table};
+use super::difference::{self, Difference};
+use crate::results::measure::Measure;
 use crate::results::stats::{Better, PAIRS, Spread, paired_ratios};
 use crate::results::units::three_digits;
 use crate::results::{RowGroup, RowKey, stats};
@@ -46,31 +45,34 @@ impl fmt::Display for Change {
 
 /// Compares every row that ran on both builds.
 pub fn pairs(groups: &[RowGroup<'_>]) -> Vec<BaselinePair> {
-    let old_of = |new: &RowGroup<'_>| {
-        let key = RowKey { system: BASELINE.to_owned(), ..new.key.clone() };
-        groups.iter().find(|old| old.key == key)
-    };
-    let new = groups.iter().filter(|group| group.key.system == "walrus");
-    new.filter_map(|new| paired(old_of(new)?, new)).collect()
+    let mut pairs = Vec::new();
+    for old in groups.iter().filter(|group| group.key.system == BASELINE) {
+        let key = |system: &str| RowKey { system: system.to_owned(), ..old.key.clone() };
+        let Some(new) = groups.iter().find(|new| [key("walrus"), key("walrus-kafka")].contains(&new.key)) else {
+            continue;
+        };
+        pairs.extend(difference::measures(&new.key).filter_map(|measure| paired(old, new, measure)));
+    }
+    pairs
 }
 
-fn paired(old: &RowGroup<'_>, new: &RowGroup<'_>) -> Option<BaselinePair> {
-    Difference::of(old, new, |measure| {
-        let (new, old) = (new.repeats(|row| measure.of(row)), old.repeats(|row| measure.of(row)));
-        let speeds = match measure.better() {
-            Better::Higher => paired_ratios(&new, &old),
-            Better::Lower => paired_ratios(&old, &new),
-        };
-        let speed = Spread::of(&speeds)?;
-        let slower = speeds.iter().filter(|speed| **speed < 1.0).count();
-        let change = match speed.count {
-            count if count < PAIRS as usize => Change::TooFewPairs { count },
-            _ if speed.median >= REGRESSION_THRESHOLD => Change::NoRegression,
-            count if stats::is_significant(slower, count) => Change::Regression,
-            count => Change::Unclear { slower, count },
-        };
-        Some((speed, change))
-    })
+fn paired(old: &RowGroup<'_>, new: &RowGroup<'_>, measure: Measure) -> Option<BaselinePair> {
+    let (after, before) = (new.repeats(|row| measure.of(row)), old.repeats(|row| measure.of(row)));
+    let speeds = match measure.better() {
+        Better::Higher => paired_ratios(&after, &before),
+        Better::Lower => paired_ratios(&before, &after),
+    };
+    let speed = Spread::of(&speeds)?;
+    let slower = speeds.iter().filter(|speed| **speed < 1.0).count();
+    let change = match speed.count {
+        count if count < PAIRS as usize => Change::TooFewPairs { count },
+        _ if speed.median >= REGRESSION_THRESHOLD => Change::NoRegression,
+        count if stats::is_significant(slower, count) => Change::Regression,
+        // The longest gap varies severalfold between runs of one build, so a low median alone means nothing.
+        _ if measure != Measure::of_case(&new.key) => Change::NoRegression,
+        count => Change::Unclear { slower, count },
+    };
+    Difference::of(old, new, measure, speed, change)
 }
 
 /// Summarizes the comparison in one sentence. Returns `None` if there was no baseline.
@@ -84,28 +86,9 @@ pub fn sentence(pairs: &[BaselinePair]) -> Option<String> {
         (slower, _) => format!("a regression in {slower}"),
     };
     let range = format!("{}–{}", three_digits(min), three_digits(max));
-    Some(format!("{count} rows compared with the baseline: {found} (median ratios {range})"))
-}
-
-/// Formats the table as HTML.
-pub fn html(pairs: &[BaselinePair]) -> Markup {
-    let row = |pair: &BaselinePair| {
-        let class = match pair.verdict {
-            Change::NoRegression => "faster",
-            Change::Regression => "slower",
-            Change::Unclear { .. } | Change::TooFewPairs { .. } => "none",
-        };
-        let [work, row, old, new, ratio, verdict] = pair.cells();
-        let numbers = [old, new, ratio].map(Cell::number);
-        [Cell::text(work), Cell::text(row)].into_iter().chain(numbers).chain([Cell::classed(verdict, class)]).collect()
-    };
-    let caption = format!(
-        "Speed of this build ÷ speed of the baseline, computed per pair. Below 1, this build is slower; that also \
-         holds for latency. A median below {REGRESSION_THRESHOLD} over {PAIRS} pairs is a regression if a sign test \
-         finds it significant."
-    );
-    let rows: Vec<Vec<Cell>> = pairs.iter().map(row).collect();
-    table("", &caption, &["Case", "System", "#Baseline", "#This build", "#Ratio", "Verdict"], &rows)
+    Some(format!(
+        "{count} rows compared with the baseline: {found} (median ratios {range}). Below 1, this build is slower."
+    ))
 }
 
 #[cfg(test)]
@@ -113,7 +96,7 @@ pub fn html(pairs: &[BaselinePair]) -> Markup {
 mod tests {
     use super::*;
     use crate::report::difference::text;
-    use crate::results::csv::{LoadMode, SummaryRow};
+    use crate::results::csv::SummaryRow;
     use crate::results::fixture::plain_row;
 
     /// Returns one repeat of `system` per value.
@@ -173,12 +156,31 @@ mod tests {
     fn more_latency_is_a_regression_and_less_is_none() {
         let open = |system: &str, us: f64| {
             let mut rows = rows(system, &[us; 9]);
-            rows.iter_mut().for_each(|row| row.load_mode = LoadMode::Open);
+            rows.iter_mut().for_each(|row| row.offered_per_s = Some(1e3));
             rows
         };
         let change = |new: f64, old: f64| compared(&open("walrus", new), &open(BASELINE, old))[0].verdict;
         assert_eq!(change(1200.0, 1000.0), Change::Regression);
         assert_eq!(change(1000.0, 1200.0), Change::NoRegression);
+    }
+
+    #[test]
+    fn a_sustained_row_also_compares_its_longest_gap() {
+        let sustained = |system: &str, gap_ms: u32| {
+            let mut rows = rows(system, &[6e5; 9]);
+            for row in &mut rows {
+                (row.workload, row.variant) = ("sustained".into(), "light-tuned".into());
+                row.add_flag(&format!("gap_ms={gap_ms}"));
+            }
+            rows
+        };
+        let pairs = compared(&sustained("walrus-kafka", 2400), &sustained(BASELINE, 600));
+        assert_eq!(
+            pairs.iter().map(|pair| pair.verdict).collect::<Vec<_>>(),
+            [Change::NoRegression, Change::Regression]
+        );
+        let gap = pairs[1].cells();
+        assert!(gap[0].ends_with("longest gap") && gap[2] == "600 ms" && gap[3] == "2.4 s", "{gap:?}");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::difference::{self, Difference, work};
 use super::provenance;
+use crate::results::measure::Measure;
 use crate::results::stats::{Verdict, unpaired_ratio};
 use crate::results::{Results, RowGroup, RowKey, labels};
 
@@ -31,21 +32,22 @@ pub fn compare(before: &Results, after: &Results) -> Comparison {
     let (old, new) = (before.groups(), after.groups());
     let by_key: HashMap<&RowKey, &RowGroup<'_>> = new.iter().map(|g| (&g.key, g)).collect();
     let is_new = |g: &RowGroup<'_>| by_key.contains_key(&g.key);
-    let name = |g: &RowGroup<'_>| format!("{}: {}", work(&g.key), labels::full_name(&g.key));
+    let name = |g: &RowGroup<'_>| format!("{}: {}", work(&g.key), labels::row_name(&g.key));
     Comparison {
         warnings: warnings(before, after),
-        rows: old.iter().filter_map(|g| unpaired(g, by_key.get(&g.key).copied()?)).collect(),
+        rows: old.iter().filter_map(|g| Some(unpaired(g, by_key.get(&g.key).copied()?))).flatten().collect(),
         only_before: old.iter().filter(|g| !is_new(g)).map(name).collect(),
         only_after: new.iter().filter(|g| !old.iter().any(|o| o.key == g.key)).map(name).collect(),
     }
 }
 
-fn unpaired(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Option<Difference<Verdict>> {
-    Difference::of(before, after, |measure| {
+fn unpaired(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference<Verdict>> {
+    let compare = |measure: Measure| {
         let values = |g: &RowGroup<'_>| -> Vec<f64> { g.rows.iter().filter_map(|r| measure.of(r)).collect() };
         let ratio = unpaired_ratio(&values(after), &values(before))?;
-        Some((ratio, Verdict::of(&ratio, measure.better())))
-    })
+        Difference::of(before, after, measure, ratio, Verdict::of(&ratio, measure.better()))
+    };
+    difference::measures(&after.key).filter_map(compare).collect()
 }
 
 /// Labels and `env.json` paths of the machine properties that should match between two runs.

@@ -5,10 +5,9 @@ use std::fmt::{Display, Write as _};
 
 use serde::Serialize;
 
-use super::tables::{ratio, value};
-use crate::results::comparisons::Measure;
+use crate::results::measure::Measure;
 use crate::results::stats::Spread;
-use crate::results::units::human;
+use crate::results::units::{human, three_digits};
 use crate::results::{RowGroup, RowKey, labels};
 
 const HEADS: [&str; 6] = ["case", "system", "before", "after", "ratio: median (min–max)", "verdict"];
@@ -33,17 +32,22 @@ pub struct Difference<V> {
 }
 
 impl<V: Display> Difference<V> {
-    /// Compares two measurements of one case. `judge` returns the ratio and the verdict for the case's measure.
+    /// Compares two measurements of one case. Returns `None` if one of them lacks the measure.
     pub fn of(
         before: &RowGroup<'_>,
         after: &RowGroup<'_>,
-        judge: impl FnOnce(Measure) -> Option<(Spread, V)>,
+        measure: Measure,
+        ratio: Spread,
+        verdict: V,
     ) -> Option<Self> {
-        let measure = Measure::of_work(&after.key.workload, after.key.load_mode);
-        let (ratio, verdict) = judge(measure)?;
+        let what = match measure {
+            Measure::GapMs => ", longest gap",
+            Measure::P99Us => ", p99",
+            _ => "",
+        };
         Some(Self {
-            work: work(&after.key),
-            system: labels::full_name(&after.key),
+            work: work(&after.key) + what,
+            system: labels::row_name(&after.key),
             measure,
             before: before.spread(|row| measure.of(row))?.median,
             after: after.spread(|row| measure.of(row))?.median,
@@ -54,16 +58,22 @@ impl<V: Display> Difference<V> {
     }
 
     /// Returns the cells of this row.
-    pub fn cells(&self) -> [String; 6] {
-        [
+    pub fn cells(&self) -> Vec<String> {
+        let Spread { median, min, max, .. } = self.ratio;
+        vec![
             self.work.clone(),
             self.system.clone(),
-            value(self.measure, self.before),
-            value(self.measure, self.after),
-            ratio(&self.ratio),
+            self.measure.format(self.before),
+            self.measure.format(self.after),
+            format!("{} ({}–{})", three_digits(median), three_digits(min), three_digits(max)),
             format!("{}{}", self.verdict, if self.is_noisy { " (noisy)" } else { "" }),
         ]
     }
+}
+
+/// Returns the measures in which two measurements of a case are compared.
+pub fn measures(key: &RowKey) -> impl Iterator<Item = Measure> + use<> {
+    std::iter::once(Measure::of_case(key)).chain((key.workload == "sustained").then_some(Measure::GapMs))
 }
 
 /// Describes a case briefly: `scaling networked page-cache 64p 10t`.
@@ -78,6 +88,9 @@ pub fn work(key: &RowKey) -> String {
         key.topics,
         key.record_bytes,
     );
+    if key.is_one_in_flight() {
+        text.push_str(" one in flight");
+    }
     if key.nodes > 1 {
         let _ = write!(text, " {} nodes", key.nodes);
     }
@@ -87,22 +100,12 @@ pub fn work(key: &RowKey) -> String {
     text
 }
 
-/// Formats the table for a terminal, padding each column to its widest cell.
-pub fn text<V: Display>(rows: &[Difference<V>]) -> String {
-    let lines: Vec<[String; 6]> =
-        std::iter::once(HEADS.map(str::to_owned)).chain(rows.iter().map(Difference::cells)).collect();
-    let widths: [usize; 6] =
-        std::array::from_fn(|column| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0));
-    let mut text = String::new();
-    for line in &lines {
-        let padded: Vec<String> = line.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        let _ = writeln!(text, "{}", padded.join("  ").trim_end());
-    }
-    text
+/// Returns the heading and the rows of the table.
+pub fn table<V: Display>(rows: &[Difference<V>]) -> Vec<Vec<String>> {
+    std::iter::once(HEADS.map(str::to_owned).into()).chain(rows.iter().map(Difference::cells)).collect()
 }
 
-/// Formats the table as Markdown.
-pub fn markdown<V: Display>(rows: &[Difference<V>]) -> String {
-    let head = format!("| {} |\n|{}\n", HEADS.join(" | "), "---|".repeat(HEADS.len()));
-    rows.iter().fold(head, |text, row| format!("{text}| {} |\n", row.cells().join(" | ")))
+/// Formats the table for a terminal.
+pub fn text<V: Display>(rows: &[Difference<V>]) -> String {
+    super::text::aligned(&table(rows))
 }

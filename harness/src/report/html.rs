@@ -1,143 +1,150 @@
 //! HTML building blocks.
 //!
-//! Published runs are untrusted input, and `maud` escapes all text. Only the style sheet, the script and the charts are
-//! inserted verbatim. Rows end with a newline, which keeps the diffs of committed pages readable.
+//! Published runs are untrusted input, and `maud` escapes all text. Only the style sheets are inserted verbatim. Rows
+//! end with a newline, which keeps the diffs of committed pages readable.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-const STYLE: &str = include_str!("style.css");
-/// The script that applies the filters.
-const SCRIPT: &str = include_str!("choice.js");
+use super::scorecard::{Line, Scorecard};
+use crate::chart::{self, Bar, Figure};
+use crate::results::measure::{Footnotes, Ratio, Reading};
+use crate::results::stats::Better;
 
-/// A cell of a table.
-#[derive(Debug, Clone)]
-pub struct Cell {
-    text: String,
-    class: &'static str,
-}
-
-impl Cell {
-    /// Creates a left-aligned cell.
-    pub fn text(text: impl Into<String>) -> Self {
-        Self { text: text.into(), class: "" }
-    }
-
-    /// Creates a right-aligned cell.
-    pub fn number(text: impl Into<String>) -> Self {
-        Self { text: text.into(), class: "n" }
-    }
-
-    /// Creates a cell with a CSS class.
-    pub fn classed(text: impl Into<String>, class: &'static str) -> Self {
-        Self { text: text.into(), class }
-    }
-}
-
-/// The values by which the reader can filter a table row. An empty value matches every filter.
-#[derive(Debug, Clone, Default)]
-pub struct FilterTags {
-    /// The system's slug.
-    pub system: String,
-    pub durability: &'static str,
-    pub workload: String,
-    /// The file stem of the published run, on the page of all machines.
-    pub machine: String,
-}
-
-/// Returns `None` for an empty value, so that its attribute is omitted.
-pub fn non_empty(value: &str) -> Option<&str> {
-    (!value.is_empty()).then_some(value)
-}
-
-/// Renders a self-contained page. `has_filters` adds the script that drives the filter form.
-pub fn document(title: &str, main: &Markup, has_filters: bool) -> String {
+/// Renders a self-contained page.
+pub fn document(title: &str, main: &Markup) -> String {
     let page = html! {
         (DOCTYPE) "\n"
         html lang="en" {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width,initial-scale=1";
-                meta name="color-scheme" content="light dark";
                 title { (title) }
-                style { "\n" (PreEscaped(STYLE)) }
+                style { "\n" (PreEscaped(chart::PALETTE)) (PreEscaped(include_str!("style.css"))) }
             }
-            body {
-                main { (main) }
-                @if has_filters { script { "\n" (PreEscaped(SCRIPT)) } }
-            }
+            body { main { (main) } }
         }
         "\n"
     };
     page.into_string()
 }
 
-/// Renders links to the sections of a page, given as `(id, name)`.
-pub fn navigation<'s>(sections: impl IntoIterator<Item = (&'s str, &'s str)>) -> Markup {
+/// Renders a table that scrolls horizontally if the window is too narrow for it. A heading that starts with `#` marks a
+/// numeric column.
+pub fn table(label: &str, heads: &[&str], rows: &[Vec<String>]) -> Markup {
+    let class = |head: &str| head.starts_with('#').then_some("number");
     html! {
-        nav aria-label="Sections" {
-            ul { @for (id, name) in sections { li { a href={ "#" (id) } { (name) } } } }
-        }
+        div.card.scroll tabindex="0" role="region" aria-label=(label) { table.plain {
+            thead { tr {
+                @for head in heads { th scope="col" class=[class(head)] { (head.trim_start_matches('#')) } }
+            } }
+            tbody { @for row in rows {
+                "\n" tr { @for (head, cell) in heads.iter().zip(row) { td class=[class(head)] { (cell) } } }
+            } }
+        } }
     }
 }
 
-/// Renders a region that scrolls horizontally if the window is too narrow for it.
-pub fn scrollable(label: &str, content: &Markup) -> Markup {
-    html! { div.scroll tabindex="0" role="region" aria-label=(label) { (content) } }
+/// Renders scorecards and charts that share a list of footnotes.
+pub struct Sheet<'s> {
+    /// Makes the ids of the footnotes unique within the page.
+    id: &'s str,
+    notes: Footnotes,
 }
 
-/// Renders a caption and a table that scrolls horizontally on narrow pages. The first column is the row header. A
-/// heading that starts with `#` marks a numeric column.
-pub fn table(class: &str, caption: &str, heads: &[&str], rows: &[Vec<Cell>]) -> Markup {
-    table_of(class, caption, heads, rows.iter().map(|row| (FilterTags::default(), row.as_slice())))
-}
+impl<'s> Sheet<'s> {
+    pub fn new(id: &'s str) -> Self {
+        Self { id, notes: Footnotes::default() }
+    }
 
-/// Like [`table`], with rows that the reader can filter.
-pub fn table_of<'c>(
-    class: &str,
-    caption: &str,
-    heads: &[&str],
-    rows: impl Iterator<Item = (FilterTags, &'c [Cell])>,
-) -> Markup {
-    let table = html! {
-        table class=[non_empty(class)] {
-            thead { tr {
-                @for head in heads {
-                    th scope="col" class=[head.starts_with('#').then_some("n")] { (head.trim_start_matches('#')) }
-                }
+    /// Renders a scorecard, with `heading` above its first column.
+    pub fn scorecard(&mut self, heading: &str, card: &Scorecard) -> Markup {
+        html! { @if !card.lines.is_empty() {
+            div.card { table.score style={ "--columns:" (card.columns.len()) } {
+                thead { tr {
+                    th scope="col" { (heading) }
+                    @for column in &card.columns { th.system.(column.tone) scope="col" { (column.name) } }
+                    @if let Some(name) = card.ratio_name() { th.ratio scope="col" { (name) } }
+                } }
+                tbody { @for line in &card.lines { "\n" (self.line(card, line)) } }
             } }
-            tbody { "\n" @for (tags, cells) in rows { (row(&tags, cells)) "\n" } }
-        }
-    };
-    html! { p.small { (caption) } (scrollable(caption, &table)) }
-}
+        } }
+    }
 
-fn row(tags: &FilterTags, cells: &[Cell]) -> Markup {
-    html! {
-        tr data-system=[non_empty(&tags.system)] data-tier=[non_empty(tags.durability)]
-            data-workload=[non_empty(&tags.workload)] data-machine=[non_empty(&tags.machine)] {
-            @for (column, cell) in cells.iter().enumerate() {
-                @if column == 0 {
-                    th scope="row" class=[non_empty(cell.class)] { (cell.text) }
-                } @else {
-                    td class=[non_empty(cell.class)] { (cell.text) }
+    fn line(&mut self, card: &Scorecard, line: &Line) -> Markup {
+        let (arrow, better) =
+            if line.better == Better::Higher { ("↑", "higher is better") } else { ("↓", "lower is better") };
+        html! { tr {
+            th scope="row" {
+                (line.label) " " span.muted role="img" title=(better) aria-label=(better) { (arrow) }
+                small { (line.about) }
+            }
+            @for (column, cell) in card.columns.iter().zip(&line.cells) {
+                td { @if let Some(cell) = cell {
+                    div.value { (self.reading(cell)) }
+                    div.track { i.(column.tone) style=(format!("width:{:.1}%", line.share(cell) * 100.0)) {} }
+                } @else { small { "not run" } } }
+            }
+            @if card.ratio_name().is_some() {
+                td.ratio { @if let Some(found) = line.ratio() { (ratio(&found)) } @else { small { "no ratio" } } }
+            }
+        } }
+    }
+
+    fn reading(&mut self, reading: &Reading) -> Markup {
+        html! {
+            b { (reading.text) }
+            @if !reading.detail.is_empty() { " " small { (reading.detail) } }
+            @for caveat in &reading.caveats {
+                @let number = self.notes.number(*caveat);
+                " " a.badge href={ "#" (self.id) "-note-" (number) } title=(caveat.note) {
+                    (caveat.badge) sup { (number) }
                 }
             }
         }
     }
-}
 
-/// Renders a definition list.
-pub fn definitions(pairs: &[(String, String)]) -> Markup {
-    html! { dl { @for (name, value) in pairs { dt { (name) } dd { (value) } "\n" } } }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_cannot_become_markup() {
-        let html = table("", "a<b", &["x"], &[vec![Cell::text("<script>\"")]]).into_string();
-        assert!(!html.contains("<script>") && html.contains("&lt;script&gt;&quot;"));
+    pub fn figure(&mut self, figure: &Figure) -> Markup {
+        html! { "\n" figure.card {
+            figcaption { h3 { (figure.title) } p.muted { (figure.subtitle) } }
+            @for section in &figure.sections {
+                h4 {
+                    (section.title)
+                    @if let Some((name, found)) = &section.ratio { " " span { (name) " " (ratio(found)) } }
+                }
+                @for bar in &section.bars { "\n" (self.bar(bar, figure.scale())) }
+            }
+            @if let Some((plot, height)) = figure.plot.as_ref().map(chart::svg::plot) {
+                svg width="100%" height=(height) role="img" aria-label={ "Plot: " (figure.title) } { (plot) }
+            }
+        } }
     }
+
+    fn bar(&mut self, bar: &Bar, scale: f64) -> Markup {
+        let spread = bar.reading.spread;
+        let max = spread.max.clamp(f64::MIN_POSITIVE, scale);
+        let [median, min] = [spread.median, spread.min].map(|value| value / max * 100.0);
+        html! { div.bar {
+            div.name { b { (bar.name) } " " small { (bar.variant) } }
+            div.length {
+                div.track style=(format!("--share:{:.3}", max / scale)) {
+                    i.(bar.tone) style=(format!("width:{median:.1}%")) {}
+                    @if spread.max > spread.min { u style=(format!("left:{min:.1}%")) {} }
+                }
+                div.value { (self.reading(&bar.reading)) }
+            }
+        } }
+    }
+
+    /// Renders the footnotes of everything that was rendered before.
+    pub fn footnotes(&self) -> Markup {
+        html! { ol.notes {
+            @for (number, caveat) in self.notes.iter() {
+                li id={ (self.id) "-note-" (number) } { b { (caveat.badge) ":" } " " (caveat.note) } "\n"
+            }
+        } }
+    }
+}
+
+fn ratio(ratio: &Ratio) -> Markup {
+    html! { b { (ratio.text) } " " span.verdict.(ratio.standing) { (ratio.standing) } }
 }

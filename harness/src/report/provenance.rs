@@ -1,33 +1,69 @@
 //! Presents `env.json` in the report: machine, versions, command line and warnings.
 //!
-//! The page lists the whole file, so new fields appear without a change here. Only the command line, the warnings and
-//! the systems are looked up by name.
+//! The page lists the whole file, so new fields appear without a change here.
 
 use maud::Markup;
 use serde_json::Value;
 
-use super::html::{Cell, table};
+use super::html::table;
+use crate::results::labels::count;
 use crate::results::units::human_bytes;
 
-/// Returns the command line of the run.
-pub fn command_line(env: &Value) -> Option<String> {
-    match find(env, "command_line").or_else(|| find(env, "command"))? {
-        Value::String(text) => Some(text.clone()),
-        Value::Array(words) => Some(words.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" ")),
-        _ => None,
+/// Describes the machine and the run in one line: `AMD EPYC, 2 cores, 23.5 GiB, ext4 · quick profile, 10 min · …`.
+pub fn summary(env: &Value) -> String {
+    let text = |path: &str| env.pointer(path).and_then(Value::as_str).map(str::to_owned);
+    let time = |name: &str| chrono::DateTime::parse_from_rfc3339(env[name].as_str()?).ok();
+    let duration = match (time("started_utc"), time("ended_utc")) {
+        (Some(_), None) => Some("not finished".to_owned()),
+        // The time between the parts of a resumed run is not part of it.
+        (Some(_), _) if env["continued"].is_array() || env["resumed"] == true => Some("resumed".to_owned()),
+        (Some(start), Some(end)) => Some(format!("{} min", ((end - start).num_seconds() + 59) / 60)),
+        (None, _) => None,
+    };
+    let machine = [
+        text("/machine/cpu"),
+        env["machine"]["cores"].as_u64().map(|cores| count(cores, "core")),
+        env["machine"]["memory_bytes"].as_f64().map(human_bytes),
+        text("/filesystem/kind"),
+    ];
+    let join = |parts: &[Option<String>], separator: &str| {
+        let parts: Vec<&str> = parts.iter().flatten().map(String::as_str).collect();
+        (!parts.is_empty()).then(|| parts.join(separator))
+    };
+    let parts = [
+        join(&machine, ", "),
+        join(&[text("/profile").map(|profile| format!("{profile} profile")), duration], ", "),
+        time("started_utc").map(|start| start.date_naive().to_string()),
+        text("/git_revision").filter(|revision| !revision.contains(' ')).map(|revision| format!("revision {revision}")),
+    ];
+    join(&parts, " · ").unwrap_or_else(|| "unknown machine".to_owned())
+}
+
+/// Returns the distinct entries of a list in `env.json`, over the run and all its resumptions.
+fn list<'v>(env: &'v Value, name: &str) -> Vec<&'v Value> {
+    let parts = std::iter::once(env).chain(env["continued"].as_array().into_iter().flatten());
+    let mut all = Vec::new();
+    for entry in parts.filter_map(|part| part[name].as_array()).flatten() {
+        if !all.contains(&entry) {
+            all.push(entry);
+        }
     }
+    all
+}
+
+/// Describes each workload that could not run, with the reason.
+pub fn skipped(env: &Value) -> Vec<String> {
+    let describe = |entry: &Value| {
+        let [workload, system, reason] =
+            ["workload", "system", "reason"].map(|name| entry[name].as_str().unwrap_or(""));
+        format!("{workload}{}{system}: {reason}", if system.is_empty() || workload.is_empty() { "" } else { " on " })
+    };
+    list(env, "skipped").into_iter().map(describe).collect()
 }
 
 /// Returns the distinct warnings of the run and all its resumptions.
 pub fn warnings(env: &Value) -> Vec<String> {
-    let parts = std::iter::once(env).chain(env["continued"].as_array().into_iter().flatten());
-    let mut all: Vec<String> = Vec::new();
-    for warning in parts.filter_map(|part| part["warnings"].as_array()).flatten().filter_map(Value::as_str) {
-        if !all.iter().any(|known| known == warning) {
-            all.push(warning.to_owned());
-        }
-    }
-    all
+    list(env, "warnings").into_iter().map(plain).collect()
 }
 
 /// Renders a table of each system's version and licence.
@@ -36,10 +72,10 @@ pub fn systems(env: &Value) -> Markup {
     let is_missing = |system: &str| warnings.iter().any(|words| words.starts_with(&format!("{system} is missing")));
     let row = |(system, version): (&String, &Value)| {
         let version = if is_missing(system) { "not run" } else { version.as_str().unwrap_or_default() };
-        vec![Cell::text(system), Cell::text(version), Cell::text(env["licences"][system].as_str().unwrap_or("unknown"))]
+        [system.as_str(), version, env["licences"][system].as_str().unwrap_or("unknown")].map(str::to_owned).into()
     };
-    let rows: Vec<Vec<Cell>> = env["versions"].as_object().into_iter().flatten().map(row).collect();
-    table("", "The systems, named after their directories.", &["System", "Version", "Licence"], &rows)
+    let rows: Vec<Vec<String>> = env["versions"].as_object().into_iter().flatten().map(row).collect();
+    table("Systems", &["System", "Version", "Licence"], &rows)
 }
 
 /// Flattens `env.json` into name-value pairs, joining nested names with dots.
@@ -47,12 +83,6 @@ pub fn flatten(env: &Value) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     collect("", env, &mut pairs);
     pairs
-}
-
-/// Returns the first value with this name at any depth, preferring outer levels.
-pub fn find<'v>(value: &'v Value, name: &str) -> Option<&'v Value> {
-    let Value::Object(map) = value else { return None };
-    map.get(name).or_else(|| map.values().find_map(|inner| find(inner, name)))
 }
 
 fn collect(name: &str, value: &Value, pairs: &mut Vec<(String, String)>) {
@@ -83,15 +113,6 @@ fn plain(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn command_line_is_found_as_text_or_words_at_any_depth() {
-        let words = serde_json::json!({"run": {"command_line": ["harness", "run"]}});
-        assert_eq!(command_line(&words).as_deref(), Some("harness run"));
-        let text = serde_json::json!({"command_line": "make bench-all"});
-        assert_eq!(command_line(&text).as_deref(), Some("make bench-all"));
-        assert_eq!(command_line(&Value::Null), None);
-    }
 
     #[test]
     fn warnings_are_deduplicated_across_resumptions() {

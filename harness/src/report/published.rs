@@ -51,6 +51,12 @@ pub fn publish(run: &Path, results_dir: &Path) -> Result<[PathBuf; 2], PublishEr
 
 /// Validates all published runs and writes their page.
 pub fn draw(results_dir: &Path) -> Result<PathBuf, PublishError> {
+    let path = results_dir.join(super::PAGE_FILE);
+    fs::write(&path, page(results_dir)?).map_err(ReportError::io(&path))?;
+    Ok(path)
+}
+
+pub(super) fn page(results_dir: &Path) -> Result<String, PublishError> {
     let dir = results_dir.join(MACHINES);
     let entries = fs::read_dir(&dir).map_err(ReportError::io(&dir))?;
     let files = entries.flatten().map(|entry| entry.path());
@@ -58,9 +64,7 @@ pub fn draw(results_dir: &Path) -> Result<PathBuf, PublishError> {
     // File names start with the date, so this puts the newest first.
     files.sort_by(|a, b| b.cmp(a));
     let runs = files.iter().map(|file| read(file)).collect::<Result<Vec<Results>, _>>()?;
-    let page = results_dir.join("index.html");
-    fs::write(&page, machines::page(&runs)).map_err(ReportError::io(&page))?;
-    Ok(page)
+    Ok(machines::page(&runs))
 }
 
 /// Returns the file name of a run, such as `2026-12-18-amd-epyc-2-cores`.
@@ -80,6 +84,9 @@ fn without_paths(mut env: Value) -> Value {
     env["command_line"] = kept.collect();
     // Merge the warnings of all resumptions before dropping those entries.
     env["warnings"] = json!(provenance::warnings(&env));
+    if env["continued"].is_array() {
+        env["resumed"] = json!(true);
+    }
     if let Some(env) = env.as_object_mut() {
         env.remove("continued");
     }
@@ -266,8 +273,9 @@ mod tests {
     fn crashes_are_published_with_their_control_and_not_without() {
         let crash = |event, lost| SurvivalRow {
             records_acked: 100,
+            serves_after_s: Some(1.0),
             lost,
-            ..SurvivalRow::blank("kafka", Deployment::Networked, Setting::Durable, Crash { event, after_s: 3.0 })
+            ..SurvivalRow::blank("kafka", Deployment::Networked, Setting::Defaults, Crash { event, after_s: 3.0 })
         };
         let (run, results) = (run(|_| {}), tempfile::tempdir().unwrap());
         let with = |crashes: &[SurvivalRow]| {
@@ -278,6 +286,6 @@ mod tests {
         assert!(with(&crashes[..1]).unwrap_err().to_string().contains("no control experiment"));
         let [file, page] = with(&crashes).unwrap();
         assert_eq!(read(&file).unwrap().survival, crashes);
-        assert!(fs::read_to_string(page).unwrap().contains("loss of acknowledged records in a power cut"));
+        assert!(fs::read_to_string(page).unwrap().contains("Restart after a crash"));
     }
 }

@@ -1,141 +1,144 @@
-//! Presents the crash tests as a summary sentence and a table.
+//! Presents the crash tests: two lines of the scorecard, a chart of the losses, and a table of all crashes.
 
 use maud::{Markup, html};
+use walrus_drivers::Deployment;
 
-use super::html::{Cell, FilterTags, table_of};
-use crate::results::labels::{slug, system_name};
-use crate::results::stats::Spread;
+use super::html::table;
+use super::scorecard::{Column, Line};
+use super::view::View;
+use crate::chart::{Bar, Figure, Section};
+use crate::results::labels::{self, count};
+use crate::results::measure::{Caveat, Reading};
+use crate::results::stats::{Better, Spread};
 use crate::results::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
-use crate::results::units::{human, percent, three_digits};
+use crate::results::units::{seconds, thousands};
 
-/// Summarizes the worst loss in the earliest power cuts. Returns `None` if there were none.
-pub fn sentence(rows: &[SurvivalRow]) -> Option<String> {
-    let mut cuts = outcomes(rows);
-    cuts.retain(|outcome| outcome.event() == Event::PowerCut && outcome.spread(SurvivalRow::lost_pct).is_some());
-    let moment_s = cuts.iter().map(Outcome::moment_s).min()?;
-    let lost = |setting: Setting| -> Vec<(String, f64)> {
-        let these = cuts.iter().filter(|cut| cut.moment_s() == moment_s && cut.setting() == setting);
-        these.filter_map(|cut| Some((name(cut), cut.spread(SurvivalRow::lost_pct)?.max))).collect()
+/// Returns the scorecard's lines for the restart time and the loss window, each with its label.
+pub fn lines(rows: &[SurvivalRow], columns: &[Column]) -> [(&'static str, Line); 2] {
+    let line = |label: &'static str, about: &str, read: fn(&[&SurvivalRow]) -> Option<Reading>| {
+        let cell = |column: &Column| {
+            let counts = |row: &&SurvivalRow| row.setting == Setting::Defaults && row.nodes == 1;
+            read(
+                &rows.iter().filter(counts).filter(|row| column.holds(&row.system, row.deployment)).collect::<Vec<_>>(),
+            )
+        };
+        let cells = columns.iter().map(cell).collect();
+        (label, Line { label: label.to_owned(), about: about.to_owned(), better: Better::Lower, cells })
     };
-    let describe = |setting: Setting| -> Option<String> {
-        let lost = lost(setting);
-        let words: Vec<String> = lost.iter().map(|(name, pct)| format!("{name} {}", percent(*pct))).collect();
-        match lost.iter().all(|(_, pct)| *pct == 0.0) {
-            _ if lost.is_empty() => None,
-            true => Some(format!("none {}", setting.phrase())),
-            false => Some(format!("{} {}", words.join(", "), setting.phrase())),
-        }
-    };
-    let parts: Vec<String> = [Setting::Defaults, Setting::Durable].into_iter().filter_map(describe).collect();
-    Some(format!("worst-case loss of acknowledged records in a power cut after {moment_s} s: {}", parts.join(", and ")))
-}
-
-/// Renders the table, with one row per system, setting and event. The reader's system filter applies to it.
-pub fn table(rows: &[SurvivalRow]) -> Markup {
-    let tags = |outcome: &Outcome<'_>| FilterTags {
-        system: slug(system_name(&outcome.rows[0].system)),
-        ..FilterTags::default()
-    };
-    let lines: Vec<(FilterTags, Vec<Cell>)> =
-        outcomes(rows).iter().map(|outcome| (tags(outcome), cells(outcome))).collect();
-    let lines = lines.iter().map(|(tags, cells)| (tags.clone(), cells.as_slice()));
-    let heads = [
-        "System",
-        "Setting",
-        "Event",
-        "#Acknowledged",
-        "#Lost",
-        "#Writes lost",
-        "What survived",
-        "Restarts",
-        "#Recovery time",
-        "Reports the loss",
-    ];
-    html! {
-        (table_of("survival", "Acknowledged records that survived each crash", &heads, lines))
-        p.small {
-            "Every system is offered 10,000 records per second; slower ones acknowledge fewer. The power cut with \
-             flushes ignored is a control experiment: it must lose records even with durable settings, which shows \
-             that the test can detect data loss."
-        }
-    }
-}
-
-fn cells(outcome: &Outcome<'_>) -> Vec<Cell> {
-    let event = match outcome.rows.len() {
-        1 => format!("{} after {}\u{a0}s", outcome.event().label(), outcome.moment_s()),
-        count => format!("{} after {}\u{a0}s, {count}\u{a0}times", outcome.event().label(), outcome.moment_s()),
-    };
-    let value = |value: fn(&SurvivalRow) -> Option<f64>, words: fn(f64) -> String| {
-        Cell::number(outcome.spread(value).map_or_else(|| "–".to_owned(), |spread| range(spread, words)))
-    };
-    let lost = value(SurvivalRow::lost_pct, percent);
-    vec![
-        Cell::text(name(outcome)),
-        Cell::text(outcome.setting().label()),
-        Cell::text(event),
-        value(|row| Some(row.records_acked as f64).filter(|acked| *acked > 0.0), human),
-        lost,
-        value(SurvivalRow::lost_s, seconds),
-        Cell::text(left(outcome)),
-        Cell::text(starts(outcome)),
-        value(|row| row.serves_after_s, seconds),
-        Cell::text(reports_loss(outcome)),
+    [
+        line("Restart after a crash", "one node, default settings", restart),
+        line("Writes lost in a power cut", "one node, default settings, worst cut", loss),
     ]
 }
 
-fn name(outcome: &Outcome<'_>) -> String {
-    let system = &outcome.rows[0].system;
-    let embedded = if system == "walrus-embedded" { ", embedded" } else { "" };
-    format!("{}{embedded}", system_name(system))
-}
-
-/// Formats a spread as `3` or `2.8–3.2`.
-fn range(spread: Spread, words: fn(f64) -> String) -> String {
-    let (min, max) = (words(spread.min), words(spread.max));
-    if min == max { max } else { format!("{}–{max}", min.trim_end_matches(" %").trim_end_matches(" s")) }
-}
-
-fn seconds(value: f64) -> String {
-    format!("{} s", three_digits(value))
-}
-
-fn left(outcome: &Outcome<'_>) -> String {
-    if let Some(failed) = outcome.rows.iter().find(|row| !row.error.is_empty()) {
-        let what = if failed.is_dead() { "failed to restart" } else { "no result" };
-        return format!("{what}: {}", failed.error);
+fn restart(rows: &[&SurvivalRow]) -> Option<Reading> {
+    if rows.iter().any(|row| row.is_dead()) {
+        return Some(Reading::failed());
     }
-    let sum = |value: fn(&SurvivalRow) -> u64| outcome.rows.iter().map(|row| value(row)).sum::<u64>();
-    let (acked, lost, holes) = (sum(|row| row.records_acked), sum(|row| row.lost), sum(|row| row.holes));
-    let mut words = match (lost, holes) {
-        (0, _) => "everything".to_owned(),
-        _ if lost == acked => "nothing".to_owned(),
-        (_, 0) => "a prefix".to_owned(),
-        _ => "a part, with gaps".to_owned(),
+    let spread = Spread::of(&rows.iter().filter_map(|row| row.serves_after_s).collect::<Vec<_>>())?;
+    Some(Reading { spread, text: seconds(spread.median), detail: String::new(), caveats: Vec::new() })
+}
+
+/// Returns the worst loss in the power cuts among `rows`.
+fn loss(rows: &[&SurvivalRow]) -> Option<Reading> {
+    worst_loss(&rows.iter().copied().filter(|row| row.event == Event::PowerCut).collect::<Vec<_>>())
+}
+
+fn worst_loss(rows: &[&SurvivalRow]) -> Option<Reading> {
+    let losses = rows.iter().filter_map(|row| Some((row, row.lost_s()?)));
+    let (worst, lost_s) = losses.max_by(|a, b| a.1.total_cmp(&b.1))?;
+    let is_everything = worst.lost_pct() >= Some(100.0);
+    let is_silent = rows.iter().any(|row| row.lost > 0 && row.reported_loss.is_empty());
+    let (text, detail) = match lost_s {
+        0.0 => ("none".to_owned(), ""),
+        _ if worst.is_dead() => ("everything".to_owned(), "did not restart"),
+        _ => (
+            format!("{}{}", if is_everything { "at least " } else { "" }, seconds(lost_s)),
+            if is_silent { "loss not reported" } else { "loss reported" },
+        ),
     };
-    for (count, what) in [(sum(|row| row.altered), "altered"), (sum(|row| row.invented), "never sent")] {
-        if count > 0 {
-            words.push_str(&format!(", {count} {what}"));
+    let is_kafka = worst.system == "kafka" && worst.setting == Setting::Defaults && lost_s > 0.0;
+    let caveats = [is_everything.then_some(Caveat::LOST_ALL), is_kafka.then_some(Caveat::WRITEBACK)];
+    let caveats = caveats.into_iter().flatten().collect();
+    Some(Reading { spread: Spread::of(&[lost_s])?, text, detail: detail.to_owned(), caveats })
+}
+
+/// Names the nodes that crashed: `one node`, `1 of 3 nodes`.
+fn nodes(row: &SurvivalRow) -> String {
+    if row.nodes == 1 { "one node".to_owned() } else { format!("{} of {} nodes", row.nodes_cut, row.nodes) }
+}
+
+/// Returns the chart of each system's worst loss, with a section for each setting and number of nodes.
+pub fn figure(view: &View<'_>) -> Option<Figure> {
+    let mut cuts: Vec<&SurvivalRow> = view.results.survival.iter().filter(|row| row.event == Event::PowerCut).collect();
+    let place = |row: &SurvivalRow| (row.setting == Setting::Durable, row.nodes, row.nodes_cut);
+    cuts.sort_by_key(|row| (place(row), labels::rank(&row.system), &row.system));
+    let bar = |rows: &[&SurvivalRow]| {
+        let embedded = if rows[0].deployment == Deployment::Embedded { "embedded, " } else { "" };
+        Some(Bar {
+            name: labels::system_name(&rows[0].system).to_owned(),
+            variant: format!("{embedded}{}", count(rows.len(), "cut")),
+            tone: view.tone(&rows[0].system),
+            reading: worst_loss(rows)?,
+        })
+    };
+    let section = |rows: &[&SurvivalRow]| {
+        let bars: Vec<Bar> = rows.chunk_by(|a, b| a.system == b.system).filter_map(bar).collect();
+        let setting =
+            if rows[0].setting == Setting::Durable { "Fsync before each acknowledgement" } else { "Default settings" };
+        (!bars.is_empty()).then(|| Section { title: format!("{setting}, {}", nodes(rows[0])), bars, ratio: None })
+    };
+    let sections: Vec<Section> = cuts.chunk_by(|a, b| place(a) == place(b)).filter_map(section).collect();
+    (!sections.is_empty()).then(|| Figure {
+        title: "Writes lost in a power cut".to_owned(),
+        subtitle: "Seconds of acknowledged writes that were missing after the worst cut. Lower is better.".to_owned(),
+        sections,
+        plot: None,
+    })
+}
+
+/// Renders the table of all crashes.
+pub fn crashes(rows: &[SurvivalRow]) -> Markup {
+    let heads =
+        ["System", "Settings", "Crash", "#After", "#Times", "#Writes lost", "#Records lost", "#Restart", "Outcome"];
+    html! {
+        h3 { "Crash tests" }
+        p.muted {
+            "The power cut with flushes ignored is a control: it must lose records even with durable settings, which \
+             shows that the test can detect a loss."
         }
-    }
-    words
-}
-
-fn starts(outcome: &Outcome<'_>) -> &'static str {
-    let known: Vec<bool> = outcome.rows.iter().filter_map(|row| row.starts).collect();
-    match known.iter().all(|starts| *starts) {
-        _ if known.is_empty() => "–",
-        true => "yes",
-        false => "no",
+        (table("Crash tests", &heads, &outcomes(rows).iter().map(cells).collect::<Vec<_>>()))
     }
 }
 
-fn reports_loss(outcome: &Outcome<'_>) -> &'static str {
-    let silent = |row: &&&SurvivalRow| row.reported_loss.is_empty();
-    let lossy: Vec<&&SurvivalRow> = outcome.rows.iter().filter(|row| row.lost > 0).collect();
-    match lossy.iter().filter(|row| silent(row)).count() {
-        _ if lossy.is_empty() => "–",
-        0 => "yes",
-        _ => "no",
-    }
+fn cells(outcome: &Outcome<'_>) -> Vec<String> {
+    let first = outcome.rows[0];
+    let value = |value: fn(&SurvivalRow) -> Option<f64>, format: fn(f64) -> String| match outcome.spread(value) {
+        None => "–".to_owned(),
+        Some(Spread { min, max, .. }) if format(min) == format(max) => format(max),
+        Some(Spread { min, max, .. }) => format!("{}–{}", format(min), format(max)),
+    };
+    let loss = worst_loss(&outcome.rows);
+    let mut findings: Vec<String> = loss.iter().map(|loss| loss.detail.clone()).collect();
+    let sum = |value: fn(&SurvivalRow) -> u64| outcome.rows.iter().map(|row| value(row)).sum::<u64>();
+    let damage = [
+        (sum(|r| r.holes), "lost before later records"),
+        (sum(|r| r.altered), "altered"),
+        (sum(|r| r.invented), "never sent"),
+    ];
+    findings
+        .extend(damage.iter().filter(|(records, _)| *records > 0).map(|(records, what)| format!("{records} {what}")));
+    findings.extend(outcome.rows.iter().map(|row| row.error.clone()).find(|error| !error.is_empty()));
+    findings.retain(|finding| !finding.is_empty());
+    vec![
+        first.system.clone(),
+        outcome.setting().label().trim_end_matches(" settings").to_owned(),
+        format!("{}, {}", outcome.event().label(), nodes(first)),
+        value(|row| Some(row.after_s.round()), seconds),
+        outcome.rows.len().to_string(),
+        loss.map_or("–".to_owned(), |loss| loss.text),
+        value(|row| row.lost_pct().map(|_| row.lost as f64), thousands),
+        value(|row| row.serves_after_s, seconds),
+        findings.join("; "),
+    ]
 }

@@ -7,11 +7,12 @@ use std::path::Path;
 use serde_json::json;
 use walrus_drivers::{Deployment, Durability};
 
-use crate::results::csv;
 use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
+use crate::results::survival::{Crash, Event, Setting, SurvivalRow};
+use crate::results::{csv, survival};
 
 /// Repeats of every row.
-pub const REPEATS: u32 = 5;
+pub const REPEATS: u32 = 3;
 const BIG_WINDOW: &str = "1MiB";
 
 /// A builder for the contents of a results directory.
@@ -19,8 +20,8 @@ const BIG_WINDOW: &str = "1MiB";
 pub struct Fixture {
     /// `summary.csv`.
     pub summary: Vec<SummaryRow>,
-    throughput: Vec<ThroughputRow>,
-    latency: Vec<LatencyRow>,
+    /// `survival.csv`.
+    pub crashes: Vec<SurvivalRow>,
 }
 
 /// Returns a verified closed-loop row with typical values.
@@ -71,7 +72,7 @@ impl Fixture {
     /// Adds all repeats of a row, each off by a few percent, and applies `change` to each.
     pub fn add(&mut self, row: &SummaryRow, change: impl Fn(&mut SummaryRow)) {
         for repeat in 1..=REPEATS {
-            let noise = 1.0 + 0.03 * (f64::from(repeat * 7 % 5) - 2.0);
+            let noise = 1.0 + 0.03 * (f64::from(repeat) - 2.0);
             let mut row = SummaryRow { repeat, ..row.clone() };
             row.records_per_s *= noise;
             row.p99_us = row.p99_us.map(|us| us * noise);
@@ -81,209 +82,139 @@ impl Fixture {
         }
     }
 
-    fn curve(&mut self, from: usize) {
-        for row in &self.summary[from..] {
-            let ticks: u64 = if row.workload == "writes" { 120 } else { 8 };
-            let (mut records, mut previous) = (0.0, 0);
-            for tick in 0..=ticks {
-                self.throughput.push(ThroughputRow {
-                    run_id: row.run_id.clone(),
-                    t_ms: tick * 500,
-                    records_acked: records as u64,
-                    bytes_acked: records as u64 * 762,
-                    dirty_bytes: previous,
-                });
-                let burst = if tick < 10 { 1.9 } else { 0.9 };
-                let wave = 1.0 + 0.12 * (tick as f64 * 0.9 + f64::from(row.repeat)).sin();
-                records += row.records_per_s * 0.5 * burst * wave;
-                previous += 1 << 20;
-            }
-        }
-    }
-
     /// Writes the CSV files and `env.json`.
     pub fn write(&self, dir: &Path) {
+        let throughput: Vec<ThroughputRow> = self.summary.iter().flat_map(timeline).collect();
+        let latency: Vec<LatencyRow> = self.summary.iter().flat_map(percentiles).collect();
         csv::append(&dir.join(csv::SUMMARY_FILE), &self.summary).expect("summary.csv");
-        csv::append(&dir.join(csv::THROUGHPUT_FILE), &self.throughput).expect("throughput.csv");
-        csv::append(&dir.join(csv::LATENCY_FILE), &self.latency).expect("latency.csv");
+        csv::append(&dir.join(csv::THROUGHPUT_FILE), &throughput).expect("throughput.csv");
+        csv::append(&dir.join(csv::LATENCY_FILE), &latency).expect("latency.csv");
+        csv::append(&dir.join(survival::FILE), &self.crashes).expect("survival.csv");
         let env = json!({
-            "command_line": ["harness", "run", "--profile", "full"],
+            "command_line": ["harness", "run"],
+            "profile": "quick",
+            "started_utc": "2026-12-18T10:00:00Z",
+            "ended_utc": "2026-12-18T10:09:40Z",
             "git_revision": "0123456",
-            "machine": {"cpu": "Invented CPU", "cores": 2, "memory_bytes": 25_000_000_000_u64,
-                "kernel": "6.18"},
-            "filesystem": {"kind": "ext4", "device_cache": "write back"},
+            "machine": {"cpu": "Invented CPU", "cores": 2, "memory_bytes": 25_000_000_000_u64},
+            "filesystem": {"kind": "ext4"},
             "versions": {"kafka": "4.4.0", "rocksdb": "10.4.2"},
+            "skipped": [{"workload": "writes-synced", "system": "kafka", "reason": "the disk ignores flushes"}],
         });
         std::fs::write(dir.join("env.json"), env.to_string()).expect("env.json");
     }
 }
 
-/// Builds a run that contains every workload.
+/// Returns the samples of a row that has a gap: a fast ramp, if any, and then a wavy line with the gap at 22 s.
+fn timeline(row: &SummaryRow) -> Vec<ThroughputRow> {
+    let Some(gap_ms) = row.flag_value("gap_ms") else { return Vec::new() };
+    let ramp_ms = row.flag_value("ramp_s").unwrap_or(0.0) * 1e3;
+    let mut records_acked = 0;
+    let sample = |t_ms: u64| {
+        let speed = match t_ms as f64 {
+            t if t <= ramp_ms => 3.0 - 2.0 * t / ramp_ms,
+            t if t > 22e3 && t <= 22e3 + gap_ms => 0.0,
+            t => 1.0 + 0.1 * (t / 700.0).sin(),
+        };
+        records_acked += (row.records_per_s * speed / 2.0) as u64;
+        ThroughputRow { run_id: row.run_id.clone(), t_ms, records_acked, bytes_acked: 0, dirty_bytes: 0 }
+    };
+    (500..=(ramp_ms + row.duration_s * 1e3) as u64).step_by(500).map(sample).collect()
+}
+
+fn percentiles(row: &SummaryRow) -> Vec<LatencyRow> {
+    let point = |(percentile, us): (f64, Option<f64>)| LatencyRow {
+        run_id: row.run_id.clone(),
+        offered_per_s: row.offered_per_s,
+        achieved_per_s: row.records_per_s,
+        percentile,
+        latency_us: us.unwrap_or(0.0),
+    };
+    [(50.0, row.p50_us), (99.0, row.p99_us), (99.9, row.p999_us)].map(point).into()
+}
+
+/// Returns a row at a fixed rate whose latency is measured end to end.
+pub fn tail_row(workload: &str, system: &str, variant: &str, per_s: f64, p99_us: f64) -> SummaryRow {
+    let mut row = plain_row(workload, system, variant, per_s);
+    (row.load_mode, row.offered_per_s, row.duration_s) = (LoadMode::Tail, Some(per_s), 30.0);
+    (row.p50_us, row.p99_us, row.p999_us) = (Some(p99_us / 6.0), Some(p99_us), Some(p99_us * 3.0));
+    row
+}
+
+/// Returns a power cut after `after_s` that lost the last `lost_s` seconds of writes.
+pub fn power_cut(system: &str, setting: Setting, after_s: f64, lost_s: f64) -> SurvivalRow {
+    let mut row = SurvivalRow::blank(system, Deployment::Networked, setting, Crash { event: Event::PowerCut, after_s });
+    (row.after_s, row.records_acked, row.lost) = (after_s, (after_s * 1e4) as u64, (lost_s * 1e4) as u64);
+    (row.starts, row.serves_after_s) = (Some(true), Some(if system == "walrus" { 0.09 } else { 13.1 }));
+    if system == "walrus" && lost_s > 0.0 {
+        row.reported_loss = "possible_loss".into();
+    }
+    row
+}
+
+/// Builds a run that contains every workload, and in which Walrus both wins and loses.
 pub fn full() -> Fixture {
     let mut f = Fixture::default();
-    for (workload, scale) in [("writes-burst", 1.0_f64), ("writes", 0.45)] {
-        let from = f.summary.len();
-        for (system, variant, per_s) in [
-            ("raw", "frames", 1_900_000.0),
-            ("walrus", "put-vanilla", 1_380_000.0),
-            ("walrus", "put-tuned", 1_620_000.0),
-            ("walrus", "append-tuned", 1_790_000.0),
-            ("kafka", "vanilla", 276_000.0),
-            ("kafka", "tuned", 471_000.0),
-            ("kafka", "tuned-idempotent", 402_000.0),
-            ("kafka-java", "tuned", 512_000.0),
-            ("walrus-embedded", "windowed", 1_870_000.0),
-            ("rocksdb", "original", 81_000.0),
-            ("rocksdb", "put-tuned", 240_000.0),
-            ("rocksdb", "batch-tuned", 640_000.0),
-            ("upstream", "append-fd", 194_000.0),
-            ("upstream", "batch-fd", 310_000.0),
-            ("upstream", "batch-mmap", 280_000.0),
-        ] {
-            let damped = if per_s > 900_000.0 { per_s * scale } else { per_s * scale.max(0.7) };
-            let one = matches!((system, variant), ("rocksdb", "original" | "put-tuned") | ("upstream", "append-fd"));
-            f.add(&plain_row(workload, system, variant, damped), |row| {
-                if one {
-                    row.in_flight = "1".into();
-                }
-            });
-        }
-        f.add(&plain_row(workload, "raw", "uring", 2_500_000.0 * scale), |row| {
-            row.deployment = Deployment::Embedded;
+    for (system, variant, per_s) in [
+        ("walrus", "put-tuned", 2.38e6),
+        ("walrus-kafka", "tuned", 931e3),
+        ("kafka", "tuned", 646e3),
+        ("walrus-embedded", "tuned", 4.33e6),
+        ("rocksdb", "batch-tuned", 561e3),
+    ] {
+        f.add(&plain_row("writes-burst", system, variant, per_s), |row| {
+            row.duration_s = 2.1e6 / per_s;
+            row.flags = if system == "walrus-kafka" { "client-bound".into() } else { String::new() };
         });
-        f.curve(from);
     }
-    everyday(&mut f);
-    cluster(&mut f);
-    synced(&mut f);
-    curves(&mut f);
-    latency(&mut f);
-    for (system, variant, per_s) in
-        [("walrus", "warm", 3.1e6), ("walrus", "cold", 1.1e6), ("kafka", "warm", 1.9e6), ("kafka", "cold", 0.9e6)]
-    {
-        f.add(&plain_row("read", system, variant, per_s), |row| row.load_mode = LoadMode::Read);
+    f.add(&plain_row("sustained", "raw", "", 700e3), |row| {
+        (row.duration_s, row.flags) = (30.0, "ramp_s=4 gap_ms=90".into());
+    });
+    for (system, is_ours) in [("walrus-kafka", true), ("kafka", false)] {
+        let pick = |ours: f64, theirs: f64| if is_ours { ours } else { theirs };
+        let mut add = |mut row: SummaryRow, replicas: u32, flags: &str| {
+            (row.nodes, row.replicas, row.flags) = (replicas, replicas, flags.into());
+            (row.peak_rss_mb, row.cpu_s_per_million_server) = (Some(pick(17.7, 1700.0)), Some(pick(1.6, 6.1)));
+            f.add(&row, |_| {});
+        };
+        let light = |workload, per_s| plain_row(workload, system, "light-tuned", per_s);
+        let flags = format!("ramp_s={} gap_ms={} quiet_p99_us={}", pick(6.0, 8.0), pick(2400.0, 410.0), pick(2e6, 6e4));
+        add(SummaryRow { duration_s: 30.0, ..light("sustained", pick(610e3, 628e3)) }, 1, &flags);
+        add(SummaryRow { load_mode: LoadMode::Read, ..light("read", pick(2.4e6, 4.9e6)) }, 1, "warm");
+        add(plain_row("typical", system, "tuned", pick(210e3, 150e3)), 1, "");
+        add(plain_row("cluster", system, "tuned", pick(364e3, 226e3)), 3, "");
+        let tail = |workload| tail_row(workload, system, "tuned", 50e3, pick(30e3, 14e3));
+        add(tail("typical"), 1, "");
+        add(tail("typical-fanout"), 1, "");
+        add(tail("typical-backlog"), 1, &format!("drain_per_s={}", pick(400e3, 520e3)));
+        add(tail("typical-replicated"), 3, if is_ours { "" } else { "saturated" });
+        add(tail_row("latency", system, "light-tuned", 10e3, pick(3.9e3, 10e3)), 1, "");
     }
-    f.add(&plain_row("writes", "kafka", "broken", 9.0e9), |row| {
-        row.verified = false;
-        row.error = "lost 3 acknowledged records <of topic 2>".into();
+    for (system, variant, gap_ms) in [("walrus", "put-tuned", 1390), ("kafka", "tuned-session", 2390)] {
+        f.add(&tail_row("failover", system, variant, 10e3, 1e6), |row| {
+            (row.nodes, row.replicas, row.load_mode, row.flags) = (3, 3, LoadMode::Open, format!("gap_ms={gap_ms}"));
+        });
+        f.crashes
+            .extend([power_cut(system, Setting::Defaults, 3.0, 3.0), power_cut(system, Setting::Durable, 3.0, 0.0)]);
+    }
+    f.crashes.push(power_cut("walrus", Setting::Defaults, 70.0, 4.5));
+    f.add(&plain_row("writes-synced", "walrus", "put-tuned", 9.0e9), |row| {
+        (row.verified, row.error) = (false, "lost 3 acknowledged records <of topic 2>".into());
     });
     f
 }
 
-fn everyday(f: &mut Fixture) {
-    for (system, variant, us) in [("walrus", "put-tuned", 5.0), ("kafka", "tuned", 9.0)] {
-        for (nodes, offered) in [1, 3].into_iter().flat_map(|nodes| [1e3, 10e3, 100e3].map(|rate| (nodes, rate))) {
-            f.add(&plain_row("everyday", system, variant, offered), |row| {
-                (row.nodes, row.replicas) = (nodes, nodes);
-                (row.load_mode, row.offered_per_s, row.records_per_s) = (LoadMode::Open, Some(offered), offered);
-                row.p99_us = Some(900.0);
-                row.cpu_s_per_million_server = Some(f64::from(nodes) * us * (1.0 + 4e4 / offered));
+/// Builds a run against external clusters, which has no broker CPU or memory.
+pub fn external(clusters: &[&str]) -> Fixture {
+    let mut f = Fixture::default();
+    for (speed, system) in (1..).map(f64::from).zip(clusters) {
+        let closed = ["writes-burst", "typical"].map(|workload| plain_row(workload, system, "tuned", 300e3 * speed));
+        for row in closed.into_iter().chain([tail_row("typical", system, "tuned", 50e3, 9e3 * speed)]) {
+            f.add(&row, |row| {
+                (row.replicas, row.flags) = (3, "external".into());
+                (row.peak_rss_mb, row.cpu_s_per_million_server) = (None, None);
             });
         }
     }
-}
-
-fn cluster(f: &mut Fixture) {
-    let rows = [("walrus", "put-tuned", 250e3), ("walrus", "put-all-tuned", 220e3), ("kafka", "tuned", 110e3)];
-    for (system, variant, per_s) in rows {
-        f.add(&plain_row("cluster", system, variant, per_s), |row| (row.nodes, row.replicas) = (3, 3));
-        let open = |row: &mut SummaryRow| {
-            (row.nodes, row.replicas) = (3, 3);
-            (row.load_mode, row.offered_per_s, row.records_per_s) = (LoadMode::Open, Some(10e3), 10e3);
-        };
-        f.add(&plain_row("cluster", system, variant, per_s), open);
-        let from = f.summary.len();
-        f.add(&plain_row("failover", system, variant, per_s), |row| {
-            open(row);
-            row.flags = format!("gap_ms={}", if system == "kafka" { 4000 } else { 1500 });
-        });
-        f.curve(from);
-    }
-}
-
-fn synced(f: &mut Fixture) {
-    for (system, variant, per_s, in_flight) in [
-        ("raw", "dsync", 22_000.0, "1"),
-        ("walrus-embedded", "blocking", 16_100.0, "1"),
-        ("rocksdb", "put-tuned", 14_700.0, "1"),
-        ("upstream", "append-fd", 9_700.0, "1"),
-        ("raw", "dsync", 610_000.0, BIG_WINDOW),
-        ("walrus-embedded", "windowed", 420_000.0, BIG_WINDOW),
-        ("rocksdb", "batch-tuned", 260_000.0, BIG_WINDOW),
-        ("walrus", "put-tuned", 390_000.0, BIG_WINDOW),
-        ("walrus", "append-tuned", 405_000.0, BIG_WINDOW),
-        ("kafka", "tuned", 310_000.0, BIG_WINDOW),
-        ("walrus", "put-tuned", 15_200.0, "1"),
-        ("kafka", "tuned", 11_000.0, "1"),
-    ] {
-        f.add(&plain_row("writes-synced", system, variant, per_s), |row| {
-            row.durability = Durability::Synced;
-            row.in_flight = in_flight.into();
-            if system == "raw" {
-                row.deployment = Deployment::Embedded;
-            }
-        });
-    }
-}
-
-fn curves(f: &mut Fixture) {
-    let systems = [
-        ("walrus", "put-tuned", 1.5e6),
-        ("kafka", "tuned", 0.45e6),
-        ("walrus-embedded", "windowed", 1.8e6),
-        ("rocksdb", "batch-tuned", 0.6e6),
-        ("upstream", "batch-fd", 0.3e6),
-    ];
-    for (system, variant, per_s) in systems {
-        for producers in [1, 2, 4, 8, 16, 32, 64] {
-            let share = 1.0 - 0.75f64.powf(f64::from(producers));
-            f.add(&plain_row("scaling", system, variant, per_s * share), |row| row.producers = producers);
-        }
-        for topics in [1, 100, 1000] {
-            let share = 1.05 - 0.1 * f64::from(topics).log10();
-            f.add(&plain_row("scaling", system, variant, per_s * share), |row| row.topics = topics);
-        }
-        for size in [16.0, 64.0, 256.0, 1024.0, 4096.0, 16_384.0, 65_536.0, 262_144.0, 1_048_576.0] {
-            let rate = per_s * 1.5 / (1.0 + size / 700.0);
-            f.add(&plain_row("sizes", system, variant, rate), |row| row.record_bytes_mean = size);
-        }
-    }
-}
-
-fn latency(f: &mut Fixture) {
-    for (system, variant, knee, base_us) in [("walrus", "put-tuned", 1.4e6, 120.0), ("kafka", "tuned", 0.36e6, 900.0)] {
-        for offered in [50e3, 100e3, 200e3, 400e3, 800e3, 1.6e6] {
-            let from = f.summary.len();
-            let load: f64 = offered / knee;
-            let p50 = if load < 1.0 { base_us / (1.0 - load * 0.9) } else { 400_000.0 };
-            f.add(&plain_row("latency", system, variant, offered.min(knee)), |row| {
-                row.records_per_s = offered.min(knee);
-                row.load_mode = LoadMode::Open;
-                row.offered_per_s = Some(offered);
-                row.p50_us = Some(p50);
-                row.p99_us = Some(p50 * 4.0);
-                row.p999_us = Some(p50 * 11.0);
-            });
-            for row in f.summary[from..].iter().map(|row| row.run_id.clone()) {
-                for (percentile, factor) in [
-                    (0.0, 0.4),
-                    (50.0, 1.0),
-                    (75.0, 1.4),
-                    (90.0, 2.0),
-                    (95.0, 2.6),
-                    (99.0, 4.0),
-                    (99.9, 11.0),
-                    (99.99, 24.0),
-                ] {
-                    f.latency.push(LatencyRow {
-                        run_id: row.clone(),
-                        offered_per_s: Some(offered),
-                        achieved_per_s: offered.min(knee),
-                        percentile,
-                        latency_us: p50 * factor,
-                    });
-                }
-            }
-        }
-    }
+    f
 }

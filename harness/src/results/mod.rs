@@ -7,11 +7,11 @@
 //!
 //! If a row violated its guarantees, its other repeats are excluded too.
 
-pub mod comparisons;
 pub mod csv;
 #[cfg(test)]
 pub mod fixture;
 pub mod labels;
+pub mod measure;
 pub mod stats;
 pub mod survival;
 mod survival_outcome;
@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use walrus_drivers::{Deployment, Durability};
 
 use self::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
+use self::measure::Measure;
 use self::stats::Spread;
 use self::survival::SurvivalRow;
 
@@ -105,16 +106,6 @@ impl Results {
     /// Returns the rows that have an error or were not verified.
     pub fn failed(&self) -> impl Iterator<Item = &SummaryRow> {
         self.rows.iter().filter(|row| !row.is_valid())
-    }
-
-    /// Returns the acknowledged records per second in the second half of a run, when the page cache is full and the
-    /// device is the bottleneck.
-    pub fn second_half_per_s(&self, row: &SummaryRow) -> Option<f64> {
-        let samples = self.throughput.get(&row.run_id)?;
-        let end = samples.iter().rfind(|sample| sample.records_acked > 0)?;
-        let middle = samples.iter().rfind(|sample| sample.t_ms * 2 <= end.t_ms)?;
-        let ms = end.t_ms.checked_sub(middle.t_ms).filter(|ms| *ms > 0)?;
-        Some(end.records_acked.saturating_sub(middle.records_acked) as f64 * 1e3 / ms as f64)
     }
 
     /// Groups the valid rows into measurements, in order of first appearance.
@@ -220,6 +211,20 @@ impl RowKey {
         }
     }
 
+    /// Returns the key of the case: what rows must have in common to appear in one chart. The number of nodes is left
+    /// out, because two external clusters of different sizes can run the same case.
+    #[must_use]
+    pub fn case(&self) -> Self {
+        Self {
+            system: String::new(),
+            variant: String::new(),
+            deployment: Deployment::Networked,
+            in_flight: if self.is_one_in_flight() { self.in_flight.clone() } else { String::new() },
+            nodes: 0,
+            ..self.clone()
+        }
+    }
+
     /// Returns true if the variant contains this keyword.
     pub fn has(&self, word: &str) -> bool {
         self.variant.split('-').any(|w| w == word)
@@ -261,7 +266,7 @@ fn two_digits(value: f64) -> u64 {
     (whole + unit / 2) / unit * unit
 }
 
-/// The repeats of one measurement, all valid, ordered by repeat.
+/// The repeats of one measurement, ordered by repeat.
 #[derive(Debug, Clone)]
 pub struct RowGroup<'a> {
     pub key: RowKey,
@@ -281,14 +286,9 @@ impl<'a> RowGroup<'a> {
         Spread::of(&values)
     }
 
-    /// Returns the median of the acknowledged records per second.
-    pub fn median_per_s(&self) -> f64 {
-        self.spread(|row| Some(row.records_per_s)).map_or(0.0, |s| s.median)
-    }
-
-    /// Returns the repeat closest to the median, by failover pause if there is one and otherwise by throughput.
-    pub fn typical(&self) -> &'a SummaryRow {
-        let value = |row: &SummaryRow| row.flag_value("gap_ms").unwrap_or(row.records_per_s);
+    /// Returns the repeat whose `measure` is closest to the median.
+    pub fn typical(&self, measure: Measure) -> &'a SummaryRow {
+        let value = |row: &SummaryRow| measure.of(row).unwrap_or(f64::NAN);
         let median = self.spread(|row| Some(value(row))).map_or(0.0, |s| s.median);
         let distance = |row: &SummaryRow| (value(row) - median).abs();
         self.rows
@@ -305,31 +305,6 @@ mod tests {
     use crate::results::fixture::plain_row;
 
     #[test]
-    fn the_second_half_rate_ignores_the_initial_burst() {
-        let mut row = plain_row("writes", "kafka", "tuned", 1.0);
-        row.run_id = "r".into();
-        let sample = |t_ms, records_acked| ThroughputRow {
-            run_id: "r".into(),
-            t_ms,
-            records_acked,
-            bytes_acked: 0,
-            dirty_bytes: 0,
-        };
-        let samples = vec![sample(500, 900), sample(1000, 1000), sample(1500, 1100), sample(2000, 1300)];
-        let results = Results {
-            dir: PathBuf::new(),
-            rows: Vec::new(),
-            survival: Vec::new(),
-            throughput: HashMap::from([("r".to_owned(), samples)]),
-            latency: HashMap::new(),
-            env: serde_json::Value::Null,
-        };
-        assert_eq!(results.second_half_per_s(&row).map(f64::round), Some(300.0));
-        row.run_id = "not there".into();
-        assert_eq!(results.second_half_per_s(&row), None);
-    }
-
-    #[test]
     fn the_typical_failover_repeat_has_the_median_pause() {
         let of_gap = |gap_ms: u32| {
             let mut row = plain_row("failover", "kafka", "tuned", 9_998.0);
@@ -338,7 +313,7 @@ mod tests {
         };
         let rows = [9_000, 1_000, 2_000].map(of_gap);
         let group = RowGroup { key: RowKey::of(&rows[0]), rows: rows.iter().collect() };
-        assert_eq!(group.typical().flag_value("gap_ms"), Some(2_000.0));
+        assert_eq!(group.typical(Measure::GapMs).flag_value("gap_ms"), Some(2_000.0));
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Statistics for comparisons: medians, ranges, per-repeat ratios and verdicts.
 //!
-//! To cancel out noise, a ratio is computed within each repeat, whose runs are only minutes apart, and not from two
-//! medians. A difference counts only if every repeat shows it.
+//! To cancel out noise, two builds are compared within each repeat, whose runs are only seconds apart.
 
 use std::fmt;
 
@@ -92,11 +91,6 @@ pub fn paired_ratios(a: &[(u32, f64)], b: &[(u32, f64)]) -> Vec<f64> {
         .collect()
 }
 
-/// Returns the spread of [`paired_ratios`].
-pub fn paired_ratio(a: &[(u32, f64)], b: &[(u32, f64)]) -> Option<Spread> {
-    Spread::of(&paired_ratios(a, b))
-}
-
 /// Runs a sign test. Returns true if two equal systems would produce at least `agreeing` wins in `pairs` pairs with a
 /// probability below 2.5%. With nine pairs, eight must agree.
 pub fn is_significant(agreeing: usize, pairs: usize) -> bool {
@@ -168,9 +162,9 @@ mod tests {
     fn ratios_pair_equal_repeats_only() {
         let a = [(1, 10.0), (2, 30.0), (3, 50.0)];
         let b = [(3, 10.0), (1, 10.0), (4, 1.0)];
-        let ratio = paired_ratio(&a, &b).expect("two pairs");
+        let ratio = spread(&paired_ratios(&a, &b));
         assert_eq!((ratio.min, ratio.max, ratio.count), (1.0, 5.0, 2));
-        assert!(paired_ratio(&a, &[(1, 0.0)]).is_none());
+        assert!(paired_ratios(&a, &[(1, 0.0)]).is_empty());
     }
 
     #[test]

@@ -48,14 +48,6 @@ impl Setting {
             Setting::Durable => "durable settings",
         }
     }
-
-    /// Returns the phrase for use in a sentence.
-    pub fn phrase(self) -> &'static str {
-        match self {
-            Setting::Defaults => "with default settings",
-            Setting::Durable => "with durable settings",
-        }
-    }
 }
 
 /// The kind of crash.
@@ -126,6 +118,20 @@ pub struct SurvivalRow {
     pub reported_loss: String,
     /// Why there is no result; empty if there is one.
     pub error: String,
+    /// The value of [`SurvivalRow::lost_s`], for readers of the file. Older files lack it.
+    #[serde(default)]
+    pub lost_s: Option<f64>,
+    #[serde(default = "one")]
+    pub nodes: u32,
+    /// Number of nodes that crashed.
+    #[serde(default = "one")]
+    pub nodes_cut: u32,
+    #[serde(default = "one")]
+    pub repeat: u32,
+}
+
+fn one() -> u32 {
+    1
 }
 
 impl SurvivalRow {
@@ -147,6 +153,10 @@ impl SurvivalRow {
             serves_after_s: None,
             reported_loss: String::new(),
             error: String::new(),
+            lost_s: None,
+            nodes: 1,
+            nodes_cut: 1,
+            repeat: 1,
         }
     }
 

@@ -3,7 +3,7 @@
 use super::survival::{Event, Setting, SurvivalRow};
 use crate::results::stats::Spread;
 
-/// Crashes with the same system, setting and event at nearly the same time into the run.
+/// Crashes with the same system, setting, event, nodes and earliest time.
 #[derive(Debug, Clone)]
 pub struct Outcome<'a> {
     /// Never empty.
@@ -19,7 +19,7 @@ impl Outcome<'_> {
         self.rows[0].setting
     }
 
-    /// Returns the planned time of the crash, in whole seconds after writing started.
+    /// Returns the earliest time of the crash, in whole seconds after writing started.
     pub fn moment_s(&self) -> u64 {
         self.rows[0].planned_s.round() as u64
     }
@@ -31,7 +31,7 @@ impl Outcome<'_> {
     }
 
     fn takes(&self, row: &SurvivalRow) -> bool {
-        let key = |row: &SurvivalRow| (row.setting, row.event, row.planned_s.round() as u64);
+        let key = |row: &SurvivalRow| (row.setting, row.event, row.planned_s.round() as u64, row.nodes, row.nodes_cut);
         self.rows[0].system == row.system && key(self.rows[0]) == key(row)
     }
 }

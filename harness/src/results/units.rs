@@ -3,7 +3,7 @@
 /// Formats a number with an SI prefix: `1.62 M`, `640 k`, `81.3 k`, `412`, `0.83`.
 pub fn human(value: f64) -> String {
     // Round before choosing the prefix, so that 999,700 becomes 1 M and not 1000 k.
-    let value = round_to_digits(value, 3);
+    let value = rounded(value);
     let (scaled, unit) = match value.abs() {
         v if v >= 1e9 => (value / 1e9, " G"),
         v if v >= 1e6 => (value / 1e6, " M"),
@@ -15,7 +15,7 @@ pub fn human(value: f64) -> String {
 
 /// Formats a number with at most three significant digits and no trailing zeros: `3.4`, `12`, `0.83`.
 pub fn three_digits(value: f64) -> String {
-    let value = round_to_digits(value, 3);
+    let value = rounded(value);
     let decimals = match value.abs() {
         v if v >= 100.0 || v == 0.0 => 0,
         v if v >= 10.0 => 1,
@@ -28,19 +28,29 @@ pub fn three_digits(value: f64) -> String {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
 }
 
-fn round_to_digits(value: f64, digits: i32) -> f64 {
+/// Like [`three_digits`], with thousands separators: `1,620,000`.
+pub fn thousands(value: f64) -> String {
+    let mut text = three_digits(value);
+    let digits = text.find('.').unwrap_or(text.len());
+    for place in (1..digits).rev().skip(2).step_by(3) {
+        text.insert(place, ',');
+    }
+    text
+}
+
+/// Formats a duration in seconds: `85.6 ms`, `4.58 s`.
+pub fn seconds(value: f64) -> String {
+    human_us(value * 1e6)
+}
+
+/// Rounds to three significant digits.
+pub fn rounded(value: f64) -> f64 {
     if value == 0.0 || !value.is_finite() {
         return value;
     }
     let magnitude = value.abs().log10().floor() as i32;
-    let factor = 10f64.powi(digits - 1 - magnitude);
+    let factor = 10f64.powi(2 - magnitude);
     (value * factor).round() / factor
-}
-
-/// Formats a percentage, never rounding it to 0 or 100.
-pub fn percent(value: f64) -> String {
-    let shown = if value > 0.0 && value < 100.0 { value.clamp(0.01, 99.9) } else { value };
-    format!("{} %", three_digits(shown))
 }
 
 /// Formats microseconds with a suitable unit: `840 µs`, `3.2 ms`, `1.5 s`.
@@ -81,6 +91,10 @@ mod tests {
         ] {
             assert_eq!(human(value), text);
         }
+        assert_eq!(
+            [17.74, 646.0, 1_704.0, 831_400.0, 2_384_000.0].map(thousands),
+            ["17.7", "646", "1,700", "831,000", "2,380,000"]
+        );
         assert_eq!(human_us(840.0), "840 µs");
         assert_eq!(human_us(3_210.0), "3.21 ms");
         assert_eq!(human_bytes(16.0), "16 B");

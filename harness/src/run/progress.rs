@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::plan::{Block, Plan};
-use crate::results::{ReportError, Results, survival};
+use crate::results::{ReportError, survival};
 use crate::run::estimate;
 use crate::run::estimate::Pace;
 use crate::{report, results};
@@ -15,7 +15,7 @@ pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> 
     let (done, rest) = plan.blocks.split_at(index + 1);
     let mut text = String::new();
     if index == 0 {
-        text = format!("\n{}\n", report::terminal::burst(&Results::load(out)?.groups()));
+        text = format!("\n{}\n", report::first_chart(out)?);
     }
     let page = out.join(report::PAGE_FILE);
     text.push_str(&format!("{} of {} blocks: {}", done.len(), plan.blocks.len(), page.display()));

@@ -1,0 +1,232 @@
+//! Decides which charts a run gets. Every case has one, so a new workload needs no code here.
+
+use walrus_drivers::Deployment;
+
+use super::view::{self, Client, View};
+use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
+use crate::results::csv::ThroughputRow;
+use crate::results::measure::{Measure, Ratio};
+use crate::results::stats::Better;
+use crate::results::units::{seconds, thousands};
+use crate::results::{RowGroup, RowKey, labels};
+
+/// The charts of a run, by tab.
+#[derive(Debug, Default)]
+pub struct Figures {
+    pub first: Option<Figure>,
+    pub throughput: Vec<Figure>,
+    pub latency: Vec<Figure>,
+    pub cost: Vec<Figure>,
+    pub failures: Vec<Figure>,
+}
+
+impl Figures {
+    pub fn of(view: &View<'_>) -> Self {
+        let mut all = Self { first: first(view), ..Self::default() };
+        let mut cases: Vec<&RowKey> = view.cases.iter().collect();
+        let order = ["sustained", "typical", "latency", "read", "writes-burst"];
+        cases.sort_by_key(|case| order.iter().take_while(|name| !case.workload.starts_with(**name)).count());
+        for case in cases {
+            let chart = |measure| figure(view, case, &view.systems(case), measure);
+            match Measure::of_case(case) {
+                Measure::GapMs => all.failures.extend(chart(Measure::GapMs).map(|it| with_timeline(it, view, case))),
+                Measure::P99Us => all.latency.extend(chart(Measure::P99Us).map(|it| with_percentiles(it, view, case))),
+                measure => {
+                    let groups = [view.systems(case), ceilings(view, case)].concat();
+                    all.throughput.extend(figure(view, case, &groups, measure).map(|it| with_timeline(it, view, case)));
+                }
+            }
+            match case.workload.as_str() {
+                "sustained" => all.latency.extend([Measure::GapMs, Measure::QuietP99Us].into_iter().filter_map(chart)),
+                "typical-backlog" => all.throughput.extend(chart(Measure::DrainPerS)),
+                "writes-burst" => {
+                    all.cost.extend([Measure::CpuPerMillion, Measure::MemoryMb].into_iter().filter_map(chart));
+                }
+                _ => {}
+            }
+        }
+        all.failures.extend(super::survival::figure(view));
+        all
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Figure> {
+        self.first.iter().chain(&self.throughput).chain(&self.latency).chain(&self.cost).chain(&self.failures)
+    }
+}
+
+/// Returns the first chart: the burst, with one bar for each main system and client.
+pub fn first(view: &View<'_>) -> Option<Figure> {
+    let case = view.cases.iter().find(|case| case.workload == "writes-burst")?;
+    let mut groups = view.systems(case);
+    if groups.iter().any(|group| view.is_main(&group.key.system) && labels::rank(&group.key.system).0 > 0) {
+        groups.retain(|group| view.is_main(&group.key.system) && view.client(&group.key) != Client::Java);
+    }
+    let mut seen = Vec::new();
+    groups.retain(|group| {
+        let bar = (&group.key.system, view.client(&group.key));
+        let is_new = !seen.contains(&bar);
+        seen.push(bar);
+        is_new
+    });
+    let mut figure = figure(view, case, &groups, Measure::RecordsPerS)?;
+    figure.title = "Writes per second".to_owned();
+    let replicas = if case.replicas > 1 { format!(", {} replicas", case.replicas) } else { String::new() };
+    let about = "A burst that fits in the page cache. Every acknowledged record was read back.";
+    figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(groups[0].rows[0]), marks(&groups));
+    Some(figure)
+}
+
+/// Explains the bars and the lines across them.
+fn marks(groups: &[&RowGroup<'_>]) -> String {
+    let has_range = groups.iter().any(|group| group.rows.len() > 1);
+    if has_range { format!("Median and range of {}.", view::repeats(groups)) } else { "One run.".to_owned() }
+}
+
+/// Returns the fastest `raw` row of each deployment.
+fn ceilings<'v>(view: &'v View<'_>, case: &RowKey) -> Vec<&'v RowGroup<'v>> {
+    let all = view.all(case);
+    let of = |deployment| {
+        let raw = all.iter().copied().filter(|group| group.key.system == "raw" && group.key.deployment == deployment);
+        best(raw, Measure::RecordsPerS)
+    };
+    [Deployment::Networked, Deployment::Embedded].into_iter().filter_map(of).collect()
+}
+
+fn best<'v>(groups: impl Iterator<Item = &'v RowGroup<'v>>, measure: Measure) -> Option<&'v RowGroup<'v>> {
+    let sign = if measure.better() == Better::Higher { 1.0 } else { -1.0 };
+    let scored = groups.filter_map(|g| Some((g, g.spread(|row| measure.of(row).filter(|_| row.is_valid()))?.median)));
+    scored.max_by(|a, b| (sign * a.1).total_cmp(&(sign * b.1))).map(|(group, _)| group)
+}
+
+fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Measure) -> Option<Figure> {
+    // `None` is the section of the ceilings.
+    let client = |group: &RowGroup<'_>| labels::is_system(&group.key.system).then(|| view.client(&group.key));
+    let mut groups = groups.to_vec();
+    groups.sort_by_key(|group| (client(group).is_none(), client(group)));
+    let sections = groups.chunk_by(|a, b| client(a) == client(b));
+    let sections: Vec<Section> = sections.filter_map(|part| section(view, part, client(part[0]), measure)).collect();
+    let is_failover = case.workload.starts_with("failover");
+    let what = match measure {
+        Measure::RecordsPerS => String::new(),
+        Measure::DrainPerS => ": drain rate".to_owned(),
+        Measure::P99Us => format!(": p99 {}", view::latency_name(case)),
+        Measure::QuietP99Us => ": p99 of a quiet topic beside them".to_owned(),
+        Measure::GapMs if is_failover => ": time without writes".to_owned(),
+        Measure::GapMs => ": longest gap between acknowledgements".to_owned(),
+        Measure::ServerCores | Measure::CpuPerMillion => ": CPU time".to_owned(),
+        Measure::MemoryMb => ": peak memory".to_owned(),
+    };
+    groups.retain(|group| client(group).is_some());
+    let length = groups.iter().map(|group| group.rows[0].duration_s.round()).fold(0.0, f64::max);
+    let length = if case.offered_per_s > 0 { format!(", for {}", seconds(length)) } else { String::new() };
+    let better = if measure.better() == Better::Higher { "Higher" } else { "Lower" };
+    let (about, load, repeats) =
+        (labels::workload(&case.workload).1, labels::load(groups.first()?.rows[0]), marks(&groups));
+    (!sections.is_empty()).then(|| Figure {
+        title: labels::case_name(case) + &what,
+        subtitle: format!("{about}\n{load}{length}. {repeats} {better} is better.").trim().to_owned(),
+        sections,
+        plot: None,
+    })
+}
+
+fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, measure: Measure) -> Option<Section> {
+    let name = |group: &RowGroup<'_>| labels::system_name(&group.key.system).to_owned();
+    let bar = |group: &&RowGroup<'_>| {
+        let deployment = labels::deployment_name(group.key.deployment).to_owned();
+        Some(Bar {
+            name: name(group),
+            variant: if client.is_some() { labels::variant_name(&group.key) } else { deployment },
+            tone: view.tone(&group.key.system),
+            reading: view.read(group, measure)?,
+        })
+    };
+    let bars: Vec<Bar> = groups.iter().filter_map(bar).collect();
+    // The first row is compared with the best row of another system that had the same client and settings.
+    let ours = groups[0];
+    let others =
+        groups.iter().copied().filter(|other| name(other) != name(ours) && view.is_like(&ours.key, &other.key));
+    let others: Vec<&RowGroup<'_>> = others.collect();
+    let next = others.iter().copied().filter(|other| name(other) == name(others[0]));
+    let ratio = best(next, measure).and_then(|theirs| {
+        let ratio = Ratio::of(&view.read(ours, measure)?, &view.read(theirs, measure)?, measure.better())?;
+        Some((format!("{} ÷ {}", name(ours), name(theirs)), ratio))
+    });
+    let is_shared = groups.iter().any(|group| name(group) != name(ours));
+    let title = match client {
+        None => "Limit of the machine: a program that only writes the bytes".to_owned(),
+        Some(Client::Own) => "Own protocol and client".to_owned(),
+        Some(Client::Embedded) => "Embedded in the client's process".to_owned(),
+        Some(Client::Light) if is_shared => "Kafka protocol, same light client".to_owned(),
+        Some(client) => format!("Kafka protocol, {}{}", if is_shared { "same client: " } else { "" }, client.name()),
+    };
+    (!bars.is_empty()).then_some(Section { title, bars, ratio })
+}
+
+fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> Series {
+    let client = Some(view.client(key)).filter(|client| *client != Client::Own && labels::is_system(&key.system));
+    let parts = [labels::system_name(&key.system), client.map_or("", Client::name), &labels::variant_name(key)];
+    let parts: Vec<&str> =
+        parts.iter().flat_map(|part| part.split(", ")).filter(|part| !["", "tuned"].contains(part)).collect();
+    Series { name: parts.join(", "), tone: view.tone(&key.system), points }
+}
+
+/// Adds the timelines of the rows that record their longest gap.
+fn with_timeline(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
+    let strip = |group: &RowGroup<'_>| {
+        let row = group.typical(Measure::of_case(case));
+        let gap_s = row.flag_value("gap_ms").filter(|_| row.is_valid())? / 1e3;
+        let (samples, ramp_s) = (view.results.throughput.get(&row.run_id)?, row.flag_value("ramp_s").unwrap_or(0.0));
+        let points = rates(samples);
+        let gap = gap_start(&points, ramp_s, gap_s, row.records_per_s).map(|start_s| (start_s, gap_s));
+        Some(Strip { series: series(view, &group.key, points), rate: row.records_per_s, ramp_s, gap })
+    };
+    let strips: Vec<Strip> = view.systems(case).into_iter().filter_map(strip).collect();
+    let raw = best(ceilings(view, case).into_iter(), Measure::RecordsPerS);
+    let disk = raw.and_then(|raw| raw.spread(|row| Some(row.records_per_s))).map(|rate| ("disk limit", rate.median));
+    let limit = disk.or((case.offered_per_s > 0).then_some(("offered", case.offered_per_s as f64)));
+    if !strips.is_empty() {
+        figure.subtitle += "\nThe timelines show the median run, with peaks clipped and the longest gap placed where \
+            throughput was lowest.";
+        let limit = limit.map(|(name, rate)| (format!("{name}: {} records/s", thousands(rate)), rate));
+        figure.plot = Some(Plot::Timeline { strips, limit });
+    }
+    figure
+}
+
+/// Converts cumulative samples to the end of each interval in seconds and the records per second during it.
+fn rates(samples: &[ThroughputRow]) -> Vec<(f64, f64)> {
+    let mut before = (0, 0);
+    let rate = |sample: &ThroughputRow| {
+        // A shorter interval is the remainder at the end of a run.
+        let ms = sample.t_ms.checked_sub(before.0).filter(|ms| *ms >= 80)?;
+        let records = sample.records_acked.saturating_sub(before.1);
+        before = (sample.t_ms, sample.records_acked);
+        Some((sample.t_ms as f64 / 1e3, records as f64 * 1e3 / ms as f64))
+    };
+    samples.iter().filter_map(rate).collect()
+}
+
+/// Estimates when the longest gap began: at the start of the deepest dip after the ramp. The samples do not say,
+/// because the gap may affect only one topic.
+fn gap_start(points: &[(f64, f64)], ramp_s: f64, gap_s: f64, usual_rate: f64) -> Option<f64> {
+    let points = &points[points.partition_point(|point| point.0 <= ramp_s)..];
+    let interval_s = points.get(1)?.0 - points[0].0;
+    let half = ((gap_s / 2.0 / interval_s) as usize).max(1);
+    let sums = points.windows(half).map(|window| window.iter().map(|point| point.1).sum::<f64>());
+    let (deepest, _) = sums.enumerate().min_by(|a, b| a.1.total_cmp(&b.1))?;
+    let before = points[..deepest].iter().rev().take(half).take_while(|point| point.1 < 0.85 * usual_rate).count();
+    Some(points[deepest - before].0 - interval_s)
+}
+
+fn with_percentiles(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
+    let curve = |group: &RowGroup<'_>| {
+        let row = Some(group.typical(Measure::P99Us)).filter(|row| row.is_valid())?;
+        let rows = view.results.latency.get(&row.run_id)?.iter().filter(|row| (50.0..=99.91).contains(&row.percentile));
+        let points: Vec<(f64, f64)> = rows.map(|row| (row.percentile, row.latency_us.max(1.0))).collect();
+        (points.len() > 1).then(|| series(view, &group.key, points))
+    };
+    let curves: Vec<Series> = view.systems(case).into_iter().filter_map(curve).collect();
+    figure.plot = (!curves.is_empty()).then_some(Plot::Percentiles(curves));
+    figure
+}

@@ -1,0 +1,163 @@
+//! Renders `index.html`, the self-contained report of a run.
+//!
+//! The tabs are links to sections. The style sheet shows only the section that the URL points into, so the page needs
+//! no script.
+
+use maud::{Markup, html};
+
+use super::figures::Figures;
+use super::html::{Sheet, document, table};
+use super::scorecard::Scorecard;
+use super::view::{Client, View};
+use super::{baseline, difference, provenance, survival};
+use crate::chart::Figure;
+use crate::results::csv::{self, SummaryRow};
+use crate::results::measure::Measure;
+use crate::results::units::{human, human_us, seconds, three_digits};
+use crate::results::{ENV_FILE, Results, RowGroup, RowKey, labels};
+
+/// Renders the page.
+pub fn page(view: &View<'_>, figures: &Figures) -> String {
+    let (results, card) = (view.results, Scorecard::of(view));
+    let charts = |id, figures: &[Figure]| {
+        let mut sheet = Sheet::new(id);
+        html! { @if !figures.is_empty() { @for figure in figures { (sheet.figure(figure)) } (sheet.footnotes()) } }
+    };
+    let crashes = html! { @if !results.survival.is_empty() { (survival::crashes(&results.survival)) } };
+    let tabs = [
+        ("overview", "Overview", overview(view, &card, figures.first.as_ref().or(figures.throughput.first()))),
+        ("throughput", "Throughput", charts("throughput", &figures.throughput)),
+        ("latency", "Latency", charts("latency", &figures.latency)),
+        ("cost", "Cost", cost(view, &figures.cost)),
+        ("failures", "Failures", html! { (charts("failures", &figures.failures)) (crashes) }),
+        ("raw", "Raw data", raw(results)),
+    ];
+    let main = html! {
+        h1 { (card.title()) }
+        p.muted { (super::machine_line(view)) }
+        nav aria-label="Report" { @for (id, name, _) in &tabs { a href={ "#" (id) } { (name) } } }
+        @for (id, name, content) in &tabs {
+            "\n" section.tab id=(id) {
+                h2.unseen { (name) }
+                @if content.0.is_empty() { p { "This run has no results for this tab." } (skipped(results)) }
+                (content)
+            }
+        }
+    };
+    document(&card.title(), &main)
+}
+
+fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup {
+    let (mut sheet, pairs) = (Sheet::new("overview"), baseline::pairs(&view.results.groups()));
+    html! {
+        div.lead {
+            @if let Some(tally) = card.tally() { p { b { (tally) } } }
+            p { @for (id, words) in super::notices(view.results) { a.badge.(id) href={ "#" (id) } { (words) } " " } }
+        }
+        @if let Some(sentence) = baseline::sentence(&pairs) {
+            p { b { (sentence) } }
+            @let heads = ["Case", "Row", "#Baseline", "#This build", "#Ratio", "Verdict"];
+            (table("Baseline", &heads, &difference::table(&pairs)[1..]))
+        }
+        (sheet.scorecard("Scorecard", card))
+        p.muted {
+            @if card.tally().is_some() { "Similar: within 10%, or the ranges of the runs overlap. " }
+            @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
+                "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "
+            }
+            (card.not_measured().unwrap_or_default())
+        }
+        @if let Some(first) = first { (sheet.figure(first)) }
+        (sheet.footnotes())
+    }
+}
+
+fn cost(view: &View<'_>, figures: &[Figure]) -> Markup {
+    let mut sheet = Sheet::new("cost");
+    let mut cards = html! {
+        (sheet.scorecard("Broker CPU", &Scorecard::of_all_cases(view, Measure::cpu)))
+        (sheet.scorecard("Peak memory", &Scorecard::of_all_cases(view, |_| Measure::MemoryMb)))
+        @for figure in figures { (sheet.figure(figure)) }
+    };
+    if !cards.0.is_empty() {
+        cards = html! {
+            p.muted {
+                "CPU is given in cores at a fixed rate, and in CPU seconds per million records at full speed. The \
+                 figures of an embedded system include the load generator."
+            }
+            (cards) (sheet.footnotes())
+        };
+    }
+    cards
+}
+
+fn skipped(results: &Results) -> Markup {
+    html! { ul { @for words in provenance::skipped(&results.env) { li { "Skipped " (words) } } } }
+}
+
+fn raw(results: &Results) -> Markup {
+    let files = [csv::SUMMARY_FILE, csv::THROUGHPUT_FILE, csv::LATENCY_FILE, crate::results::survival::FILE, ENV_FILE];
+    let failure = |row: &SummaryRow| {
+        let key = RowKey::of(row);
+        let error = if row.error.is_empty() { "not verified" } else { &row.error };
+        vec![labels::case_name(&key), labels::row_name(&key), row.repeat.to_string(), error.to_owned()]
+    };
+    let failures: Vec<Vec<String>> = results.failed().map(failure).collect();
+    let (warnings, groups) = (provenance::warnings(&results.env), results.groups());
+    html! {
+        p.files {
+            @for file in files.iter().filter(|file| results.dir.join(file).exists()) { a href=(file) { (file) } " " }
+        }
+        @if !failures.is_empty() {
+            h3 #failed { "Failed rows" }
+            p.muted { "If a row lost records, its other repeats do not count either." }
+            (table("Failed rows", &["Case", "Row", "#Repeat", "Error"], &failures))
+        }
+        @if !provenance::skipped(&results.env).is_empty() { h3 #skipped { "Skipped workloads" } (skipped(results)) }
+        @if !warnings.is_empty() { h3 #warnings { "Warnings" } ul { @for warning in &warnings { li { (warning) } } } }
+        h3 #rows { "All verified rows" }
+        p.muted {
+            "Medians of the repeats. A row is flagged " code { "noisy" } " if the machine's own speed changed by more \
+             than 10% or the hypervisor stole over 2% of the CPU time. docs/benchmarks.md has the other flags."
+        }
+        (all_rows(&groups))
+        h3 { "Versions and settings" }
+        (provenance::systems(&results.env))
+        details {
+            summary { "Machine, command line and the settings of each system" }
+            dl { @for (name, value) in provenance::flatten(&results.env) { dt { (name) } dd { (value) } "\n" } }
+        }
+    }
+}
+
+/// A column of the table of all rows: its heading, its value and its format.
+type Column = (&'static str, fn(&SummaryRow) -> Option<f64>, fn(f64) -> String);
+
+const COLUMNS: [Column; 11] = [
+    ("#Length", |row| Some(row.duration_s), seconds),
+    ("#Records/s", |row| Some(row.records_per_s), human),
+    ("#MB/s", |row| Some(row.payload_mb_per_s), three_digits),
+    ("#p50", |row| row.p50_us, human_us),
+    ("#p99", |row| row.p99_us, human_us),
+    ("#p99.9", |row| row.p999_us, human_us),
+    ("#Client CPU s/M", |row| row.cpu_s_per_million_client, three_digits),
+    ("#Broker CPU s/M", |row| row.cpu_s_per_million_server, three_digits),
+    ("#Peak MB", |row| row.peak_rss_mb, three_digits),
+    ("#Written ÷ payload", |row| row.disk_bytes_per_payload_byte, three_digits),
+    ("#Duplicates", |row| Some(row.duplicates as f64), human),
+];
+
+fn all_rows(groups: &[RowGroup<'_>]) -> Markup {
+    let cells = |group: &RowGroup<'_>| {
+        let key = &group.key;
+        let names = [labels::case_name(key), labels::row_name(key), group.rows.len().to_string()];
+        let values = COLUMNS.map(|(_, value, format)| group.spread(value).map_or(String::new(), |s| format(s.median)));
+        // Flags with a value come from the median repeat, and the others from any repeat.
+        let typical = group.typical(Measure::of_case(key));
+        let words = group.rows.iter().flat_map(|row| row.flags.split_whitespace()).filter(|flag| !flag.contains('='));
+        let flags: std::collections::BTreeSet<&str> = words.chain(typical.flags.split_whitespace()).collect();
+        names.into_iter().chain(values).chain([Vec::from_iter(flags).join(" ")]).collect()
+    };
+    let heads = [&["Case", "Row", "#Runs"][..], &COLUMNS.map(|column| column.0), &["Flags"]].concat();
+    html! { div.wide { (table("All verified rows", &heads, &groups.iter().map(cells).collect::<Vec<_>>())) } }
+}

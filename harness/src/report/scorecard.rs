@@ -1,0 +1,248 @@
+//! The scorecard: one column per system and one line per measure, shared by the page, Markdown and the terminal.
+//!
+//! A line compares rows that were driven by the same client with the same settings. Only if the columns share no client
+//! anywhere in the run does it fall back to different clients, and then it has no ratio.
+
+use walrus_drivers::Deployment;
+
+use super::survival;
+use super::view::{self, Client, View};
+use crate::results::csv::LoadMode;
+use crate::results::measure::{Caveat, Measure, Ratio, Reading};
+use crate::results::stats::Better;
+use crate::results::units::seconds;
+use crate::results::{RowGroup, RowKey, labels};
+
+/// More columns do not fit a phone.
+const COLUMNS_MAX: usize = 4;
+/// The workloads that can supply a line at a fixed rate, in order of preference.
+const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
+
+/// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
+type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
+
+const SOURCES: [Source; 10] = [
+    ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
+    ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
+    ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
+    ("Replicated burst", &["cluster"], is_closed, Measure::RecordsPerS),
+    ("Reads from the page cache", &["read"], |case| case.phase == "warm", Measure::RecordsPerS),
+    ("End-to-end p99 latency", FIXED_RATE, |case| case.load_mode == LoadMode::Tail, Measure::P99Us),
+    ("Longest gap at full speed", &["sustained"], is_closed, Measure::GapMs),
+    ("Broker CPU", FIXED_RATE, |case| case.offered_per_s > 0, Measure::ServerCores),
+    ("Peak memory", FIXED_RATE, |case| case.offered_per_s > 0, Measure::MemoryMb),
+    ("Failover time", &["failover"], |_| true, Measure::GapMs),
+];
+
+fn is_closed(case: &RowKey) -> bool {
+    case.load_mode == LoadMode::Closed
+}
+
+/// A table of values with a bar for each.
+#[derive(Debug, Clone)]
+pub struct Scorecard {
+    pub columns: Vec<Column>,
+    pub lines: Vec<Line>,
+    /// The labels of the lines that this run cannot supply.
+    pub missing: Vec<&'static str>,
+}
+
+/// A system.
+#[derive(Debug, Clone)]
+pub struct Column {
+    pub name: String,
+    pub tone: String,
+    deployment: Deployment,
+}
+
+/// One measure under one load.
+#[derive(Debug, Clone)]
+pub struct Line {
+    pub label: String,
+    /// The conditions: client, load and repeats.
+    pub about: String,
+    pub better: Better,
+    /// One cell for each column. `None` if the system did not run.
+    pub cells: Vec<Option<Reading>>,
+}
+
+impl Column {
+    pub fn holds(&self, system: &str, deployment: Deployment) -> bool {
+        labels::system_name(system) == self.name && deployment == self.deployment
+    }
+}
+
+impl Line {
+    /// Returns the first column ÷ the second.
+    pub fn ratio(&self) -> Option<Ratio> {
+        Ratio::of(self.cells.first()?.as_ref()?, self.cells.get(1)?.as_ref()?, self.better)
+    }
+
+    /// Returns the length of a cell's bar, from 0 to 1.
+    pub fn share(&self, cell: &Reading) -> f64 {
+        let most = self.cells.iter().flatten().map(|cell| cell.spread.median).fold(f64::MIN_POSITIVE, f64::max);
+        cell.spread.median / most
+    }
+}
+
+impl Scorecard {
+    /// Builds the scorecard of the overview.
+    pub fn of(view: &View<'_>) -> Self {
+        let mut card = Self::empty(view);
+        for (label, workloads, qualifies, measure) in SOURCES {
+            let of_workload = |workload: &&str| {
+                let mut cases: Vec<&RowKey> =
+                    view.cases.iter().filter(|case| case.workload == *workload && qualifies(case)).collect();
+                // Prefer the fewest replicas, and then the highest rate at which no system is saturated.
+                cases.sort_by_key(|case| {
+                    let is_saturated = card.choose(view, case, measure).iter().flatten().any(|g| view.is_saturated(g));
+                    (case.replicas, is_saturated, std::cmp::Reverse(case.offered_per_s))
+                });
+                cases.into_iter().find_map(|case| card.line(view, case, measure, label))
+            };
+            match workloads.iter().find_map(of_workload) {
+                Some(line) => card.lines.push(line),
+                None => card.missing.push(label),
+            }
+        }
+        for (label, line) in survival::lines(&view.results.survival, &card.columns) {
+            if line.cells.iter().any(Option::is_some) { card.lines.push(line) } else { card.missing.push(label) }
+        }
+        card
+    }
+
+    /// Builds a table of one kind of measure, with a line for each case.
+    pub fn of_all_cases(view: &View<'_>, measure: fn(&RowKey) -> Measure) -> Self {
+        let mut card = Self::empty(view);
+        let cases = view.cases.iter().filter(|case| !case.workload.starts_with("failover"));
+        card.lines = cases.filter_map(|case| card.line(view, case, measure(case), "")).collect();
+        card
+    }
+
+    /// Chooses the columns: Walrus, Kafka and external clusters, or other systems if that leaves nothing to compare.
+    fn empty(view: &View<'_>) -> Self {
+        let rows = view.results.rows.iter().map(|row| (row.system.as_str(), row.deployment));
+        let mut all: Vec<_> =
+            rows.chain(view.results.survival.iter().map(|row| (row.system.as_str(), row.deployment))).collect();
+        all.retain(|(system, _)| labels::is_system(system));
+        all.sort_by_key(|(system, _)| labels::rank(system));
+        let [networked, embedded] = [Deployment::Networked, Deployment::Embedded].map(|deployment| {
+            let mut systems: Vec<&str> = all.iter().filter(|one| one.1 == deployment).map(|one| one.0).collect();
+            systems.dedup_by_key(|system| labels::system_name(system));
+            if systems.iter().filter(|system| view.is_main(system)).count() >= 2 {
+                systems.retain(|system| view.is_main(system));
+            }
+            let column =
+                |system| Column { name: labels::system_name(system).into(), tone: view.tone(system), deployment };
+            systems.into_iter().take(COLUMNS_MAX).map(column).collect::<Vec<_>>()
+        });
+        let columns = if networked.len() >= embedded.len().min(2) { networked } else { embedded };
+        Self { columns, lines: Vec::new(), missing: Vec::new() }
+    }
+
+    /// Returns the row that each column contributes to a case.
+    fn choose<'v>(&self, view: &'v View<'_>, case: &RowKey, measure: Measure) -> Vec<Option<&'v RowGroup<'v>>> {
+        let (groups, any) = (view.systems(case), |_: &RowKey| true);
+        let best = |accepts: &dyn Fn(&RowKey) -> bool| -> Vec<Option<&RowGroup<'_>>> {
+            let best_of = |column: &Column| {
+                // Walrus shows its slowest failover and every other system its fastest.
+                let is_ours = case.workload.starts_with("failover") && column.name == "Walrus";
+                let sign = if (measure.better() == Better::Higher) == is_ours { -1.0 } else { 1.0 };
+                let score = |g: &RowGroup<'_>| {
+                    let spread = g.spread(|row| measure.of(row).filter(|_| row.is_valid()));
+                    spread.map_or(f64::MIN, |spread| sign * spread.median)
+                };
+                let own = groups.iter().copied().filter(|g| column.holds(&g.key.system, g.key.deployment));
+                own.filter(|g| accepts(&g.key)).max_by(|a, b| score(a).total_cmp(&score(b)))
+            };
+            self.columns.iter().map(best_of).collect()
+        };
+        // The time to fail over depends on the brokers' timeouts, not on the client.
+        if case.workload.starts_with("failover") {
+            return best(&any);
+        }
+        let filled = |row: &[Option<&RowGroup<'_>>]| row.iter().flatten().count();
+        let options = groups.iter().map(|model| (model, best(&|key| view.is_like(&model.key, key))));
+        let like =
+            options.min_by_key(|(model, row)| (usize::MAX - filled(row), view.client(&model.key) != Client::Light));
+        match like {
+            Some((_, row)) if filled(&row) >= self.columns.len().min(2) => row,
+            _ if self.shares_a_client(view) && filled(&best(&any)) > 1 => vec![None; self.columns.len()],
+            _ => best(&any),
+        }
+    }
+
+    /// Returns true if two columns were driven by the same client in any case.
+    fn shares_a_client(&self, view: &View<'_>) -> bool {
+        let column = |key: &RowKey| self.columns.iter().position(|column| column.holds(&key.system, key.deployment));
+        view.cases.iter().any(|case| {
+            let groups = view.systems(case);
+            let keys = || groups.iter().map(|group| &group.key).filter(|key| column(key).is_some());
+            keys().any(|a| keys().any(|b| column(a) != column(b) && view.is_like(a, b)))
+        })
+    }
+
+    /// Builds a line. An empty `label` stands for the name of the case.
+    fn line(&self, view: &View<'_>, case: &RowKey, measure: Measure, label: &str) -> Option<Line> {
+        let chosen = self.choose(view, case, measure);
+        let groups: Vec<&RowGroup<'_>> = chosen.iter().flatten().copied().collect();
+        let first = groups.first()?;
+        let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
+        let read = |group: &RowGroup<'_>| {
+            let mut reading = view.read(group, measure)?;
+            if !is_like && !case.workload.starts_with("failover") {
+                reading.caveats.push(Caveat::OTHER_CLIENT);
+            }
+            Some(reading)
+        };
+        let cells: Vec<Option<Reading>> = chosen.iter().map(|group| read((*group)?)).collect();
+        let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
+        let about = [
+            (!label.is_empty() && case.workload == "typical" && case.offered_per_s > 0).then(|| case.workload.clone()),
+            is_like.then(|| view.client(&first.key).name().to_owned()),
+            Some(labels::conditions(case).collect::<Vec<_>>().join(", ")).filter(|words| !words.is_empty()),
+            length.filter(|_| measure != Measure::RecordsPerS && first.rows[0].duration_s >= 1.0),
+            Some(view::repeats(&groups)),
+        ];
+        cells.iter().any(Option::is_some).then(|| Line {
+            label: if label.is_empty() { labels::case_title(case) } else { label.to_owned() },
+            about: about.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            better: measure.better(),
+            cells,
+        })
+    }
+
+    /// Returns the heading of the ratio column, or `None` if there is only one system.
+    pub fn ratio_name(&self) -> Option<String> {
+        Some(format!("{} ÷ {}", self.columns.first()?.name, self.columns.get(1)?.name))
+    }
+
+    /// Returns the title of the report.
+    pub fn title(&self) -> String {
+        let names: Vec<&str> = self.columns.iter().map(|column| column.name.as_str()).collect();
+        if names.len() > 1 { names.join(" vs ") } else { format!("{} benchmark", names.first().unwrap_or(&"Walrus")) }
+    }
+
+    /// Counts the wins and losses of the first column in one sentence. Returns `None` if no line has a ratio.
+    pub fn tally(&self) -> Option<String> {
+        let standings: Vec<&str> = self.lines.iter().filter_map(Line::ratio).map(|ratio| ratio.standing).collect();
+        let [better, worse, similar] =
+            ["better", "worse", "similar"].map(|word| standings.iter().filter(|standing| **standing == word).count());
+        let rest = match self.lines.len() - standings.len() {
+            0 => String::new(),
+            rest => format!(", with no ratio in {rest}"),
+        };
+        (!standings.is_empty()).then(|| {
+            let (name, better) = (&self.columns[0].name, labels::count(better, "row"));
+            let similar = if similar == 0 { String::new() } else { format!(", similar in {similar}") };
+            format!("{name} is better in {better}{similar} and worse in {worse}{rest}.")
+        })
+    }
+
+    /// Names the lines that this run cannot supply.
+    pub fn not_measured(&self) -> Option<String> {
+        (!self.missing.is_empty()).then(|| {
+            format!("Not compared in this run: {}.", self.missing.join("; ").to_lowercase().replace("cpu", "CPU"))
+        })
+    }
+}

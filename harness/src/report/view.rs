@@ -1,0 +1,197 @@
+//! A run as the report sees it: which rows belong to a case, which client drove them, and what qualifies their values.
+
+use walrus_drivers::Deployment;
+
+use crate::results::csv::{LoadMode, SummaryRow};
+use crate::results::measure::{Caveat, Measure, Reading};
+use crate::results::units::{human_us, thousands};
+use crate::results::{Results, RowGroup, RowKey, labels};
+
+/// A fixed-rate row is saturated if it uses more than this share of the machine's cores.
+const CORES_SHARE_MAX: f64 = 0.95;
+/// It is also saturated if it achieves less than this share of its rate.
+const RATE_SHARE_MIN: f64 = 0.9;
+
+/// The client that drove a row, in display order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Client {
+    /// A client for the system's own protocol, which no other system shares.
+    Own,
+    Light,
+    Librdkafka,
+    Java,
+    /// The system is a library in the load generator's process.
+    Embedded,
+}
+
+impl Client {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Own => "own protocol",
+            Self::Light => "light client",
+            Self::Librdkafka => "librdkafka",
+            Self::Java => "Java client",
+            Self::Embedded => "embedded",
+        }
+    }
+}
+
+/// The measurements of a run.
+pub struct View<'a> {
+    pub results: &'a Results,
+    /// The valid measurements, and a group of failed rows for each measurement that has no valid repeat. Sorted by
+    /// system, with each system's ordinary tuned variant first.
+    groups: Vec<RowGroup<'a>>,
+    /// One key for each case, in the order in which they ran.
+    pub cases: Vec<RowKey>,
+}
+
+impl<'a> View<'a> {
+    pub fn of(results: &'a Results) -> Self {
+        let mut groups = results.groups();
+        for row in results.failed() {
+            let key = RowKey::of(row);
+            if !groups.iter().any(|group| group.key == key) {
+                groups.push(RowGroup { key, rows: vec![row] });
+            }
+        }
+        let mut cases = Vec::new();
+        for case in groups.iter().filter(|group| labels::is_system(&group.key.system)).map(|group| group.key.case()) {
+            if !cases.contains(&case) {
+                cases.push(case);
+            }
+        }
+        groups.sort_by_cached_key(|RowGroup { key, .. }| {
+            let (place, name) = labels::rank(&key.system);
+            (place, name.to_owned(), !key.has("tuned"), key.has("put") == (key.system == "rocksdb"), key.variant.len())
+        });
+        Self { results, groups, cases }
+    }
+
+    /// Returns the measurements of a case, including the ceilings and the baseline.
+    pub fn all(&self, case: &RowKey) -> Vec<&RowGroup<'a>> {
+        self.groups.iter().filter(|group| group.key.case() == *case).collect()
+    }
+
+    /// Returns the measurements of the systems under test in a case.
+    pub fn systems(&self, case: &RowKey) -> Vec<&RowGroup<'a>> {
+        self.all(case).into_iter().filter(|group| labels::is_system(&group.key.system)).collect()
+    }
+
+    /// Returns true for the systems that the overview is about.
+    pub fn is_main(&self, system: &str) -> bool {
+        labels::rank(system).0 < 3 || self.is_external(system)
+    }
+
+    pub fn is_external(&self, system: &str) -> bool {
+        self.results.rows.iter().any(|row| row.system == system && row.has_flag("external"))
+    }
+
+    pub fn client(&self, key: &RowKey) -> Client {
+        // A system from a settings file speaks Kafka's protocol if it has settings for Kafka's producer.
+        let has_producer = || self.results.env["settings"][&key.system].to_string().contains("\"producer.");
+        match key.system.as_str() {
+            _ if key.deployment == Deployment::Embedded => Client::Embedded,
+            _ if key.has("light") => Client::Light,
+            "kafka-java" => Client::Java,
+            "kafka" | "walrus-kafka" => Client::Librdkafka,
+            system if self.is_external(system) || has_producer() => Client::Librdkafka,
+            _ => Client::Own,
+        }
+    }
+
+    /// Returns true if two rows of a case were driven by the same client with the same settings.
+    pub fn is_like(&self, a: &RowKey, b: &RowKey) -> bool {
+        match (self.client(a), self.client(b)) {
+            (Client::Embedded, Client::Embedded) => true,
+            (Client::Own, Client::Own) => a.system == b.system,
+            (first, second) => first == second && a.variant == b.variant,
+        }
+    }
+
+    /// Returns the class in the palette that gives a system its colour.
+    pub fn tone(&self, system: &str) -> String {
+        let rows = self.results.rows.iter().map(|row| row.system.as_str());
+        let mut others: Vec<&str> = rows.chain(self.results.survival.iter().map(|row| row.system.as_str())).collect();
+        others.retain(|other| labels::rank(other).0 == 3 && labels::is_system(other) && *other < system);
+        others.sort_unstable();
+        others.dedup();
+        match labels::rank(system) {
+            _ if !labels::is_system(system) => "limit".to_owned(),
+            (..3, name) => name.to_lowercase(),
+            _ => format!("other{}", others.len() % 5),
+        }
+    }
+
+    /// Returns the value of a measure, or `None` if the row does not have it.
+    pub fn read(&self, group: &RowGroup<'_>, measure: Measure) -> Option<Reading> {
+        if !group.rows[0].is_valid() {
+            return Some(Reading::failed());
+        }
+        let spread = group.spread(|row| measure.of(row))?;
+        let median = |value: fn(&SummaryRow) -> Option<f64>, format: fn(f64) -> String| {
+            group.spread(value).map_or("–".to_owned(), |spread| format(spread.median))
+        };
+        let length = median(
+            |row| Some(row.duration_s),
+            |s| format!("{s:.0$} s", if s < 0.1 { 2 } else { usize::from(s < 10.0) }),
+        );
+        let detail = match measure {
+            Measure::RecordsPerS => {
+                format!("{} MB/s for {length}", median(|row| Some(row.payload_mb_per_s), thousands))
+            }
+            Measure::P99Us => {
+                format!("p50 {} · p99.9 {}", median(|row| row.p50_us, human_us), median(|row| row.p999_us, human_us))
+            }
+            _ => String::new(),
+        };
+        Some(Reading { spread, text: measure.format(spread.median), detail, caveats: self.caveats(group, measure) })
+    }
+
+    fn caveats(&self, group: &RowGroup<'_>, measure: Measure) -> Vec<Caveat> {
+        let key = &group.key;
+        let has = |flag: &str| group.rows.iter().any(|row| row.has_flag(flag));
+        let is_failover = key.workload.starts_with("failover");
+        let is_speed = matches!(measure, Measure::RecordsPerS | Measure::DrainPerS | Measure::P99Us);
+        let all = [
+            // A backlog is drained at full speed, so it is meant to saturate the machine.
+            (self.is_saturated(group) && measure != Measure::DrainPerS, Caveat::SATURATED),
+            (has("not-warm") || has("warm-up-cut"), Caveat::NOT_WARM),
+            (self.results.failed().any(|row| RowKey::of(row) == *key), Caveat::SOME_FAILED),
+            (has("client-bound") && is_speed && labels::is_system(&key.system), Caveat::CLIENT_BOUND),
+            (has("refused"), Caveat::REFUSED),
+            (measure == Measure::MemoryMb && labels::system_name(&key.system) == "Kafka", Caveat::HEAP),
+            (is_failover && key.has("session"), Caveat::SESSION),
+            (key.system == "rocksdb", Caveat::INDEX),
+        ];
+        all.into_iter().filter_map(|(applies, caveat)| applies.then_some(caveat)).collect()
+    }
+
+    /// Returns true if a fixed rate was too much for the machine or the system. Older runs lack the flag, so the row's
+    /// figures count too.
+    pub fn is_saturated(&self, group: &RowGroup<'_>) -> bool {
+        let cores = self.results.env["machine"]["cores"].as_f64().unwrap_or(f64::MAX);
+        let is_overloaded = |row: &SummaryRow| {
+            let cpu_s = row.cpu_s_per_million_client.unwrap_or(0.0) + row.cpu_s_per_million_server.unwrap_or(0.0);
+            row.offered_per_s.is_some_and(|offered| {
+                row.records_per_s < RATE_SHARE_MIN * offered
+                    || cpu_s * row.records_per_s / 1e6 > CORES_SHARE_MAX * cores
+            })
+        };
+        group.rows.iter().any(|row| row.is_valid() && (row.has_flag("saturated") || is_overloaded(row)))
+    }
+}
+
+/// Says how a case's latency was measured.
+pub fn latency_name(case: &RowKey) -> &'static str {
+    if case.load_mode == LoadMode::Tail { "end to end" } else { "to the acknowledgement" }
+}
+
+/// Describes the number of repeats: `1 run`, `2 to 3 runs`.
+pub fn repeats(groups: &[&RowGroup<'_>]) -> String {
+    let counts = || groups.iter().filter(|group| group.rows[0].is_valid()).map(|group| group.rows.len());
+    match (counts().min().unwrap_or(1), counts().max().unwrap_or(1)) {
+        (min, max) if min == max => labels::count(max, "run"),
+        (min, max) => format!("{min} to {max} runs"),
+    }
+}

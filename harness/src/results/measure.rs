@@ -1,0 +1,197 @@
+//! The quantities by which systems are compared, the caveats that qualify them, and their ratios.
+
+use serde::Serialize;
+
+use crate::results::RowKey;
+use crate::results::csv::SummaryRow;
+use crate::results::stats::{Better, Spread};
+use crate::results::units::{human_us, rounded, thousands, three_digits};
+
+/// Values that differ by less than this factor count as similar, because a single run cannot resolve less.
+const SIMILAR: f64 = 1.1;
+
+/// A quantity that rows are compared by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Measure {
+    /// Acknowledged (or read) records per second.
+    RecordsPerS,
+    /// Records per second at which consumers drained a backlog.
+    DrainPerS,
+    /// 99th percentile of latency in µs.
+    P99Us,
+    /// The same for a quiet topic beside the load.
+    QuietP99Us,
+    /// Longest time in ms for which a topic received no acknowledgement.
+    GapMs,
+    /// Cores that the brokers keep busy.
+    ServerCores,
+    /// CPU seconds of the brokers per million records. For an embedded system, of its whole process.
+    CpuPerMillion,
+    /// Peak resident memory in MB.
+    MemoryMb,
+}
+
+impl Measure {
+    /// Returns the measure by which a case is judged.
+    pub fn of_case(key: &RowKey) -> Self {
+        match key.offered_per_s {
+            _ if key.workload.starts_with("failover") => Self::GapMs,
+            0 => Self::RecordsPerS,
+            _ => Self::P99Us,
+        }
+    }
+
+    /// Returns the measure of CPU use for a case. At full speed, cores would reward the slower system.
+    pub fn cpu(key: &RowKey) -> Self {
+        if key.offered_per_s > 0 { Self::ServerCores } else { Self::CpuPerMillion }
+    }
+
+    /// Returns the value of this measure in `row`.
+    pub fn of(self, row: &SummaryRow) -> Option<f64> {
+        let is_embedded = row.deployment == walrus_drivers::Deployment::Embedded;
+        match self {
+            Self::RecordsPerS => Some(row.records_per_s),
+            Self::DrainPerS => row.flag_value("drain_per_s"),
+            Self::P99Us => row.p99_us,
+            Self::QuietP99Us => row.flag_value("quiet_p99_us"),
+            Self::GapMs => row.flag_value("gap_ms"),
+            Self::ServerCores => Some(row.cpu_s_per_million_server? * row.records_per_s / 1e6),
+            Self::CpuPerMillion if is_embedded => row.cpu_s_per_million_client,
+            Self::CpuPerMillion => row.cpu_s_per_million_server,
+            Self::MemoryMb => row.peak_rss_mb,
+        }
+    }
+
+    /// Returns the direction in which this measure improves.
+    pub fn better(self) -> Better {
+        if matches!(self, Self::RecordsPerS | Self::DrainPerS) { Better::Higher } else { Better::Lower }
+    }
+
+    /// Formats a value with its unit.
+    pub fn format(self, value: f64) -> String {
+        match self {
+            Self::RecordsPerS | Self::DrainPerS => format!("{} records/s", thousands(value)),
+            Self::P99Us | Self::QuietP99Us => human_us(value),
+            Self::GapMs => human_us(value * 1e3),
+            Self::ServerCores => format!("{} cores", three_digits(value)),
+            Self::CpuPerMillion => format!("{} s per million", three_digits(value)),
+            Self::MemoryMb => format!("{} MB", thousands(value)),
+        }
+    }
+}
+
+/// Something that a reader must know about a value. It is shown as a badge with a footnote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Caveat {
+    pub badge: &'static str,
+    pub note: &'static str,
+    /// Whether the value is unfit for a ratio.
+    pub prevents_ratio: bool,
+}
+
+impl Caveat {
+    pub const FAILED: Self = Self::unfit("failed", "The row failed or lost records. The raw data has the error.");
+    pub const SATURATED: Self = Self::unfit(
+        "saturated",
+        "The load exceeded what the machine or the system could handle, so there is no ratio.",
+    );
+    pub const NOT_WARM: Self =
+        Self::unfit("not warm", "The warm-up ended early. The system may do better, so there is no ratio.");
+    pub const OTHER_CLIENT: Self =
+        Self::unfit("own client", "The systems were driven by different clients, so there is no ratio.");
+    pub const LOST_ALL: Self =
+        Self::unfit("lost all", "The cut came before the first fsync, so a later cut could have lost more.");
+    pub const SOME_FAILED: Self = Self::plain("run failed", "One of the runs failed. The value comes from the others.");
+    pub const CLIENT_BOUND: Self =
+        Self::plain("client-bound", "The client was the bottleneck in at least one run. The broker may be faster.");
+    pub const REFUSED: Self = Self::plain("errors", "Some writes were answered with an error instead of being stored.");
+    pub const HEAP: Self = Self::plain("Java heap", "Most of this is the Java heap, whose size is a setting.");
+    pub const SESSION: Self =
+        Self::plain("1 s session", "Kafka is set to detect a failed broker in 1 s, like Walrus. Its default is 9 s.");
+    pub const WRITEBACK: Self = Self::unfit(
+        "no fsync",
+        "By default Kafka relies on replication. Its loss depends on the kernel's writeback, so there is no ratio.",
+    );
+    pub const INDEX: Self =
+        Self::plain("index", "RocksDB also maintains a searchable index of its keys. A log does not.");
+
+    const fn plain(badge: &'static str, note: &'static str) -> Self {
+        Self { badge, note, prevents_ratio: false }
+    }
+
+    const fn unfit(badge: &'static str, note: &'static str) -> Self {
+        Self { badge, note, prevents_ratio: true }
+    }
+}
+
+/// A measured value, ready for display in a cell or on a bar.
+#[derive(Debug, Clone)]
+pub struct Reading {
+    pub spread: Spread,
+    /// The value with its unit.
+    pub text: String,
+    /// Secondary figures, such as MB/s and the length of the run. May be empty.
+    pub detail: String,
+    pub caveats: Vec<Caveat>,
+}
+
+impl Reading {
+    /// Returns the placeholder for a row that has no valid repeat.
+    pub fn failed() -> Self {
+        let spread = Spread { median: 0.0, min: 0.0, max: 0.0, count: 0 };
+        Self { spread, text: "no result".to_owned(), detail: String::new(), caveats: vec![Caveat::FAILED] }
+    }
+}
+
+/// One system's value divided by another's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ratio {
+    /// The quotient of the two values as they are printed, so that a reader can check it.
+    pub text: String,
+    /// `better`, `worse` or `similar`, from the first system's point of view.
+    pub standing: &'static str,
+}
+
+impl Ratio {
+    /// Returns `first` ÷ `second`, unless a caveat forbids it.
+    pub fn of(first: &Reading, second: &Reading, better: Better) -> Option<Self> {
+        let (a, b) = (first.spread, second.spread);
+        if b.median <= 0.0 || first.caveats.iter().chain(&second.caveats).any(|caveat| caveat.prevents_ratio) {
+            return None;
+        }
+        let value = rounded(a.median) / rounded(b.median);
+        let repeats_overlap = a.min <= b.max && b.min <= a.max;
+        let standing = match better {
+            _ if repeats_overlap || (1.0 / SIMILAR..=SIMILAR).contains(&value) => "similar",
+            Better::Higher if value > 1.0 => "better",
+            Better::Lower if value < 1.0 => "better",
+            _ => "worse",
+        };
+        let decimals = match value {
+            10.0.. => 1,
+            0.1.. | ..=0.0 => 2,
+            _ => (1.0 - value.log10().floor()) as usize,
+        };
+        Some(Self { text: format!("{value:.decimals$}"), standing })
+    }
+}
+
+/// The footnotes of a page or a chart, numbered in order of first use.
+#[derive(Debug, Default)]
+pub struct Footnotes(Vec<Caveat>);
+
+impl Footnotes {
+    /// Returns the number of a caveat's footnote, adding the footnote if it is new.
+    pub fn number(&mut self, caveat: Caveat) -> usize {
+        if !self.0.contains(&caveat) {
+            self.0.push(caveat);
+        }
+        1 + self.0.iter().take_while(|known| **known != caveat).count()
+    }
+
+    /// Returns the footnotes with their numbers.
+    pub fn iter(&self) -> impl Iterator<Item = (usize, &Caveat)> {
+        (1..).zip(&self.0)
+    }
+}
