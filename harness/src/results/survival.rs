@@ -48,14 +48,6 @@ impl Setting {
             Setting::Durable => "durable settings",
         }
     }
-
-    /// Returns the phrase for use in a sentence.
-    pub fn phrase(self) -> &'static str {
-        match self {
-            Setting::Defaults => "with default settings",
-            Setting::Durable => "with durable settings",
-        }
-    }
 }
 
 /// The kind of crash.
