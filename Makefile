@@ -18,14 +18,15 @@ OUT ?=
 WORKLOAD ?=
 # Measure running Kafka-compatible clusters instead: make bench-all BOOTSTRAP=a:9092,b:9092 REPLICAS=3
 # Compare two, with optional names: make bench-all BOOTSTRAP="old=a:9092,b:9092 new=c:9092,d:9092"
-BOOTSTRAP ?=
-REPLICAS ?=
+# These two are read only from the command line, so that an exported BOOTSTRAP cannot load a production cluster.
+BOOTSTRAP :=
+REPLICAS :=
 ifneq ($(if $(BOOTSTRAP),$(SYSTEMS),$(REPLICAS)),)
 $(error $(if $(BOOTSTRAP),BOOTSTRAP replaces SYSTEMS; give only one of them,REPLICAS applies only together with BOOTSTRAP))
 endif
 
 # The revision to compare against: make bench-baseline REV=main~20
-REV ?= 3861fd3
+REV ?= d547933
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
 # Local cluster options: make cluster-bootstrap NODES=5, make cluster-kill N=2
@@ -174,7 +175,7 @@ rollover-pause: build ## Measure how long writers wait during a segment rollover
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture measures_the_rollover_pause
 
 bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
-	$(HARNESS) run --profile $(PROFILE) --yes $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT)) \
+	$(HARNESS) run --profile $(PROFILE) $(if $(BOOTSTRAP),,--yes) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT)) \
 	  $(if $(BOOTSTRAP),--bootstrap '$(BOOTSTRAP)') $(if $(REPLICAS),--replicas $(REPLICAS))
 
 # Rejects a wrong address before the long build.

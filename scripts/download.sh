@@ -13,7 +13,8 @@ else
     to=$HOME/.cache/walrus/kafka-libs-$(sed -n '/kafka_2/{n;s/.*<version>\(.*\)<.*/\1/p;}' "$pom") result=
     goal=(-f "$pom" dependency:copy-dependencies)
     # Without Maven, setup.sh has already said that the run continues without Kafka.
-    [ ! -e "$to" ] && command -v mvn > /dev/null || exit 0
+    ! compgen -G "$to/kafka_2*.jar" > /dev/null && command -v mvn > /dev/null || exit 0
+    rm -rf "$to"
 fi
 
 mkdir -p "$(dirname "$to")"

@@ -106,7 +106,8 @@ pub fn write<'f>(figures: impl Iterator<Item = &'f Figure>, dir: &Path) -> Resul
     let dir = dir.join(CHART_DIR);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     for path in fs::read_dir(&dir).map_err(ReportError::io(&dir))?.flatten().map(|entry| entry.path()) {
-        if path.extension().is_some_and(|ending| ending == "svg" || ending == "png") {
+        // A build that cannot draw the PNG keeps it, because the README shows it.
+        if path.extension().is_some_and(|ending| ending == "svg" || cfg!(feature = "png") && ending == "png") {
             fs::remove_file(&path).map_err(ReportError::io(&path))?;
         }
     }

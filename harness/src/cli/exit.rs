@@ -8,7 +8,8 @@ use crate::error::RunError;
 use crate::report::baseline::{BaselinePair, Change};
 use crate::report::difference;
 use crate::results::ReportError;
-use crate::results::csv::SummaryRow;
+use crate::results::csv::{self, SummaryRow};
+use crate::results::survival::{self, SurvivalRow};
 use crate::run::provenance;
 use crate::run::session::SessionError;
 use crate::{report, results};
@@ -43,7 +44,12 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
                 println!("{} rows, {} of them failed", rows.len(), failed.len());
             }
             println!("open {}", page.display());
-            let is_complete = failed.is_empty() && pairs.is_some();
+            let crashes: Vec<SurvivalRow> = csv::read(&out.join(survival::FILE)).map_err(|error| error.to_string())?;
+            let failed_crashes: Vec<&SurvivalRow> = crashes.iter().filter(|row| !row.error.is_empty()).collect();
+            for row in &failed_crashes {
+                eprintln!("missing: {} of {}: {}", row.event.label(), row.system, row.error);
+            }
+            let is_complete = failed.is_empty() && failed_crashes.is_empty() && pairs.is_some();
             Ok(exit_code(is_complete, &pairs.unwrap_or_default()))
         }
         Err(SessionError::Run(RunError::Interrupted)) => {

@@ -216,7 +216,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
         return Ok(0);
     }
-    if !args.yes && !confirm(estimate::of_plan(&plan).seconds)? {
+    if !args.yes && !confirm(estimate::of_plan(&plan).seconds > 1800.0 || !clusters.is_empty())? {
         return Ok(EXIT_INTERRUPTED);
     }
     let bench = BenchDir::make(&args.bench_dir)?;
@@ -234,7 +234,8 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     });
     drop(bench);
     for cluster @ RemoteCluster { name, prefix, .. } in &clusters {
-        eprintln!("{name}: removing the topics and groups named {prefix}*");
+        // The terminal may be gone after SIGHUP, which must not prevent the clean-up.
+        let _ = writeln!(std::io::stderr(), "{name}: removing the topics and groups named {prefix}*");
         cluster.clean_up().unwrap_or_else(|error| eprintln!("warning: {name}: {error}; delete them by hand"));
     }
     conclude(result, &out)
@@ -264,7 +265,7 @@ impl RunArgs {
             repeats: self.repeats,
             seconds: self.seconds,
             has_baseline,
-            systems_dir: self.tools().systems_dir,
+            systems_dir: Some(self.folders.settings.clone()),
         }
     }
 }
@@ -282,14 +283,15 @@ fn announce(plan: &Plan, clusters: &[RemoteCluster], out: &Path) {
         for RemoteCluster { name, brokers, prefix, .. } in clusters {
             println!("{name}: brokers: {brokers}, replicas: {replicas}, topics and groups: {prefix}*");
         }
+        println!("the brokers need disk space for all of it unless they apply retention within seconds");
     }
     let about = if clusters.is_empty() { &plan.profile.about } else { "remote clusters" };
     println!("{about}: about {:.0} min, {disk}; results in {}", (seconds / 60.0).ceil(), out.display());
 }
 
-/// Asks for confirmation if the run takes more than half an hour and stdin is a terminal.
-fn confirm(seconds: f64) -> Result<bool, String> {
-    if seconds < 1800.0 || !std::io::stdin().is_terminal() {
+/// Asks for confirmation if the run is long or loads other machines, and stdin is a terminal.
+fn confirm(is_costly: bool) -> Result<bool, String> {
+    if !is_costly || !std::io::stdin().is_terminal() {
         return Ok(true);
     }
     print!("Start? [Y/n] ");
@@ -339,8 +341,11 @@ fn raw_server(args: &RawServerArgs) -> i32 {
 }
 
 fn watch_signals() -> Result<(), String> {
+    use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+    // Without a terminal, SIGHUP is left alone, so that `nohup` keeps working.
+    let catches_hangup = std::io::stderr().is_terminal();
     // A second signal exits immediately. The kernel then kills the child processes.
-    for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
+    for signal in [SIGINT, SIGTERM].into_iter().chain(catches_hangup.then_some(SIGHUP)) {
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
         signal_hook::flag::register_conditional_shutdown(signal, EXIT_INTERRUPTED, stop.clone())
             .and_then(|_| signal_hook::flag::register(signal, stop))

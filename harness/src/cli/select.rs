@@ -65,7 +65,7 @@ fn try_simulated_disk() -> Result<(), String> {
     match std::thread::scope(|scope| scope.spawn(mount).join()).expect("mounting does not panic") {
         Ok(()) => Ok(()),
         Err(walrus_faults::Error::NotAllowed) => Err("power cuts need root, so only SIGKILL is tested; to add them, \
-            run: sudo env \"PATH=$PATH\" \"HOME=$HOME\" make bench-all WORKLOAD=survival"
+            run: sudo env \"PATH=$PATH\" \"HOME=$HOME\" make bench-all OUT=results/latest"
             .into()),
         Err(error) => Err(format!("failed to set up power cuts, so only SIGKILL is tested: {error}")),
     }
@@ -89,7 +89,7 @@ pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Sk
     });
     // This machine only runs the clients, so its memory does not matter.
     plan.burst_bytes = plan.profile.burst_bytes_max;
-    (plan.profile.warm_memory_bytes, plan.profile.raw_trials_max) = (0, 0);
+    (plan.profile.warm_memory_bytes, plan.profile.raw_trials_max, plan.dirty_bytes) = (0, 0, 0);
     skipped
 }
 

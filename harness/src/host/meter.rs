@@ -119,7 +119,7 @@ impl Reading {
         row.peak_rss_mb = Some(self.rss_peak_bytes as f64 / 1e6);
         row.device_flushes = self.device_flushes;
         row.steal_pct = Some(self.steal_pct);
-        if self.is_client_bound(cores) {
+        if self.is_client_bound(cores, row.has_flag("external")) {
             row.add_flag("client-bound");
         }
         if self.server_cpu.is_some() && cores::split().is_some() {
@@ -135,10 +135,10 @@ impl Reading {
 
     /// Returns true if the client used half of the machine, filled its own cores or saturated a thread. Never true for
     /// an embedded system, which is part of its client.
-    fn is_client_bound(&self, cores: u32) -> bool {
+    fn is_client_bound(&self, cores: u32, is_remote: bool) -> bool {
         let share = self.client_cpu.as_secs_f64() / self.elapsed.as_secs_f64().max(1e-9);
         let share_max = cores::split().map_or(f64::from(cores) / 2.0, |split| THREAD_BUSY * split.clients.len() as f64);
         let thread_full = self.busiest_thread.is_some_and(|share| share > THREAD_BUSY);
-        self.server_cpu.is_some() && (share > share_max || thread_full)
+        self.server_cpu.is_some() && share > share_max || (self.server_cpu.is_some() || is_remote) && thread_full
     }
 }

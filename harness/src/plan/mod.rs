@@ -89,6 +89,8 @@ pub struct Plan {
     pub profile: Profile,
     /// Volume of a burst on this machine.
     pub burst_bytes: u64,
+    /// The most dirty pages that the kernel allows, in bytes.
+    pub dirty_bytes: u64,
     /// The blocks, in execution order.
     pub blocks: Vec<Block>,
     /// The crash tests.
@@ -127,7 +129,7 @@ impl Plan {
                         (walrus-embedded is compiled into the harness); add --systems walrus"
                 .into());
         }
-        Ok(Plan { profile, burst_bytes, blocks, survival })
+        Ok(Plan { profile, burst_bytes, dirty_bytes: throttle.dirty_bytes, blocks, survival })
     }
 
     /// Removes the rows that `keep` rejects, and any block that is then left with only ceilings.
@@ -141,6 +143,12 @@ impl Plan {
             }
             is_whole || block.rows.iter().any(|row| !matches!(row.system.as_str(), "raw" | "null"))
         });
+    }
+
+    /// Returns true if a sustained case retains so little that its data can be deleted before it reaches the disk.
+    pub fn fits_in_cache(&self, case: &Case) -> bool {
+        let retained = case.retention_bytes.unwrap_or(0) * case.replicas();
+        case.kind == Kind::Sustained && retained < self.dirty_bytes / 10 * 9
     }
 
     /// Returns the load to apply to `row` in `case`.

@@ -96,7 +96,8 @@ fn summary(view: &View<'_>) -> String {
         )
     });
     let skipped = provenance::skipped(&results.env).into_iter().map(|words| format!("Skipped {words}"));
-    let quality = notices(results).into_iter().filter(|notice| notice.0 == "rows").map(|notice| notice.1);
+    let quality =
+        notices(results).into_iter().filter(|notice| matches!(notice.0, "rows" | "failures")).map(|notice| notice.1);
     let problems = failed.chain(skipped).chain(provenance::warnings(&results.env)).chain(quality);
     let paragraphs = [
         Some(format!("# {}", card.title())),
@@ -126,8 +127,10 @@ fn notices(results: &Results) -> Vec<(&'static str, String)> {
     let noisy = results.rows.iter().filter(|row| row.has_flag("noisy") && !row.has_flag("superseded")).count();
     let (failed, skipped) = (results.failed().count(), provenance::skipped(&results.env).len());
     let warnings = provenance::warnings(&results.env).len();
+    let crashes = results.survival.iter().filter(|row| !row.error.is_empty()).count();
     let all = [
         (failed, "failed", format!("{} failed", count(failed, "run"))),
+        (crashes, "failures", format!("{} without a result", count(crashes, "crash test"))),
         (skipped, "skipped", format!("{skipped} skipped")),
         (warnings, "warnings", count(warnings, "warning")),
         (usize::from(results.env["profile"] == "smoke"), "rows", "smoke test, too short to measure".to_owned()),

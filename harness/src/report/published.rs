@@ -23,8 +23,8 @@ const MACHINES: &str = "machines";
 const FORMAT: u64 = 1;
 /// The keys of `env.json` that a reader needs to judge a run.
 const WANTED: [&str; 6] = ["started_utc", "command_line", "machine", "filesystem", "versions", "settings"];
-/// Command-line options whose value is a local path.
-const PATHS: [&str; 4] = ["--out", "--bench-dir", "--settings", "--baseline"];
+/// Command-line options whose value is a local path or a private address.
+const PATHS: [&str; 5] = ["--out", "--bench-dir", "--settings", "--baseline", "--bootstrap"];
 
 /// An error while publishing a run or validating a published one.
 #[derive(Debug, thiserror::Error)]

@@ -103,9 +103,11 @@ pub fn crashes(rows: &[SurvivalRow]) -> Markup {
         ["System", "Settings", "Crash", "#After", "#Times", "#Writes lost", "#Records lost", "#Restart", "Outcome"];
     html! {
         h3 { "Crash tests" }
-        p.muted {
-            "The power cut with flushes ignored is a control: it must lose records even with durable settings, which \
-             shows that the test can detect a loss."
+        @if rows.iter().any(|row| row.event == Event::LyingDisk) {
+            p.muted {
+                "The power cut with flushes ignored is a control: it must lose records even with durable settings, \
+                 which shows that the test can detect a loss."
+            }
         }
         (table("Crash tests", &heads, &outcomes(rows).iter().map(cells).collect::<Vec<_>>()))
     }

@@ -157,6 +157,7 @@ impl<'a> View<'a> {
             // A backlog is drained at full speed, so it is meant to saturate the machine.
             (self.is_saturated(group) && measure != Measure::DrainPerS, Caveat::SATURATED),
             (has("not-warm") || has("warm-up-cut"), Caveat::NOT_WARM),
+            (has("fits-in-cache") || has("time-limit") && has("ramp_s"), Caveat::NOT_STEADY),
             (self.results.failed().any(|row| RowKey::of(row) == *key), Caveat::SOME_FAILED),
             (has("client-bound") && is_speed && labels::is_system(&key.system), Caveat::CLIENT_BOUND),
             (has("refused"), Caveat::REFUSED),

@@ -44,13 +44,8 @@ pub enum LoadMode {
     Tail,
 }
 
-/// A system sustains a rate if it acknowledges [`SHARE_MIN`] of the offered records with a p99 latency of at most this
-/// many µs.
-pub(crate) const P99_MAX_US: f64 = 100_000.0;
 /// A repeat is noisy if the hypervisor stole more than this percentage of CPU time.
 pub(crate) const STEAL_PCT: f64 = 2.0;
-/// See [`P99_MAX_US`].
-pub(crate) const SHARE_MIN: f64 = 0.99;
 
 /// A row of `summary.csv`: one run of one row of the plan. Metrics that do not apply are empty.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -159,13 +154,6 @@ impl SummaryRow {
     /// Returns true for the ceilings, `raw` and `null`.
     pub fn is_ceiling(&self) -> bool {
         matches!(self.system.as_str(), "raw" | "null")
-    }
-
-    /// Returns the fraction of an open loop's offered records that was acknowledged in time. The last records get a
-    /// grace period of [`P99_MAX_US`], without which short runs would always fall short.
-    pub fn share_in_time(&self) -> Option<f64> {
-        let offered = self.offered_per_s? * (self.duration_s - P99_MAX_US / 1e6);
-        (offered > 0.0).then(|| self.records_per_s * self.duration_s / offered)
     }
 
     /// Returns the average number of cores that the server used during the load.

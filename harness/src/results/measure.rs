@@ -98,6 +98,10 @@ impl Caveat {
     );
     pub const NOT_WARM: Self =
         Self::unfit("not warm", "The warm-up ended early. The system may do better, so there is no ratio.");
+    pub const NOT_STEADY: Self = Self::unfit(
+        "not steady",
+        "The run did not reach a steady state on the disk, or its partitions did not roll over, so there is no ratio.",
+    );
     pub const OTHER_CLIENT: Self =
         Self::unfit("own client", "The systems were driven by different clients, so there is no ratio.");
     pub const LOST_ALL: Self =

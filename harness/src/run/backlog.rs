@@ -43,7 +43,9 @@ impl<'a> Backlog<'a> {
             return Err(RunError::System(format!("in the backlog, {why}")));
         }
 
-        wait_ready(backlog.reader.insert(spawn(Job::Read { records, threads: case.partitions, passes: 1 })?))?;
+        let reader = backlog.reader.insert(spawn(Job::Read { records, threads: case.partitions, passes: 1 })?);
+        wait_ready(reader)?;
+        crate::host::cores::pin_client(reader.pid())?;
         if !row.has_flag("external") {
             run.evict(row)?;
         }

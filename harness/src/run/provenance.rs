@@ -201,8 +201,11 @@ fn system_settings(env: &Env) -> BTreeMap<String, Value> {
         let cluster = env.tools.clusters.iter().find(|cluster| cluster.name == name);
         let mut table = settings::read(env.tools.systems_dir.as_deref(), cluster.map_or(name, |_| "kafka")).ok()?;
         table.retain(|name, _| settings::is_profile(name));
-        // The fingerprint then prevents resuming a run with another cluster or replication factor.
-        let remote = cluster.map(|cluster| json!({ "bootstrap": cluster.bootstrap, "replicas": cluster.replicas }));
+        // The fingerprint then prevents resuming a run with another cluster or replication factor. A checksum
+        // stands for the addresses, because the settings are published.
+        let checksum = |text: &str| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, text.as_bytes());
+        let remote =
+            cluster.map(|cluster| json!({ "bootstrap": checksum(&cluster.bootstrap), "replicas": cluster.replicas }));
         Some((name.to_owned(), remote.map_or_else(|| json!(table), |remote| json!([remote, table]))))
     };
     systems(env).iter().filter_map(|system| of(system.name())).collect()
@@ -219,7 +222,7 @@ fn raw_name((durability, is_one): (Durability, bool)) -> String {
 
 /// Returns the first line of a program's stdout, or of its stderr if stdout is empty (as with `java -version`).
 fn output(program: &str, args: &[&str]) -> Option<String> {
-    let output = Command::new(program).args(args).output().ok()?;
+    let output = Command::new(program).args(args).output().ok().filter(|output| output.status.success())?;
     let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
     String::from_utf8_lossy(&text).lines().next().map(str::to_owned)
 }

@@ -43,7 +43,7 @@ impl Run<'_> {
         // These were measured on the client's machine.
         (row.peak_rss_mb, row.disk_bytes_per_payload_byte, row.device_flushes) = (None, None, None);
         let client_cores = row.cpu_s_per_million_client.unwrap_or(0.0) * row.records_per_s / 1e6;
-        if client_cores > CLIENT_BOUND_SHARE * f64::from(self.env.cores) {
+        if !row.has_flag("client-bound") && client_cores > CLIENT_BOUND_SHARE * f64::from(self.env.cores) {
             row.add_flag("client-bound");
         }
         measured.and(warm_up::remove_topics(self.system, &self.setup))

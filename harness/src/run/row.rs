@@ -164,7 +164,18 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
     if verification.unacked_stored > 0 {
         row.add_flag(&format!("unacked-stored={}", verification.unacked_stored));
     }
-    let Err(why) = verification.verdict() else {
+    if followed.duplicates > 0 {
+        row.add_flag(&format!("redelivered={}", followed.duplicates));
+    }
+    let is_idempotent = row.workload.starts_with("typical")
+        || row.variant.split('-').any(|word| matches!(word, "light" | "idempotent"));
+    let verdict = match verification.duplicates {
+        count if count > 0 && is_idempotent => {
+            Err(format!("{count} records of idempotent producers were stored twice"))
+        }
+        _ => verification.verdict(),
+    };
+    let Err(why) = verdict else {
         row.verified = true;
         return;
     };
@@ -244,6 +255,18 @@ mod tests {
         assert!(!is_saturated(&row, 2), "a closed loop");
         row.offered_per_s = Some(1e5);
         assert!(is_saturated(&row, 2) && !is_saturated(&row, 4));
+    }
+
+    #[test]
+    fn duplicates_fail_only_rows_with_idempotent_producers() {
+        let verifies = |workload, variant| {
+            let mut row = SummaryRow { verified: false, ..plain_row(workload, "kafka", variant, 1.0) };
+            let stored = Verification { duplicates: 1, ..Verification::default() };
+            record_verification(&mut row, &stored, &Verification::default());
+            row.verified
+        };
+        assert!(verifies("writes-burst", "tuned"));
+        assert!(!verifies("writes-burst", "light-tuned") && !verifies("typical", "tuned"));
     }
 
     #[test]

@@ -207,7 +207,7 @@ impl<'a> Session<'a> {
             repeat,
             kill: false,
             load: self.plan.load(&block.case, row),
-            flags: Vec::new(),
+            flags: self.plan.fits_in_cache(&block.case).then(|| "fits-in-cache".to_owned()).into_iter().collect(),
         }
     }
 

@@ -346,7 +346,8 @@ impl ProducerLoop {
         }
         Ok(ProducerResult {
             acked_set: AckedSet { producer: self.id, sent: self.next_sequence_number, acked: self.acks.acked() },
-            rejected: self.acks.rejected(),
+            // A record that never got an answer counts as rejected.
+            rejected: self.acks.rejected() + (self.next_sequence_number - self.completed_records),
             latencies: self.latencies,
             lateness: self.lateness,
             last_ack: self.last_ack,
