@@ -23,7 +23,8 @@ pub(super) enum Layout {
     /// After the previous write, wrapping around in a prewritten file of this size. Overwriting changes no file size or
     /// extent, so only data goes to the device.
     Ring { bytes: u64 },
-    /// Like `Ring`, in a file that starts empty. This bounds the disk use as retention does.
+    /// Like `Ring`, but each eighth of the file is freed before it is written again, as retention deletes a segment.
+    /// A log never overwrites, and a virtual disk can be several times faster when it does.
     Retained { bytes: u64 },
 }
 
@@ -59,9 +60,10 @@ impl LogFile {
     pub(super) fn reserve(&self, length: u64) -> u64 {
         if let Layout::Ring { bytes } | Layout::Retained { bytes } = self.layout {
             let start = self.reserve_in_ring(length, bytes);
-            if matches!(self.layout, Layout::Retained { .. }) {
-                // Overwriting a page that is still dirty would spare the disk a write.
-                writeback::finish(&self.file, start, length);
+            let segment_bytes = bytes.div_ceil(8);
+            let boundary = start.next_multiple_of(segment_bytes);
+            if matches!(self.layout, Layout::Retained { .. }) && boundary < start + length {
+                self.free(boundary, segment_bytes);
             }
             return start;
         }
@@ -71,6 +73,14 @@ impl LogFile {
             self.grow(allocated, start + length);
         }
         start
+    }
+
+    /// Writes the range to the device, because freeing dirty pages would spare it the work, and then frees it.
+    fn free(&self, start: u64, length: u64) {
+        writeback::finish(&self.file, start, length);
+        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        // SAFETY: plain system call on a descriptor that `self` keeps open. If it fails, the range is overwritten.
+        unsafe { libc::fallocate(self.fd(), mode, start.cast_signed(), length.cast_signed()) };
     }
 
     /// Wraps around to offset 0 if the write does not fit.

@@ -8,6 +8,13 @@ use crate::run::estimate;
 use crate::run::estimate::Pace;
 use crate::{report, results};
 
+/// Writes the page after the first repeat of the first block, and returns its chart.
+pub(crate) fn first_chart(out: &Path) -> Result<String, ReportError> {
+    report::write(out)?;
+    results::point_latest_at(out);
+    Ok(format!("\n{}\nafter one repeat: {}\n", report::first_chart(out)?, out.join(report::PAGE_FILE).display()))
+}
+
 /// Updates the page after the block at `index`, and returns the progress message.
 pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> Result<String, ReportError> {
     report::write(out)?;

@@ -97,12 +97,12 @@ impl<'a> Session<'a> {
             let ran_before = self.ran;
             for repeat in 1..=block.repeats {
                 self.run_repeat(block, repeat)?;
+                if (index, repeat) == (0, 1) && block.repeats > 1 && self.ran > 0 {
+                    self.log_update(progress::first_chart(&self.out));
+                }
             }
             if self.ran > ran_before {
-                match progress::after_block(self.plan, index, &self.out, self.pace) {
-                    Ok(text) => self.log(&text),
-                    Err(error) => self.log(&format!("failed to update the report: {error}")),
-                }
+                self.log_update(progress::after_block(self.plan, index, &self.out, self.pace));
             }
         }
         self.run_survival()?;
@@ -261,6 +261,10 @@ impl<'a> Session<'a> {
         csv::append(&self.out.join(csv::LATENCY_FILE), &outcome.latencies)?;
         self.rows.push(outcome.summary);
         Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
+    }
+
+    fn log_update(&self, update: Result<String, crate::results::ReportError>) {
+        self.log(&update.unwrap_or_else(|error| format!("failed to update the report: {error}")));
     }
 
     fn log(&self, line: &str) {
