@@ -131,9 +131,15 @@ pub struct Config {
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_cursors, help_heading = GROUPS)]
     pub max_cursors: usize,
 
-    /// Interval between background fsyncs of topics with `page-cache` durability.
+    /// Maximum time until the fsync of `page-cache` records starts. With up to 50 active partitions it starts within a
+    /// tenth of this time.
     #[arg(long, value_name = "MS", default_value_t = Config::default().flush_interval_ms, help_heading = STORAGE)]
     pub flush_interval_ms: u64,
+    /// Amount of `page-cache` data not yet on the device at which heavy writers are slowed to the device's speed. Lower
+    /// values shorten bursts and what a power failure can lose. Defaults to just below `vm.dirty_background_ratio`,
+    /// falling under sustained load.
+    #[arg(long, value_name = "BYTES", help_heading = STORAGE)]
+    pub writeback_backlog_bytes: Option<u64>,
     /// Use blocking I/O even if `io_uring` is available.
     #[arg(long, env = "WALRUS_DISABLE_IO_URING", help_heading = STORAGE)]
     #[arg(value_parser = clap::builder::FalseyValueParser::new())]
@@ -211,6 +217,7 @@ impl Default for Config {
             group_max_session_timeout_ms: 1_800_000,
             max_cursors: 200_000,
             flush_interval_ms: 5_000,
+            writeback_backlog_bytes: None,
             disable_io_uring: false,
             write_buffer_bytes: 64 << 20,
             request_memory_bytes: 128 << 20,
@@ -259,6 +266,7 @@ impl Config {
         require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
         require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
         require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
+        require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
         require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
         require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
         require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
@@ -306,6 +314,7 @@ impl Config {
             disable_io_uring: self.disable_io_uring,
             pool_bytes: self.write_buffer_bytes,
             flush_interval_ms: self.flush_interval_ms,
+            backlog_bytes: self.writeback_backlog_bytes,
             ..StoreConfig::new(&self.data_dir)
         }
     }

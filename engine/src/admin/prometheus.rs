@@ -77,6 +77,11 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
     out.gauge("walrus_group_member_bytes", "Memory for members of Kafka groups", broker.group_member_bytes);
     out.gauge("walrus_disk_free_bytes", "Free space on the data directory's device", broker.free_bytes);
     out.gauge(
+        "walrus_writeback_backlog_bytes",
+        "Page-cache records not yet written to the device",
+        broker.writeback_backlog_bytes,
+    );
+    out.gauge(
         "walrus_disk_write_blocked",
         "1 if this node's disk rejects writes",
         u64::from(broker.disk_write_blocked),

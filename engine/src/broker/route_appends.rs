@@ -217,6 +217,7 @@ impl PartitionWrite<'_> {
                     self.parts.push(Part::Here(partition, accepted));
                 }
                 Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
+                Err(Blocked::Throttled) => broker.log.store.wait_for_writeback().await,
                 Err(Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers) => {
                     return Step::Wait;
                 }

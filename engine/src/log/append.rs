@@ -10,7 +10,7 @@ use walrus_common::records::Records;
 use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::SegmentAt;
-use walrus_store::{Segment, SplitPolicy, StoreError};
+use walrus_store::{Role, Segment, SplitPolicy, StoreError};
 
 use super::Log;
 use super::lifecycle::rollover;
@@ -100,6 +100,9 @@ impl Accepted {
 pub enum Blocked {
     /// The write buffers are full: call [`Log::wait_for_write_buffer`], then try again.
     Pool,
+    /// The partition is written faster than the device allows: call [`walrus_store::Store::wait_for_writeback`], then
+    /// try again.
+    Throttled,
     /// The next segment is being opened: wait for [`Partition::wait_writable`], then try again.
     RollingOver,
     /// This node's lease has expired. Either it is renewed or another node takes over.
@@ -217,6 +220,9 @@ fn append_to(
 ) -> Result<Accepted, Blocked> {
     if !log.lease.is_valid() {
         return Err(Blocked::NoLease);
+    }
+    if segment.is_throttled(Role::Leader) {
+        return Err(Blocked::Throttled);
     }
     let appended = match payload {
         Payload::Records(records, take) | Payload::Forwarded { records, take, .. } => segment.try_append(records, take),

@@ -230,6 +230,7 @@ impl<S: StateMachine> StateLog<S> {
     async fn unblock(&self, blocked: &Blocked) -> Result<(), NotLeader> {
         match blocked {
             Blocked::Pool => self.log.wait_for_write_buffer().await,
+            Blocked::Throttled => self.log.store.wait_for_writeback().await,
             Blocked::RollingOver | Blocked::OtherSegment | Blocked::NoLease | Blocked::UnknownProducers => {
                 tokio::time::sleep(RETRY_DELAY).await;
                 self.wait_writable().await?;

@@ -30,6 +30,8 @@ use crate::log::partition::Partition;
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 /// The frame timeout restarts after this many bytes, so that a large frame can arrive over a slow link.
 const STRIDE_BYTES: usize = 4 << 20;
+/// A connection lets other tasks run after it has read this many bytes. A fast client's socket is never empty.
+const YIELD_BYTES: usize = 256 << 10;
 /// How long a closing connection waits for the client to read its last replies.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -103,6 +105,8 @@ pub(super) struct Channel<O> {
     /// Size of the partial frame at `frame_since`.
     frame_bytes: usize,
     last_request: Instant,
+    /// Bytes read since the last yield for [`YIELD_BYTES`].
+    bytes_since_yield: usize,
     /// True while a request is being handled, which suspends the frame and idle timeouts.
     serving: bool,
     /// If true, the client may leave a reply unread until the idle timeout, as long as reply memory is not scarce.
@@ -122,6 +126,7 @@ impl<O: PendingResponses> Channel<O> {
             frame_since: Some(initial.since),
             frame_bytes: 0,
             last_request: Instant::now(),
+            bytes_since_yield: 0,
             serving: false,
             allows_slow_reader: false,
             timer: Box::pin(tokio::time::sleep(idle)),
@@ -143,6 +148,10 @@ impl<O: PendingResponses> Channel<O> {
         mut stopping: Pin<&mut impl Future<Output = ()>>,
         read_first: &mut bool,
     ) -> Result<Event, Close> {
+        if self.bytes_since_yield >= YIELD_BYTES {
+            self.bytes_since_yield = 0;
+            tokio::task::yield_now().await;
+        }
         // Start with a short delay: the rest of a fast client's frame arrives within a millisecond or two.
         let mut pause = Duration::from_millis(1);
         loop {
@@ -152,6 +161,7 @@ impl<O: PendingResponses> Channel<O> {
             match self.input.fill(&self.stream, &self.broker.buffers, self.missing)? {
                 Filled::Data { bytes } => {
                     self.broker.counters.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
+                    self.bytes_since_yield += bytes;
                     return Ok(Event::Data { bytes });
                 }
                 Filled::WouldBlock => {
@@ -373,6 +383,11 @@ impl<O: PendingResponses> Channel<O> {
             Blocked::Pool => {
                 let log = Arc::clone(&self.broker.log);
                 self.send_while(Box::pin(async move { log.wait_for_write_buffer().await })).await?;
+                Ok(Ok(()))
+            }
+            Blocked::Throttled => {
+                let store = self.broker.log.store.clone();
+                self.send_while(Box::pin(async move { store.wait_for_writeback().await })).await?;
                 Ok(Ok(()))
             }
             Blocked::RollingOver | Blocked::OtherSegment => {

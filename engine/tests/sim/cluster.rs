@@ -125,6 +125,8 @@ impl Host {
             raft_advertise_host: Some(self.name()),
             join: self.others(),
             flush_interval_ms: FLUSH_INTERVAL_MS,
+            // Small enough that the simulated load is throttled now and then.
+            writeback_backlog_bytes: Some(1024),
             ..Config::default()
         }
     }

@@ -254,6 +254,16 @@ impl Disk for SimDisk {
         Ok(())
     }
 
+    fn flush_up_to(&self, file: &File, end: u64) -> io::Result<()> {
+        trace::event("flush", &[self.node, end], &[]);
+        self.may_fail(DiskFault::Writes)?;
+        let mut state = self.lock();
+        let Some(name) = state.name_of(file)? else { return Ok(()) };
+        let (flushed, end) = (state.flushed.entry(name).or_default(), end.min(file.metadata()?.len()) as usize);
+        flushed.resize(flushed.len().max(end), 0);
+        file.read_exact_at(&mut flushed[..end], 0)
+    }
+
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
         if self.lock().fault == DiskFault::Full {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
@@ -261,7 +271,14 @@ impl Disk for SimDisk {
         RealDisk.reserve(file, position, length)
     }
 
-    fn start_writeback(&self, _file: &File, _position: u64, _length: u64) {}
+    fn start_writeback(&self, _file: &File, _position: u64, _length: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Makes nothing durable, so that a store that relied on it would lose records.
+    fn wait_for_writeback(&self, _file: &File, _position: u64, _length: u64) -> io::Result<()> {
+        self.may_fail(DiskFault::Writes)
+    }
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.may_fail(DiskFault::Reads)?;

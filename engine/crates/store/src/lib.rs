@@ -16,6 +16,10 @@
 //! 4. After a failed write or fsync, a segment acknowledges no more records.
 //! 5. Recovery keeps every acknowledged record that its durability guarantees, truncates only unacknowledged ones,
 //!    and reports corruption instead of skipping it.
+//! 6. Only an fsync advances a file's flushed mark, and only over the range that it covered. A failed writeback counts
+//!    as a failed fsync.
+//! 7. Every byte of the writeback backlog belongs to a segment that is scheduled for writeback, so the backlog drains
+//!    even if segments fail or are deleted.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
@@ -32,6 +36,7 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -52,6 +57,8 @@ pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
 use self::segment::state::{FooterState, State};
 use self::write::background_fsync::Background;
+use self::write::backlog::Backlog;
+pub use self::write::backlog::Role;
 pub use self::write::batch::Batch;
 use self::write::buffer_pool::Pool;
 
@@ -64,8 +71,12 @@ pub struct StoreConfig {
     pub disable_io_uring: bool,
     /// Node-wide memory for batches that are not yet written, in bytes. Defaults to 64 MiB.
     pub pool_bytes: usize,
-    /// Interval of the background fsync of page-cache data, in milliseconds. Defaults to 5,000.
+    /// Maximum time until the fsync of page-cache data starts, in milliseconds. Defaults to 5,000. While few segments
+    /// are written to, it starts within a tenth of that.
     pub flush_interval_ms: u64,
+    /// Page-cache data not yet on the device at which [`Segment::is_throttled`] applies, in bytes. Defaults to just
+    /// below the threshold of the kernel's own writeback.
+    pub backlog_bytes: Option<u64>,
     /// Leaves every write to the store's threads, as if the kernel were throttling writers.
     #[cfg(test)]
     pub(crate) hand_over_always: bool,
@@ -78,7 +89,9 @@ impl StoreConfig {
             data_dir: data_dir.into(),
             disable_io_uring: false,
             pool_bytes: 64 * 1024 * 1024,
-            flush_interval_ms: 5_000,
+            // Tests damage files by hand, and an fsync in the meantime would change what recovery expects.
+            flush_interval_ms: if cfg!(test) { 3_600_000 } else { 5_000 },
+            backlog_bytes: None,
             #[cfg(test)]
             hand_over_always: false,
         }
@@ -177,9 +190,9 @@ pub(crate) struct Shared {
     journal: write::journal::Journal,
     readers: segment::read::Readers,
     background: Background,
+    backlog: Arc<Backlog>,
     clean_markers: replica::clean_marker::CleanMarkers,
     health: Arc<Health>,
-    flush_interval_ms: u64,
     /// An fsync has failed, so the shutdown must not be recorded as clean.
     fsync_failed: AtomicBool,
     /// Segment files whose write or fsync failed in this incarnation, and which may be incomplete on the device.
@@ -232,10 +245,11 @@ impl Store {
     /// Like [`Store::open_on`], for a directory that also holds other files. The caller must write [`Store::stamp`] to
     /// those files and then call [`Store::begun`].
     pub fn begin(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Store, StoreError> {
-        let health = Arc::new(Health::default());
+        let backlog = Arc::new(Backlog::new(config.backlog_bytes));
+        let health = Arc::new(Health::new(Arc::clone(&backlog)));
         let Start { identity, files, fences, flushed } = Start::new(&config, &disk, &health)?;
         let (queue, waking) = backend::threads::make_queue(&config, &*disk);
-        let (background, tasks) = Background::new();
+        let (background, tasks) = Background::new(Duration::from_millis(config.flush_interval_ms));
         let shared = Arc::new(Shared {
             disk,
             files,
@@ -248,9 +262,9 @@ impl Store {
             journal: write::journal::Journal::new(config.data_dir.join("journal"), identity.journal_id()),
             readers: segment::read::Readers::default(),
             background,
+            backlog,
             clean_markers: replica::clean_marker::CleanMarkers::default(),
             health,
-            flush_interval_ms: config.flush_interval_ms,
             fsync_failed: AtomicBool::new(false),
             suspect_files: Mutex::default(),
             machine_crashed: identity.machine_crashed(),
@@ -359,6 +373,17 @@ impl Store {
     pub async fn pool_available(&self) {
         let shared = &self.running.shared;
         shared.pool.waiters().until(|| shared.space()).await;
+    }
+
+    /// Returns the page-cache data that has not been written to the device, in bytes.
+    pub fn backlog_bytes(&self) -> u64 {
+        self.running.shared.backlog.bytes()
+    }
+
+    /// Waits until a throttled segment may be written to again, or for at most 50 ms. Check
+    /// [`Segment::is_throttled`] again afterwards.
+    pub async fn wait_for_writeback(&self) {
+        self.running.shared.backlog.renewed().await;
     }
 
     /// Returns the size of a segment's file in bytes, or 0 if it has none.

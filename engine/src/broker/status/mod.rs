@@ -249,6 +249,7 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         backend: broker.log.store.backend().to_owned(),
         disk_id: broker.log.disk_id(),
         free_bytes: broker.log.store.free_bytes(),
+        writeback_backlog_bytes: broker.log.store.backlog_bytes(),
         disk_write_blocked: broker.log.store.health().write_error().is_some(),
         ready: not_ready(broker).is_none(),
         lease_remaining_ms: lease_remaining_ms(broker),

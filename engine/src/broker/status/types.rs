@@ -89,6 +89,7 @@ pub struct BrokerMetrics {
     pub backend: String,
     pub disk_id: String,
     pub free_bytes: u64,
+    pub writeback_backlog_bytes: u64,
     #[serde(rename = "disk_refuses")]
     pub disk_write_blocked: bool,
     pub ready: bool,

@@ -17,7 +17,7 @@ use walrus_common::platform::{exec, net};
 use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{Phase, SegmentAt, State};
-use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
+use walrus_store::{BatchError, Role, Segment, SegmentSpec, StoreError};
 
 use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
 use super::messages::{Message, Open, next_message};
@@ -40,6 +40,8 @@ struct ReplicaSession<'a> {
     stream: u64,
     /// Segments that received batches in the current socket read.
     touched: Vec<SegmentUid>,
+    /// A segment that has had its share of the writeback backlog. The stream is not read until it may continue.
+    throttled: Option<Segment>,
     /// Replicas whose suspect flag can be cleared, each with its leader's epoch.
     complete: Vec<(Segment, Epoch)>,
     /// Encoded responses that have not been sent yet.
@@ -87,24 +89,36 @@ pub async fn serve(
         outbox: Arc::default(),
         stream: number,
         touched: Vec::new(),
+        throttled: None,
         complete: Vec::new(),
         out: Vec::new(),
         forget_at: FORGET_AT_MIN,
     };
     let outbox = Arc::clone(&incoming.outbox);
     let mut input = BytesMut::with_capacity(READ_BYTES);
+    let mut bytes_since_yield = 0;
     loop {
+        if bytes_since_yield >= READ_BYTES {
+            // A busy stream's socket is never empty, so the task would not yield by itself.
+            bytes_since_yield = 0;
+            tokio::task::yield_now().await;
+        }
+        incoming.throttled.take_if(|segment| !segment.is_throttled(Role::Follower));
         tokio::select! {
-            ready = stream.readable() => {
+            ready = stream.readable(), if incoming.throttled.is_none() => {
                 ready?;
                 input.reserve(READ_BYTES);
                 match net::read_into(&stream, &mut input) {
                     Ok((0, _)) => return Ok(()),
-                    Ok(_) => incoming.handle_all(&mut input).await?,
+                    Ok((bytes, _)) => {
+                        bytes_since_yield += bytes;
+                        incoming.handle_all(&mut input).await?;
+                    }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     Err(error) => return Err(error),
                 }
             }
+            () = replicas.store.wait_for_writeback(), if incoming.throttled.is_some() => {}
             () = outbox.wake.notified() => {}
             () = tokio::time::sleep(IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
         }
@@ -141,7 +155,11 @@ impl ReplicaSession<'_> {
         for uid in self.touched.drain(..) {
             if let Some(following) = self.following.get_mut(&uid) {
                 following.touched = false;
-                following.replica.segment.start_writing();
+                let segment = &following.replica.segment;
+                segment.start_writing();
+                if segment.is_throttled(Role::Follower) {
+                    self.throttled = Some(segment.clone());
+                }
             }
         }
     }

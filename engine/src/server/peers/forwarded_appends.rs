@@ -134,6 +134,7 @@ async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &
                 appended.accepted.push((partition, accepted));
             }
             Err(Blocked::Pool) => broker.log.wait_for_write_buffer().await,
+            Err(Blocked::Throttled) => broker.log.store.wait_for_writeback().await,
             Err(Blocked::Rejected(rejection)) => {
                 appended.rest = Remainder::Rejected(rejection);
                 break;

@@ -10,3 +10,4 @@ mod retention;
 mod revision_d547933;
 mod rollover;
 mod stalled_disk;
+mod writeback;

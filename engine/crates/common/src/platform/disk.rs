@@ -17,10 +17,15 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn write(&self, file: &File, position: u64, pieces: &mut [IoSlice<'_>], synced: bool) -> io::Result<()>;
     /// Makes the file's data durable (`fdatasync`).
     fn flush(&self, file: &File) -> io::Result<()>;
+    /// Makes the file's data below `end` durable, like [`Disk::flush`], but avoids writing the data after it.
+    fn flush_up_to(&self, file: &File, end: u64) -> io::Result<()>;
     /// Reserves space without changing the file's size. Does nothing if the file system does not support it.
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
-    /// Starts writing a range to the device without waiting for it.
-    fn start_writeback(&self, file: &File, position: u64, length: u64);
+    /// Starts writing a range to the device without waiting for it. Does nothing if the system does not support it.
+    fn start_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
+    /// Waits for the writeback of a range. This does not make it durable, but it may return an error that the next
+    /// [`Disk::flush`] then no longer reports.
+    fn wait_for_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()>;
     /// Fills `buffer` from `position`; fails with `UnexpectedEof` at the file's end.
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Hints that a range will be read soon. Does not wait.
@@ -75,12 +80,20 @@ impl Disk for RealDisk {
         file.sync_data()
     }
 
+    fn flush_up_to(&self, file: &File, end: u64) -> io::Result<()> {
+        sys::flush_up_to(file, end)
+    }
+
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
         sys::reserve(file, position, length)
     }
 
-    fn start_writeback(&self, file: &File, position: u64, length: u64) {
-        sys::start_writeback(file, position, length);
+    fn start_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
+        sys::write_back(file, position, length, false)
+    }
+
+    fn wait_for_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
+        sys::write_back(file, position, length, true)
     }
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -237,23 +250,53 @@ mod sys {
         Ok(())
     }
 
+    /// Starts the writeback of a range, or waits for it.
     #[cfg(target_os = "linux")]
-    pub(super) fn start_writeback(file: &File, position: u64, length: u64) {
+    pub(super) fn write_back(file: &File, position: u64, length: u64, wait: bool) -> io::Result<()> {
         use std::os::fd::AsRawFd;
-        // Errors are ignored here, because the next fsync reports them.
+        let flags = if wait { libc::SYNC_FILE_RANGE_WAIT_BEFORE } else { libc::SYNC_FILE_RANGE_WRITE };
+        let (position, length) = (position as libc::off64_t, length as libc::off64_t);
         // SAFETY: a plain system call on an open descriptor.
-        unsafe {
-            libc::sync_file_range(
-                file.as_raw_fd(),
-                position as libc::off64_t,
-                length as libc::off64_t,
-                libc::SYNC_FILE_RANGE_WRITE,
-            );
+        if unsafe { libc::sync_file_range(file.as_raw_fd(), position, length, flags) } == 0 {
+            return Ok(());
         }
+        let error = io::Error::last_os_error();
+        // Some sandboxes lack or forbid the call. The next fsync then does the writing.
+        let is_unsupported = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EPERM));
+        if is_unsupported { Ok(()) } else { Err(error) }
     }
 
     #[cfg(not(target_os = "linux"))]
-    pub(super) fn start_writeback(_file: &File, _position: u64, _length: u64) {}
+    pub(super) fn write_back(_file: &File, _position: u64, _length: u64, _wait: bool) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Linux implements `msync` of a shared mapping as an `fdatasync` of that range, including the file's size and the
+    /// device's cache. The file must be open for writing, or the call does nothing.
+    #[cfg(target_os = "linux")]
+    pub(super) fn flush_up_to(file: &File, end: u64) -> io::Result<()> {
+        use std::os::fd::AsRawFd;
+        let is_writable = rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::RDWR);
+        let Some(length) = usize::try_from(end).ok().filter(|_| is_writable) else { return file.sync_data() };
+        // SAFETY: creates a new mapping, which is never accessed.
+        let mapping =
+            unsafe { libc::mmap(std::ptr::null_mut(), length, libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd(), 0) };
+        if mapping == libc::MAP_FAILED {
+            // Not every file system supports shared mappings.
+            return file.sync_data();
+        }
+        // SAFETY: the range is exactly the mapping above.
+        let is_synced = unsafe { libc::msync(mapping, length, libc::MS_SYNC) } == 0;
+        let result = if is_synced { Ok(()) } else { Err(io::Error::last_os_error()) };
+        // SAFETY: nothing refers to the mapping.
+        unsafe { libc::munmap(mapping, length) };
+        result
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn flush_up_to(file: &File, _end: u64) -> io::Result<()> {
+        file.sync_data()
+    }
 }
 
 #[cfg(all(test, target_os = "linux"))]

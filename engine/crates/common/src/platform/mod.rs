@@ -8,6 +8,7 @@ pub mod disk;
 pub mod exec;
 pub mod fd_limit;
 pub mod net;
+pub mod page_cache;
 pub mod random;
 
 use std::sync::Arc;

@@ -95,8 +95,9 @@ impl Threads {
             }
             writes.into_iter().for_each(end);
         }
-        perform_all(shared, &self.tasks);
-        background_fsync::fsync_dirty(shared);
+        let mut schedule = shared.background.schedule.lock();
+        background_fsync::perform(shared, &mut schedule, self.tasks.lock().try_iter());
+        schedule.flush_all(shared);
         !shared.fsync_failed.load(Ordering::Relaxed)
     }
 }
@@ -133,20 +134,11 @@ fn end(write: Write) {
 }
 
 async fn work(shared: Arc<Shared>, tasks: Arc<Mutex<Receiver<Task>>>) {
-    let interval = Duration::from_millis(shared.flush_interval_ms);
-    let mut next_flush = Instant::now() + interval;
     loop {
         sleep(BACKGROUND_INTERVAL).await;
         disk_latency::answer().await;
-        perform_all(&shared, &tasks);
-        if Instant::now() >= next_flush {
-            background_fsync::fsync_dirty(&shared);
-            next_flush = Instant::now() + interval;
-        }
+        let mut schedule = shared.background.schedule.lock();
+        background_fsync::perform(&shared, &mut schedule, tasks.lock().try_iter());
+        schedule.run(&shared, Instant::now());
     }
-}
-
-fn perform_all(shared: &Shared, tasks: &Mutex<Receiver<Task>>) {
-    let tasks = tasks.lock().try_iter().collect();
-    background_fsync::perform(shared, tasks);
 }

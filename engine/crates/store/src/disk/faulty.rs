@@ -17,10 +17,14 @@ pub enum Fault {
     Write { errno: i32, after_bytes: u64 },
     /// Fsyncs fail with `errno`. Synced writes fail too, after writing their data.
     Flush { errno: i32 },
+    /// Waits for writeback fail with `errno`. Fsyncs succeed, as they do once the kernel has reported the error.
+    Writeback { errno: i32 },
     /// Reservations of space fail with `ENOSPC`.
     Full,
-    /// Writes, fsyncs and reservations block until the fault is changed.
+    /// Writes, writeback, fsyncs and reservations block until the fault is changed.
     Hang,
+    /// Writeback and fsyncs block until the fault is changed, but writes succeed.
+    HangWriteback,
     /// Reads fail with `EIO`.
     Unreadable,
     /// Reads that touch this byte of any file fail with `EIO`, until it is written to.
@@ -63,6 +67,12 @@ impl FaultDisk {
         Hanging(self)
     }
 
+    /// Stalls writeback and fsyncs until the returned guard is dropped.
+    pub fn hang_writeback(&self) -> Hanging<'_> {
+        self.set(Fault::HangWriteback);
+        Hanging(self)
+    }
+
     /// Simulates a remount by changing the mount id. The caller must discard any unsynced data itself.
     pub fn remount(&self) {
         self.mounts.fetch_add(1, Ordering::Relaxed);
@@ -74,6 +84,11 @@ impl FaultDisk {
         let mut fault = self.fault.lock();
         self.changed.wait_while(&mut fault, is_stalled);
         *fault
+    }
+
+    /// Blocks while writeback is stalled.
+    fn wait_for_device(&self) {
+        self.changed.wait_while(&mut self.fault.lock(), |fault| *fault == Fault::HangWriteback);
     }
 
     /// Returns the number of fsyncs so far, including synced writes.
@@ -120,8 +135,15 @@ impl Disk for FaultDisk {
     }
 
     fn flush(&self, file: &File) -> io::Result<()> {
+        self.wait_for_device();
         self.flush_fault()?;
         RealDisk.flush(file)
+    }
+
+    fn flush_up_to(&self, file: &File, end: u64) -> io::Result<()> {
+        self.wait_for_device();
+        self.flush_fault()?;
+        RealDisk.flush_up_to(file, end)
     }
 
     fn reserve(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
@@ -131,8 +153,16 @@ impl Disk for FaultDisk {
         RealDisk.reserve(file, position, length)
     }
 
-    fn start_writeback(&self, file: &File, position: u64, length: u64) {
-        RealDisk.start_writeback(file, position, length);
+    fn start_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
+        RealDisk.start_writeback(file, position, length)
+    }
+
+    fn wait_for_writeback(&self, file: &File, position: u64, length: u64) -> io::Result<()> {
+        self.wait_for_device();
+        match self.fault() {
+            Fault::Writeback { errno } => Err(io::Error::from_raw_os_error(errno)),
+            _ => RealDisk.wait_for_writeback(file, position, length),
+        }
     }
 
     fn mount_id(&self, _dir: &Path) -> Option<u64> {

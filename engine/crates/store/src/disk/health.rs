@@ -20,6 +20,7 @@ use super::segment_files;
 use super::segment_files::Files;
 use super::stall_detector::{IoGuard, StallDetector};
 use crate::StoreError;
+use crate::write::backlog::Backlog;
 
 /// Initial backoff between trial writes. It doubles whenever a write fails soon after a successful trial.
 const TRIAL_PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -36,6 +37,7 @@ pub struct Health {
     cached: Arc<StallDetector>,
     /// Writes that include an fsync.
     synced: Arc<StallDetector>,
+    backlog: Arc<Backlog>,
     is_blocked: AtomicBool,
     block: Mutex<WriteBlock>,
 }
@@ -50,6 +52,10 @@ struct WriteBlock {
 }
 
 impl Health {
+    pub(crate) fn new(backlog: Arc<Backlog>) -> Self {
+        Health { backlog, ..Health::default() }
+    }
+
     /// Records the start of a write for stall detection.
     pub(crate) fn begin(&self, durability: Durability) -> IoGuard {
         self.stall_detector(durability).begin()
@@ -62,11 +68,12 @@ impl Health {
         }
     }
 
-    /// Returns true if writes are in flight but none has completed for a second. Call it several times per second.
+    /// Returns true if writes are in flight but none has completed for a second, or if writers wait for a stalled
+    /// writeback. Call it several times per second.
     pub fn is_stalled(&self, now: clock::Instant) -> bool {
         // Do not short-circuit: each detector must be polled regularly.
         let (cached, synced) = (self.cached.is_stalled(now), self.synced.is_stalled(now));
-        cached || synced
+        self.backlog.is_stalled(now) || cached || synced
     }
 
     /// Returns the reason that writes are blocked, such as a full disk. Takes no lock while the disk is healthy.

@@ -57,6 +57,11 @@ impl StallDetector {
     /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`] and none has completed in that time. Call
     /// it several times per timeout, because the polling interval limits its precision.
     pub fn is_stalled(&self, now: Instant) -> bool {
+        self.time_without_progress(now) >= STALL_TIMEOUT
+    }
+
+    /// Returns for how long operations have been in flight without any of them completing.
+    pub(crate) fn time_without_progress(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         let (current, other) = (self.slot.load(Ordering::Relaxed), 1 - self.slot.load(Ordering::Relaxed));
         // Read the end counts first, so that a race can only make a completed operation look in flight.
@@ -68,7 +73,7 @@ impl StallDetector {
         if is_empty || ended[0] + ended[1] != seen.ended {
             *seen = Seen { moved: now, ended: ended[current] + ended[other] };
         }
-        now.since(seen.moved) >= STALL_TIMEOUT
+        now.since(seen.moved)
     }
 }
 

@@ -162,7 +162,6 @@ fn open_finished(
     let state = State {
         index,
         durable_position: footer.data_end,
-        writeback_position: footer.data_end,
         reserved_end: footer.data_end,
         loaded: true,
         closed: true,
@@ -301,7 +300,6 @@ impl Scan {
         State {
             index: self.index,
             durable_position: self.end,
-            writeback_position: self.end,
             reserved_end: self.end,
             corrupt_ranges: self.corrupt_ranges,
             loaded: true,

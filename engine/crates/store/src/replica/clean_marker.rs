@@ -2,7 +2,7 @@
 //! a power failure, so its marker keeps it from becoming suspect.
 //!
 //! ```text
-//!   written ─▶ fsynced ─▶ no write until the next fsync ─▶ clean marker in `fences`
+//!   written ─▶ fsynced ─▶ no write for a flush interval ─▶ clean marker in `fences`
 //!      ▲                                                       │ next append
 //!      └────── marker removed, one fsync per group ◀───────────┘
 //! ```
@@ -13,6 +13,7 @@
 //! One lock is held from the idle check until the marker is durable, so adding and removing a marker cannot be
 //! reordered.
 
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 #[cfg(not(feature = "sim"))]
@@ -29,7 +30,7 @@ use crate::{Shared, StoreError};
 /// Tracks the segments whose clean marker is to be added or removed.
 #[derive(Debug, Default)]
 pub(crate) struct CleanMarkers {
-    /// Segments covered by the last periodic fsync, or opened since. They are idle if still unwritten at the next one.
+    /// Segments written to in the last flush interval, or opened since. They are idle if unwritten in the current one.
     candidates: Mutex<Vec<Arc<Inner>>>,
     /// Held while markers are added or removed.
     order: Mutex<()>,
@@ -64,11 +65,15 @@ impl CleanMarkers {
         self.candidates.lock().push(Arc::clone(segment));
     }
 
-    /// Handles a periodic fsync of `segments`. The previous candidates that have not been written to since are now
-    /// idle.
-    pub(crate) fn flushed(&self, shared: &Shared, segments: Vec<Arc<Inner>>) {
-        let mut idle = std::mem::replace(&mut *self.candidates.lock(), segments);
-        idle.retain(|segment| !segment.state.lock().dirty);
+    /// Ends a flush interval in which the segments `active` were written to. The previous candidates that are not among
+    /// them are now idle.
+    pub(crate) fn end_interval(&self, shared: &Shared, active: Vec<Arc<Inner>>) {
+        let is_active: HashSet<*const Inner> = active.iter().map(Arc::as_ptr).collect();
+        let mut idle = std::mem::replace(&mut *self.candidates.lock(), active);
+        idle.retain(|segment| !is_active.contains(&Arc::as_ptr(segment)));
+        // Writeback may be more than an interval behind, so check these again next time.
+        let mut dirty: Vec<Arc<Inner>> = idle.extract_if(.., |segment| segment.state.lock().dirty).collect();
+        self.candidates.lock().append(&mut dirty);
         self.submit_idle(shared, idle);
     }
 

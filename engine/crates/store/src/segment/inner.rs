@@ -203,6 +203,7 @@ impl Inner {
         state.index.record(base_index, position);
         state.durable_position = position + batch_bytes;
         state.pending_bytes -= batch_bytes;
+        self.shared.background.record_write(self, &mut state, batch_bytes);
         let more = state.wants_writer();
         state.queued |= more;
         self.local_end.store(end_index, Ordering::Release);

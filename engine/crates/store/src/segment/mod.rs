@@ -32,7 +32,7 @@ pub(crate) use self::inner::Inner;
 use self::state::{FooterState, Incoming, State};
 use crate::waiters::{Waiters, block_on};
 use crate::write::{group_commit, preallocate, zero_copy};
-use crate::{Appended, Observer, ReadBatch, SegmentSpec, Shared, SplitPolicy, StoreError};
+use crate::{Appended, Observer, ReadBatch, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
 
 /// A handle to one segment. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -143,6 +143,12 @@ impl Segment {
                 outcome => return outcome,
             }
         }
+    }
+
+    /// Returns true if the writeback backlog is at its limit and this segment has had its share. The caller should then
+    /// call [`crate::Store::wait_for_writeback`] instead of appending. Synced segments are never throttled.
+    pub fn is_throttled(&self, role: Role) -> bool {
+        self.inner.spec.durability == Durability::PageCache && self.inner.shared.backlog.throttles(&self.inner, role)
     }
 
     /// Returns the first index that is not yet stored on this node with the segment's durability.

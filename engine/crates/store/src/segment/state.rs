@@ -23,8 +23,9 @@
 //! | no | yes | One thread has exclusive use of the file. It queues the segment if more is pending afterwards. |
 //! | yes | yes | Another thread took the file first, for example to create it early. A writer skips the entry. |
 //!
-//! ## Durability: `dirty`, `journaled`, `clean`, `registered`
+//! ## Durability: `dirty`, `active`, `journaled`, `clean`, `registered`
 //!
+//! - Every write sets `dirty` and `active`. Only the writeback schedule resets them.
 //! - `clean` is restored from the fence entry, or set while the segment is fully fsynced, has nothing pending, and is
 //!   not `dirty`, `in_flight`, failed or sealed. New batches stay pending until it is reset.
 //! - In a writable handle, a clean marker on disk implies `clean`. The flag is set first and reset last.
@@ -49,6 +50,7 @@ use walrus_common::types::{Durability, Epoch, Offset};
 
 use super::index::SparseIndex;
 use crate::format::DATA_START;
+use crate::write::backlog::Allowance;
 use crate::write::batch::{Batch, FILLER_BYTES_MAX};
 use crate::write::buffer_pool::Pool;
 use crate::write::group_commit;
@@ -110,14 +112,18 @@ pub(crate) struct State {
     pub(crate) reserved_end: u64,
     /// When space was last reserved.
     pub(crate) reserved_at: Option<Instant>,
-    /// File position up to which writeback has been started.
-    pub(crate) writeback_position: u64,
+    /// The bytes just below `durable_position` that have not been written back to the device.
+    pub(crate) backlog_bytes: u64,
+    /// What writers may append while the backlog is at its limit.
+    pub(crate) allowance: Option<Allowance>,
     /// The current half of the journal holds batches of this segment.
     pub(crate) journaled: bool,
     /// Ranges of record indices that recovery found corrupt.
     pub(crate) corrupt_ranges: Vec<std::ops::Range<u64>>,
-    /// The segment is on the background thread's list for the next fsync.
+    /// The segment is scheduled for an fsync.
     pub(crate) dirty: bool,
+    /// The segment was written to in the current flush interval.
+    pub(crate) active: bool,
     /// File position up to which the data has been fsynced.
     pub(crate) fsynced_position: u64,
     /// The segment may have a clean marker, which must be removed before the next write. See
@@ -151,7 +157,7 @@ impl State {
     }
 
     /// Returns the size that the file will have once all pending batches are written.
-    fn file_end(&self) -> u64 {
+    pub(crate) fn file_end(&self) -> u64 {
         self.durable_position.max(DATA_START) + self.pending_bytes
     }
 

@@ -16,7 +16,7 @@ fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
 }
 
 /// Stops the store's threads, so that the test can perform their steps in a chosen order.
-fn without_threads(store: &Store) -> &Shared {
+pub(super) fn without_threads(store: &Store) -> &Shared {
     let threads = store.running.threads.lock().take().unwrap();
     assert!(threads.stop(&store.running.shared));
     &store.running.shared

@@ -130,6 +130,7 @@ mod lists;
 mod memory;
 mod power_loss;
 mod replicas;
+mod writeback;
 use self::files::*;
 use self::lists::*;
 use self::memory::*;

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::replica::Certainty;
-use crate::write::background_fsync::fsync_dirty;
 
 const PARTITIONS: u64 = 100;
 
@@ -61,9 +60,10 @@ pub(super) fn only_replicas_without_a_clean_marker_are_suspect_after_power_loss(
         append_durably(segment, 0..5);
         assert!(!is_clean(segment), "the marker is removed before a record is acknowledged");
     }
-    // A segment is clean after two periodic fsyncs with no write between them.
-    fsync_dirty(&store.running.shared);
-    fsync_dirty(&store.running.shared);
+    // A segment is clean once it is fsynced and a whole flush interval has passed without a write.
+    let shared = &store.running.shared;
+    shared.background.schedule.lock().flush_all(shared);
+    (0..2).for_each(|_| shared.background.schedule.lock().end_interval(shared));
     while !segments.iter().all(is_clean) {
         std::thread::yield_now();
     }

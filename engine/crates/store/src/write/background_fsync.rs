@@ -2,41 +2,37 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
-#[cfg(not(feature = "sim"))]
-use std::iter;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 #[cfg(not(feature = "sim"))]
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::mpsc::{Receiver, Sender, channel};
 #[cfg(not(feature = "sim"))]
 use std::thread::{self, JoinHandle};
-#[cfg(not(feature = "sim"))]
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
+use walrus_common::types::Durability;
 
+use super::writeback::Schedule;
 use crate::Shared;
 use crate::format::{FlushedMark, MARK_POSITION};
-use crate::segment::{Inner, footer};
+use crate::segment::Inner;
+use crate::segment::state::State;
 
 /// Maximum number of concurrent fsyncs.
 #[cfg(not(feature = "sim"))]
 const FLUSH_THREADS: usize = 8;
-/// Maximum number of tasks that are processed together.
+/// Maximum number of tasks between two turns of writeback.
 #[cfg(not(feature = "sim"))]
 const TASKS_MAX: usize = 256;
-
-/// Bounds of the writeback threshold, and its default if the kernel's setting is unknown.
-const LAG_BYTES_MIN: u64 = 64 << 20;
-const LAG_BYTES_MAX: u64 = 8 << 30;
-const LAG_BYTES_UNKNOWN: u64 = 1 << 30;
 
 /// Work for the background thread.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Starts writeback of a range, to limit the number of dirty pages.
-    Writeback { segment: Arc<Inner>, position: u64, length: u64 },
+    /// Wakes the thread, because writeback has become urgent.
+    Wake,
     /// Fsyncs a sealed segment and writes its index and footer.
     Seal(Arc<Inner>),
     /// Fsyncs the segments in one half of the journal, then frees that half.
@@ -49,21 +45,19 @@ pub(crate) enum Task {
 #[derive(Debug)]
 pub(crate) struct Background {
     tasks: Sender<Task>,
+    /// Page-cache segments that became dirty and that the schedule has not taken yet.
     dirty: Mutex<Vec<Arc<Inner>>>,
-    /// Bytes written for which neither writeback nor an fsync has started.
-    lag_bytes: AtomicU64,
-    /// The value of `lag_bytes` at which writeback starts. A short burst stays below it and keeps the CPU to itself,
-    /// while sustained load does not flood the kernel with dirty pages. The periodic fsync bounds their age.
-    lag_bytes_max: u64,
+    /// Segments that were written to in the current flush interval.
+    active: Mutex<Vec<Arc<Inner>>>,
+    /// Held during I/O, so only the background thread may lock it while that runs.
+    pub(crate) schedule: Mutex<Schedule>,
 }
 
 impl Background {
-    pub(crate) fn new() -> (Self, Receiver<Task>) {
+    pub(crate) fn new(flush_interval: Duration) -> (Self, Receiver<Task>) {
         let (tasks, receiver) = channel();
-        (
-            Background { tasks, dirty: Mutex::default(), lag_bytes: AtomicU64::new(0), lag_bytes_max: lag_bytes_max() },
-            receiver,
-        )
+        let schedule = Mutex::new(Schedule::new(flush_interval, Instant::now()));
+        (Background { tasks, dirty: Mutex::default(), active: Mutex::default(), schedule }, receiver)
     }
 
     /// Queues a task. The task is dropped if the thread has exited.
@@ -71,44 +65,38 @@ impl Background {
         let _ = self.tasks.send(task);
     }
 
-    /// Records newly written bytes. Returns true if writeback should start.
-    pub(crate) fn record_written(&self, bytes: u64) -> bool {
-        self.lag_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.lag_bytes_max
+    /// Schedules the writeback of `bytes` that were just written to the segment.
+    pub(crate) fn record_write(&self, segment: &Arc<Inner>, state: &mut State, bytes: u64) {
+        if !std::mem::replace(&mut state.active, true) {
+            self.active.lock().push(Arc::clone(segment));
+        }
+        let was_dirty = std::mem::replace(&mut state.dirty, true);
+        // The size of the journal bounds the dirty data of synced segments.
+        if segment.spec.durability == Durability::PageCache {
+            if !was_dirty {
+                self.dirty.lock().push(Arc::clone(segment));
+            }
+            state.backlog_bytes += bytes;
+            if segment.shared.backlog.add(bytes) {
+                self.send(Task::Wake);
+            }
+        }
     }
 
-    /// Queues writeback of a range of the segment's file.
-    pub(crate) fn start_writeback(&self, segment: &Arc<Inner>, position: u64, length: u64) {
-        self.caught_up(length);
-        self.send(Task::Writeback { segment: Arc::clone(segment), position, length });
+    pub(crate) fn take_dirty(&self) -> Vec<Arc<Inner>> {
+        std::mem::take(&mut *self.dirty.lock())
     }
 
-    /// Subtracts `bytes` from the writeback lag.
-    fn caught_up(&self, bytes: u64) {
-        let less = |lag: u64| Some(lag.saturating_sub(bytes));
-        // Cannot fail: the closure always returns a value.
-        let _ = self.lag_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+    pub(crate) fn active(&self) -> Vec<Arc<Inner>> {
+        self.active.lock().clone()
     }
 
-    /// Schedules an fsync of the segment within the flush interval.
-    pub(crate) fn list_dirty(&self, segment: &Arc<Inner>) {
-        self.dirty.lock().push(Arc::clone(segment));
+    /// Returns the active segments and begins a new flush interval.
+    pub(crate) fn take_active(&self) -> Vec<Arc<Inner>> {
+        let active = std::mem::take(&mut *self.active.lock());
+        active.iter().for_each(|segment| segment.state.lock().active = false);
+        active
     }
-}
-
-/// Returns the dirty bytes at which the kernel starts writeback by itself (`vm.dirty_background_*`). Starting earlier
-/// would only take CPU time from the writers.
-fn lag_bytes_max() -> u64 {
-    let number = |name: &str| -> Option<u64> {
-        std::fs::read_to_string(format!("/proc/sys/vm/dirty_background_{name}")).ok()?.trim().parse().ok()
-    };
-    let available = || -> Option<u64> {
-        let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-        Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024)
-    };
-    let bytes = number("bytes").filter(|bytes| *bytes > 0);
-    let bytes = bytes.or_else(|| Some(available()? / 100 * number("ratio")?));
-    bytes.unwrap_or(LAG_BYTES_UNKNOWN).clamp(LAG_BYTES_MIN, LAG_BYTES_MAX)
 }
 
 /// Starts the background thread.
@@ -119,70 +107,41 @@ pub(crate) fn start(shared: &Arc<Shared>, tasks: Receiver<Task>) -> io::Result<J
 }
 
 #[cfg(not(feature = "sim"))]
-fn run(shared: &Arc<Shared>, tasks: &Receiver<Task>) {
-    let interval = Duration::from_millis(shared.flush_interval_ms);
-    let mut next_flush = Instant::now() + interval;
-    let mut was_busy = false;
+fn run(shared: &Shared, tasks: &Receiver<Task>) {
+    let mut next_run = Instant::now();
     loop {
-        match tasks.recv_timeout(next_flush.saturating_duration_since(Instant::now())) {
-            Err(RecvTimeoutError::Disconnected) => {
-                fsync_dirty(shared);
-                return;
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Ok(first) => {
-                let together: Vec<Task> = iter::once(first).chain(tasks.try_iter()).take(TASKS_MAX).collect();
-                let stop = together.iter().any(|task| matches!(task, Task::Stop));
-                perform(shared, together);
-                if stop {
-                    fsync_dirty(shared);
-                    return;
-                }
-            }
+        let first = match tasks.recv_timeout(next_run.saturating_duration_since(Instant::now())) {
+            Err(RecvTimeoutError::Disconnected) => Some(Task::Stop),
+            received => received.ok(),
+        };
+        let mut schedule = shared.background.schedule.lock();
+        if !perform(shared, &mut schedule, first.into_iter().chain(tasks.try_iter()).take(TASKS_MAX)) {
+            return schedule.flush_all(shared);
         }
-        // Checked after every group of tasks, so that a busy queue cannot starve the periodic fsync.
-        if Instant::now() >= next_flush {
-            let busy = fsync_dirty(shared);
-            if was_busy && !busy {
-                // After thousands of segments have been closed, the allocator holds tens of MB.
-                walrus_common::platform::allocator::release_free_pages();
-            }
-            was_busy = busy;
-            next_flush = Instant::now() + interval;
-        }
+        next_run = schedule.run(shared, Instant::now());
     }
 }
 
-/// Runs tasks. Footers are written last and in parallel, because a failover seals many segments at once.
-pub(crate) fn perform(shared: &Shared, tasks: Vec<Task>) {
-    let mut sealed = Vec::new();
+/// Runs tasks. Returns false if one of them is [`Task::Stop`].
+pub(crate) fn perform(shared: &Shared, schedule: &mut Schedule, tasks: impl Iterator<Item = Task>) -> bool {
+    let mut keeps_running = true;
     for task in tasks {
         match task {
-            Task::Writeback { segment, position, length } => {
-                if let Ok(file) = shared.files.get(segment.spec.uid) {
-                    shared.disk.start_writeback(&file, position, length);
-                }
-            }
-            Task::Seal(segment) => sealed.push(segment),
+            Task::Wake => {}
+            Task::Seal(segment) => schedule.seal(segment),
             Task::ReleaseJournal { half } => shared.journal.release(half),
-            // Handled by the caller's loop, after the other tasks.
-            Task::Stop => {}
+            Task::Stop => keeps_running = false,
         }
     }
-    footer::write_all(shared, &sealed);
+    keeps_running
 }
 
-/// Fsyncs the segment directory and all dirty segments. Returns true if any segment was dirty.
-pub(crate) fn fsync_dirty(shared: &Shared) -> bool {
+/// Fsyncs the segment directory if it has changed.
+pub(crate) fn sync_dir(shared: &Shared) {
     if let Err(error) = shared.files.sync_dir() {
         tracing::warn!(%error, "failed to fsync the segment directory");
         shared.fsync_failed.store(true, Ordering::Relaxed);
     }
-    let dirty = std::mem::take(&mut *shared.background.dirty.lock());
-    each(&dirty, fsync_or_fail);
-    let busy = !dirty.is_empty();
-    shared.clean_markers.flushed(shared, dirty);
-    busy
 }
 
 /// Runs `work` on the segments in parallel, so that the device and the file system can batch the fsyncs.
@@ -227,7 +186,8 @@ pub(crate) fn flush(segment: &Inner) -> io::Result<()> {
     with_sticky_failure(segment, || flush_and_mark(segment))
 }
 
-/// Runs `flush`, an fsync of the segment's file, unless an earlier one failed. A failure marks the replica suspect.
+/// Runs `flush`, an fsync or writeback of the segment's file, unless an earlier one failed. A failure marks the
+/// replica suspect.
 pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let _one_at_a_time = segment.flushing.lock();
     if segment.state.lock().fsync_failed {
@@ -244,32 +204,36 @@ pub(crate) fn with_sticky_failure(segment: &Inner, flush: impl FnOnce() -> io::R
 }
 
 fn flush_and_mark(segment: &Inner) -> io::Result<()> {
-    let mark = {
-        let mut state = segment.state.lock();
-        state.dirty = false;
-        let lag_bytes = state.durable_position.saturating_sub(state.writeback_position);
-        state.writeback_position = state.durable_position;
-        segment.shared.background.caught_up(lag_bytes);
-        FlushedMark { position: state.durable_position, index: segment.local_end() }
-    };
+    let mark = end_mark(segment);
     if mark.position == 0 {
         return Ok(());
     }
     let file = segment.shared.files.get(segment.spec.uid)?;
     segment.shared.disk.flush(&file)?;
+    segment.shared.backlog.release(segment, mark.position);
+    record_fsync(segment, &file, mark);
+    Ok(())
+}
+
+/// Returns the flushed mark for everything that has been written so far.
+fn end_mark(segment: &Inner) -> FlushedMark {
+    let state = segment.state.lock();
+    FlushedMark { position: state.durable_position, index: segment.local_end() }
+}
+
+/// Advances the flushed mark after a successful fsync up to `mark`.
+pub(crate) fn record_fsync(segment: &Inner, file: &File, mark: FlushedMark) {
     // Report progress to the stall detector: a device that is busy with thousands of fsyncs is not stalled.
     drop(segment.begin_operation());
     // The data is durable even if this fails, and a stale mark only understates that.
-    if let Err(error) = write_mark(segment, &file, mark) {
+    if let Err(error) = write_mark(segment, file, mark) {
         tracing::warn!(segment = %segment.spec.uid, %error, "failed to advance the flushed mark");
     }
-    Ok(())
 }
 
 /// Advances the flushed mark to the end of a file that is already durable.
 pub(crate) fn mark(segment: &Inner) -> io::Result<()> {
-    let mark = FlushedMark { position: segment.state.lock().durable_position, index: segment.local_end() };
-    write_mark(segment, &*segment.shared.files.get(segment.spec.uid)?, mark)
+    write_mark(segment, &*segment.shared.files.get(segment.spec.uid)?, end_mark(segment))
 }
 
 fn write_mark(segment: &Inner, file: &File, mark: FlushedMark) -> io::Result<()> {

@@ -11,7 +11,6 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -29,8 +28,6 @@ use crate::format::{BatchHeader, DATA_START};
 use crate::replica::clean_marker;
 use crate::segment::Inner;
 
-/// Minimum range of a segment for which writeback is started, once too much data is dirty.
-const WRITEBACK_STEP_BYTES: u64 = 8 * 1024 * 1024;
 /// Synced batches up to this size go through the shared journal.
 const JOURNAL_BATCH_BYTES_MAX: usize = 64 * 1024;
 
@@ -360,7 +357,7 @@ impl SlowWrites {
 
 /// Completes a write. With synced durability the batch has been fsynced, in its own file or in the journal.
 pub(crate) fn complete(write: Write, result: io::Result<()>) {
-    let Write { segment, batch, position, io_guard, .. } = write;
+    let Write { segment, batch, io_guard, .. } = write;
     drop(io_guard);
     let (bytes, records) = (batch.total_bytes() as u64, batch.base_index..batch.end_index());
     let raw = batch.is_raw();
@@ -369,41 +366,12 @@ pub(crate) fn complete(write: Write, result: io::Result<()>) {
         segment.fail_write(&error, "writing");
         return;
     }
-    let more = written(&segment, position, bytes, records);
+    let more = segment.advance(bytes, records.start, records.end);
     if more && raw {
         // No local thread waits for replicated batches, so a writer thread must be woken.
         segment.shared.queue.push(segment.clone());
     } else if more {
         segment.hand_over();
-    }
-}
-
-/// Advances the local end past `records` and starts writeback if needed. Returns true if the segment must be queued
-/// again.
-pub(crate) fn written(segment: &Arc<Inner>, position: u64, bytes: u64, records: Range<u64>) -> bool {
-    let more = segment.advance(bytes, records.start, records.end);
-    start_writeback(segment, position + bytes, bytes);
-    more
-}
-
-/// Lists the segment for the next background fsync. If too much data is dirty, also starts asynchronous writeback of
-/// the segment's unwritten range.
-fn start_writeback(segment: &Arc<Inner>, end: u64, written: u64) {
-    let background = &segment.shared.background;
-    let is_late = background.record_written(written);
-    let mut state = segment.state.lock();
-    let newly_dirty = !std::mem::replace(&mut state.dirty, true);
-    let from = state.writeback_position;
-    let start = is_late && end >= from + WRITEBACK_STEP_BYTES;
-    if start {
-        state.writeback_position = end;
-    }
-    drop(state);
-    if newly_dirty {
-        background.list_dirty(segment);
-    }
-    if start {
-        background.start_writeback(segment, from, end - from);
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::MutexGuard;
 use walrus_common::platform::clock::now_ms;
 
 use super::buffer_pool::Pool;
-use super::{group_commit, preallocate};
+use super::preallocate;
 use crate::Appended;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
 use crate::segment::Inner;
@@ -56,7 +56,7 @@ pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, inco
         segment.shared.slow_writes.watch(|| disk.write(&file, position, pieces, false))
     });
     drop(io_guard);
-    complete_write(segment, position, bytes, first_index..first_index + count, result);
+    complete_write(segment, bytes, first_index..first_index + count, result);
     Appended { first_index, count, full }
 }
 
@@ -77,16 +77,10 @@ fn header(segment: &Inner, base_index: u64, incoming: &Incoming<'_>, pieces: [&[
     header.seal(crc)
 }
 
-fn complete_write(
-    segment: &Arc<Inner>,
-    position: u64,
-    bytes: u64,
-    records: std::ops::Range<u64>,
-    result: io::Result<()>,
-) {
+fn complete_write(segment: &Arc<Inner>, bytes: u64, records: std::ops::Range<u64>, result: io::Result<()>) {
     match result {
         Ok(()) => {
-            if group_commit::written(segment, position, bytes, records) {
+            if segment.advance(bytes, records.start, records.end) {
                 segment.hand_over();
             }
         }

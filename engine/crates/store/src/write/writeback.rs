@@ -1,0 +1,306 @@
+//! Paced writeback: decides which page-cache data goes to the device when, and in what portions.
+//!
+//! ```text
+//!  first write ─▶ waiting ── next round, or the backlog is urgent ─▶ due ─▶ turn ─▶ fsynced
+//!                                                                     ▲       │
+//!                                                                     └───────┘ more is left
+//!  one turn:  step step step step … (four in flight)  ─▶  fsync of exactly that much  ─▶  flushed mark
+//! ```
+//! One fsync of a file with much dirty data fills the device's queue, and the small fsyncs of Raft, the fences and the
+//! journal then wait behind it. Here the device never has more than a few steps queued, or more than one turn in its
+//! volatile cache. Segments take turns, so a quiet one does not wait for the whole backlog of a busy one.
+//!
+//! A step is not durable: it flushes neither the file's size nor the device's cache. Only the fsync advances the
+//! flushed mark. A step can, however, consume the kernel's only report of a lost page, so its error counts as a failed
+//! fsync. See `docs/decisions/010`.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use walrus_common::types::Durability;
+
+use super::background_fsync::{self, each, fsync_or_fail};
+use crate::Shared;
+use crate::format::FlushedMark;
+use crate::segment::{Inner, footer};
+
+/// Bounds of a step. Less dirty data than the lower one is left to the fsync.
+const STEP_BYTES_MIN: u64 = if cfg!(feature = "sim") { 512 } else { 256 << 10 };
+const STEP_BYTES_MAX: u64 = 4 * STEP_BYTES_MIN;
+const STEPS_IN_FLIGHT: usize = 4;
+/// Bounds of a turn. Small turns keep latency low, and large ones reach the device's throughput.
+pub(crate) const TURN_BYTES_MIN: u64 = 8 * STEP_BYTES_MIN;
+const TURN_BYTES_MAX: u64 = 16 * TURN_BYTES_MIN;
+/// Within those bounds, a turn covers this fraction of the backlog, or the larger one while writeback is urgent.
+const TURN_SHARE: u64 = 32;
+const URGENT_TURN_SHARE: u64 = 2;
+/// Pause between turns unless writeback is urgent, which spreads a round over time.
+pub(crate) const TURN_PAUSE: Duration = Duration::from_millis(10);
+/// A backlog of this size indicates a burst. Writeback takes CPU time from writers, so unless it is urgent, it leaves
+/// a burst alone for two rounds.
+const BURST_BYTES: u64 = 64 << 20;
+const TURN_FILES_MAX: usize = 256;
+/// Number of fsyncs that are worth a thread of their own.
+const FILES_PER_THREAD: usize = 16;
+/// Rounds are this many times more frequent than the flush interval requires, while few files are dirty.
+const ROUNDS_PER_INTERVAL: u32 = 10;
+/// Rounds are spaced out so that they cost at most this many fsyncs per flush interval, as far as the interval allows.
+const FSYNCS_PER_INTERVAL: u32 = 500;
+
+/// The segments that have data to write back. A dirty page-cache segment is in `waiting` or `due`, or is about to
+/// arrive from [`background_fsync::Background`].
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    interval: Duration,
+    waiting: Vec<Arc<Inner>>,
+    due: VecDeque<Arc<Inner>>,
+    /// Sealed segments that get their footer once their backlog is written.
+    sealed: Vec<Arc<Inner>>,
+    round_began: Instant,
+    interval_began: Instant,
+    /// Since when the backlog has been at least [`BURST_BYTES`].
+    burst_began: Option<Instant>,
+    /// A segment was written to in the previous flush interval.
+    was_busy: bool,
+}
+
+impl Schedule {
+    pub(crate) fn new(interval: Duration, now: Instant) -> Self {
+        Schedule {
+            interval,
+            waiting: Vec::new(),
+            due: VecDeque::new(),
+            sealed: Vec::new(),
+            round_began: now,
+            interval_began: now,
+            burst_began: None,
+            was_busy: false,
+        }
+    }
+
+    /// Requests the footer of a sealed segment.
+    pub(crate) fn seal(&mut self, segment: Arc<Inner>) {
+        self.sealed.push(segment);
+    }
+
+    /// Does at most one turn of the work that is due at `now`. Returns when to call it again.
+    pub(crate) fn run(&mut self, shared: &Shared, now: Instant) -> Instant {
+        self.waiting.append(&mut shared.background.take_dirty());
+        shared.backlog.adjust_limit();
+        if now >= self.interval_began + self.interval {
+            self.interval_began = now;
+            self.end_interval(shared);
+        }
+        self.burst_began = (shared.backlog.bytes() >= BURST_BYTES).then(|| self.burst_began.unwrap_or(now));
+        let burst_end = self.burst_began.map(|began| began + 2 * (self.interval / ROUNDS_PER_INTERVAL));
+        if let Some(end) = burst_end.filter(|end| now < *end && self.sealed.is_empty() && !shared.backlog.is_urgent()) {
+            return end;
+        }
+        if now >= self.next_round() {
+            self.round_began = now;
+            self.due.extend(self.waiting.drain(..));
+        } else if self.due.is_empty() && shared.backlog.is_urgent() {
+            // Take only the largest, because an fsync of each quiet segment would free little and take long.
+            let largest = self.waiting.iter().map(|segment| backlog_bytes(segment)).max().unwrap_or(0);
+            self.due.extend(self.waiting.extract_if(.., |segment| backlog_bytes(segment) >= largest / 2));
+        }
+        self.take_turn(shared);
+        self.write_footers(shared);
+        if shared.backlog.is_urgent() {
+            now
+        } else if self.due.is_empty() {
+            self.next_round().min(self.interval_began + self.interval)
+        } else {
+            now.max(Instant::now()) + TURN_PAUSE
+        }
+    }
+
+    fn next_round(&self) -> Instant {
+        self.round_began + round_pause(self.interval, self.waiting.len())
+    }
+
+    /// Does the work that is needed only once per flush interval.
+    pub(crate) fn end_interval(&mut self, shared: &Shared) {
+        background_fsync::sync_dir(shared);
+        let active = shared.background.take_active();
+        // Synced records are already durable. Their fsync only advances the flushed mark.
+        self.due.extend(active.iter().filter(|segment| segment.spec.durability == Durability::Synced).cloned());
+        if std::mem::replace(&mut self.was_busy, !active.is_empty()) && active.is_empty() {
+            // After thousands of segments have been closed, the allocator holds tens of MB.
+            walrus_common::platform::allocator::release_free_pages();
+        }
+        shared.clean_markers.end_interval(shared, active);
+    }
+
+    /// Fsyncs all dirty segments and writes all footers, without pacing.
+    pub(crate) fn flush_all(&mut self, shared: &Shared) {
+        background_fsync::sync_dir(shared);
+        let mut dirty = shared.background.take_dirty();
+        dirty.extend(self.waiting.drain(..).chain(self.due.drain(..)).chain(shared.background.active()));
+        dirty.retain(|segment| std::mem::take(&mut segment.state.lock().dirty));
+        each(&dirty, fsync_or_fail);
+        footer::write_all(shared, &std::mem::take(&mut self.sealed));
+    }
+
+    fn take_turn(&mut self, shared: &Shared) {
+        let share = if shared.backlog.is_urgent() { URGENT_TURN_SHARE } else { TURN_SHARE };
+        let turn_bytes = (shared.backlog.bytes() / share).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
+        let (mut portions, mut left) = (Vec::new(), turn_bytes);
+        while left > 0
+            && portions.len() < TURN_FILES_MAX
+            && let Some(segment) = self.due.pop_front()
+        {
+            let portion = Portion::take(segment, left.max(turn_bytes / 4));
+            left = left.saturating_sub(portion.bytes());
+            portions.push(portion);
+        }
+        if portions.is_empty() {
+            return;
+        }
+        write_back(shared, &portions, (turn_bytes / 8).next_power_of_two().min(STEP_BYTES_MAX));
+        // A file's data is not durable until its name is.
+        background_fsync::sync_dir(shared);
+        each(&portions.chunks(FILES_PER_THREAD).collect::<Vec<_>>(), |some| some.iter().for_each(Portion::fsync));
+        self.due.extend(portions.into_iter().filter(|portion| portion.is_partial).map(|portion| portion.segment));
+    }
+
+    /// Writes the footers whose fsync would be small, and makes the other sealed segments due.
+    fn write_footers(&mut self, shared: &Shared) {
+        let is_ready = |segment: &mut Arc<Inner>| {
+            let state = segment.state.lock();
+            state.backlog_bytes < STEP_BYTES_MIN || state.sealed_count == Some(0)
+        };
+        let ready: Vec<Arc<Inner>> = self.sealed.extract_if(.., is_ready).collect();
+        if !ready.is_empty() {
+            footer::write_all(shared, &ready);
+        }
+        if !self.sealed.is_empty() {
+            self.waiting.append(&mut shared.background.take_dirty());
+            self.due.extend(self.waiting.extract_if(.., |segment| segment.state.lock().sealed_count.is_some()));
+        }
+    }
+}
+
+/// Returns the time between two rounds while `files` segments are dirty.
+fn round_pause(interval: Duration, files: usize) -> Duration {
+    let files = files.min(FSYNCS_PER_INTERVAL as usize) as u32;
+    (interval / FSYNCS_PER_INTERVAL * files).max(interval / ROUNDS_PER_INTERVAL)
+}
+
+fn backlog_bytes(segment: &Inner) -> u64 {
+    segment.state.lock().backlog_bytes
+}
+
+/// The part of a segment's file that one turn makes durable.
+struct Portion {
+    segment: Arc<Inner>,
+    start: u64,
+    end: FlushedMark,
+    /// More dirty data follows, so the segment needs another turn.
+    is_partial: bool,
+}
+
+impl Portion {
+    /// Takes about `bytes` of the segment's oldest backlog. The portion ends at a batch, as the flushed mark must.
+    fn take(segment: Arc<Inner>, bytes: u64) -> Self {
+        let mut state = segment.state.lock();
+        let start = state.durable_position - state.backlog_bytes;
+        let entries = state.index.entries();
+        let boundary = entries.get(entries.partition_point(|(_, position)| *position < start + bytes));
+        let partial = boundary.map(|&(index, position)| FlushedMark { position, index });
+        let end = partial.unwrap_or(FlushedMark { position: state.durable_position, index: segment.local_end() });
+        // Otherwise the next write lists the segment again.
+        state.dirty = partial.is_some();
+        drop(state);
+        Portion { segment, start, end, is_partial: partial.is_some() }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.end.position - self.start
+    }
+
+    /// Returns the ranges to write back. They are aligned, so that no large folio is written twice.
+    fn steps(&self, step_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+        let (start, end) = (self.start, self.end.position);
+        let count = if self.bytes() < STEP_BYTES_MIN { 0 } else { usize::MAX };
+        let numbers = (start / step_bytes..end.div_ceil(step_bytes)).take(count);
+        numbers.map(move |number| (number * step_bytes).max(start)..((number + 1) * step_bytes).min(end))
+    }
+
+    fn fsync(&self) {
+        let segment = &self.segment;
+        attempt(segment, |file| {
+            let state = segment.state.lock();
+            let (fsynced, later_bytes) =
+                (state.fsynced_position, state.durable_position.saturating_sub(self.end.position));
+            drop(state);
+            // The journal or the footer may have fsynced more in the meantime.
+            if self.end.position > fsynced {
+                let disk = &segment.shared.disk;
+                if later_bytes < STEP_BYTES_MAX {
+                    disk.flush(file)
+                } else {
+                    disk.flush_up_to(file, self.end.position)
+                }?;
+                background_fsync::record_fsync(segment, file, self.end);
+            }
+            Ok(())
+        });
+        segment.shared.backlog.release(segment, self.end.position);
+    }
+}
+
+/// Writes the portions to the device, a few steps at a time.
+fn write_back(shared: &Shared, portions: &[Portion], step_bytes: u64) {
+    let finish = |(segment, range): (&Arc<Inner>, Range<u64>)| {
+        attempt(segment, |file| shared.disk.wait_for_writeback(file, range.start, range.end - range.start));
+        shared.backlog.adjust_limit();
+        shared.backlog.release(segment, range.end);
+    };
+    let mut in_flight = VecDeque::with_capacity(STEPS_IN_FLIGHT);
+    for portion in portions {
+        for range in portion.steps(step_bytes) {
+            if in_flight.len() == STEPS_IN_FLIGHT {
+                in_flight.pop_front().into_iter().for_each(finish);
+            }
+            if !attempt(&portion.segment, |file| {
+                shared.disk.start_writeback(file, range.start, range.end - range.start)
+            }) {
+                break;
+            }
+            in_flight.push_back((&portion.segment, range));
+        }
+    }
+    in_flight.into_iter().for_each(finish);
+}
+
+/// Runs a step or an fsync on the segment's file, and returns true if it succeeded. After an error, the segment has
+/// failed or is deleted, and none of its data counts as backlog any longer.
+fn attempt(segment: &Arc<Inner>, operation: impl FnOnce(&File) -> io::Result<()>) -> bool {
+    let shared = &segment.shared;
+    let _io_guard = shared.backlog.begin_writeback();
+    let result = background_fsync::with_sticky_failure(segment, || operation(&*shared.files.get(segment.spec.uid)?));
+    if let Err(error) = &result {
+        shared.backlog.release(segment, u64::MAX);
+        if error.kind() != io::ErrorKind::NotFound && segment.state.lock().failure.is_none() {
+            segment.fail(error, "fsync");
+        }
+    }
+    result.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_are_frequent_for_few_files_and_never_further_apart_than_the_flush_interval() {
+        let pause_ms = |files| round_pause(Duration::from_secs(5), files).as_millis();
+        assert_eq!([0, 1, 50, 100, 500, 50_000].map(pause_ms), [500, 500, 500, 1_000, 5_000, 5_000]);
+    }
+}
