@@ -20,6 +20,7 @@
 //!    as a failed fsync.
 //! 7. Every byte of the writeback backlog belongs to a segment that is scheduled for writeback, so the backlog drains
 //!    even if segments fail or are deleted.
+//! 8. A thread that appends or waits only copies into the page cache. The store's threads open and allocate files.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation has no I/O threads to stop"))]
 
 mod backend;
@@ -191,6 +192,7 @@ pub(crate) struct Shared {
     readers: segment::read::Readers,
     background: Background,
     backlog: Arc<Backlog>,
+    spares: write::spare::Spares,
     clean_markers: replica::clean_marker::CleanMarkers,
     health: Arc<Health>,
     /// An fsync has failed, so the shutdown must not be recorded as clean.
@@ -263,6 +265,7 @@ impl Store {
             readers: segment::read::Readers::default(),
             background,
             backlog,
+            spares: write::spare::Spares::default(),
             clean_markers: replica::clean_marker::CleanMarkers::default(),
             health,
             fsync_failed: AtomicBool::new(false),
@@ -429,6 +432,7 @@ impl Running {
         if flushed && (!self.identity.inherits_unflushed() || all_flushed()) {
             self.identity.record_clean_shutdown();
         }
+        self.shared.spares.remove_all(&self.shared);
         // Close the descriptors explicitly, because segment handles may keep the shared state alive.
         self.shared.files.close();
     }

@@ -44,21 +44,24 @@ impl Lru {
         })
     }
 
-    /// Caches a file that was opened when the removal count was `removals`.
-    fn insert(&mut self, uid: SegmentUid, file: &Arc<File>, removals: u64) {
+    /// Caches a file that was opened when the removal count was `removals`. Returns the evicted files, so that the
+    /// caller can close them without the lock.
+    fn insert(&mut self, uid: SegmentUid, file: &Arc<File>, removals: u64) -> Vec<Arc<File>> {
+        let mut evicted = Vec::new();
         if self.removals != removals {
             // This file may be the one that was removed, so let the next caller open it by name.
-            return;
+            return evicted;
         }
         if self.files.len() >= self.capacity {
             // Evict half of the files at once, to amortize the sort.
             let mut ages: Vec<u64> = self.files.values().map(|(_, used)| *used).collect();
             ages.sort_unstable();
             let cut = ages[ages.len() / 2];
-            self.files.retain(|_, (_, used)| *used > cut);
+            evicted.extend(self.files.extract_if(|_, (_, used)| *used <= cut).map(|(_, (file, _))| file));
         }
         self.clock += 1;
         self.files.insert(uid, (Arc::clone(file), self.clock));
+        evicted
     }
 }
 
@@ -71,6 +74,8 @@ struct Remover(#[cfg(not(feature = "sim"))] Sender<(PathBuf, Option<Arc<File>>)>
 const LARGE_BYTES: u64 = 64 << 20;
 /// Extension of the files that await background deletion.
 const REMOVED: &str = "removed";
+/// Extension of the files that hold space for a future segment.
+const SPARE: &str = "spare";
 
 impl Remover {
     #[cfg(not(feature = "sim"))]
@@ -123,9 +128,9 @@ impl Files {
         fs::create_dir_all(&dir)?;
         let remover = Remover::start()?;
         for entry in fs::read_dir(&dir)? {
-            // Finish the deletions of an earlier incarnation.
+            // Finish the deletions of an earlier incarnation, and delete its spare files.
             let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == REMOVED) {
+            if path.extension().is_some_and(|extension| extension == REMOVED || extension == SPARE) {
                 remover.remove(path, None);
             }
         }
@@ -154,6 +159,25 @@ impl Files {
         self.dir.join(format!("{:016x}-{:010}.seg", uid.partition_id, uid.number))
     }
 
+    /// Returns the path of the spare file for a future segment.
+    pub fn spare_path(&self, uid: SegmentUid) -> PathBuf {
+        self.path(uid).with_extension(SPARE)
+    }
+
+    /// Renames a segment's spare file to be its file. Returns false on failure, or if the segment has a file already,
+    /// whose descriptor may be in use.
+    pub fn use_spare(&self, uid: SegmentUid) -> bool {
+        let path = self.path(uid);
+        let is_renamed = matches!(fs::exists(&path), Ok(false)) && fs::rename(self.spare_path(uid), path).is_ok();
+        self.dir_changed.fetch_or(is_renamed, Ordering::AcqRel);
+        is_renamed
+    }
+
+    /// Returns a segment's file if its descriptor is cached. Does no I/O.
+    pub fn get_if_open(&self, uid: SegmentUid) -> Option<Arc<File>> {
+        self.open.lock().touch(uid)
+    }
+
     /// Returns a segment's file. Fails with `NotFound` if it has none.
     pub fn get(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
         let removals = {
@@ -164,7 +188,7 @@ impl Files {
             open.removals
         };
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true))?;
-        self.open.lock().insert(uid, &file, removals);
+        let _evicted = self.open.lock().insert(uid, &file, removals);
         Ok(file)
     }
 
@@ -173,7 +197,7 @@ impl Files {
         let removals = self.open.lock().removals;
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true).create(true).truncate(true))?;
         self.dir_changed.store(true, Ordering::Release);
-        self.open.lock().insert(uid, &file, removals);
+        let _evicted = self.open.lock().insert(uid, &file, removals);
         Ok(file)
     }
 

@@ -46,11 +46,16 @@ pub(crate) enum EntryKind {
     Clean,
 }
 
+type Entries = Arc<Mutex<HashMap<SegmentUid, FenceEntry>>>;
+
 /// The fence entries, in memory and on disk.
 #[derive(Debug)]
 pub(crate) struct Fences {
     /// Number of power failures that this data directory has been through.
     crashes: u64,
+    /// The durable entries. They have a lock of their own, so that a reader never waits for a write to the file.
+    entries: Entries,
+    /// Held from reading an entry until its change is durable.
     inner: Mutex<Inner>,
 }
 
@@ -64,7 +69,7 @@ struct Inner {
     file: Option<File>,
     end: u64,
     capacity: u64,
-    entries: HashMap<SegmentUid, FenceEntry>,
+    entries: Entries,
     /// Segments that this incarnation may have accepted records for on the strength of an existing entry.
     relied_on: HashSet<SegmentUid>,
     /// A write failed, so the file's contents are unknown until it is rewritten.
@@ -89,7 +94,7 @@ impl Fences {
             // The clean marker protected the replica from all power failures so far.
             entry.complete_since = crashes;
         }
-        let relied_on = HashSet::new();
+        let (entries, relied_on) = (Arc::new(Mutex::new(entries)), HashSet::new());
         let mut inner =
             Inner { path, disk, stamp, writes, file: None, end, capacity, entries, relied_on, failed: false };
         if capacity > end {
@@ -102,12 +107,12 @@ impl Fences {
         } else {
             inner.rewrite().map_err(failed)?;
         }
-        Ok(Fences { crashes, inner: Mutex::new(inner) })
+        Ok(Fences { crashes, entries: Arc::clone(&inner.entries), inner: Mutex::new(inner) })
     }
 
     /// Returns the segment's entry, if it is registered.
     pub(crate) fn get(&self, uid: SegmentUid) -> Option<FenceEntry> {
-        self.inner.lock().entries.get(&uid).copied()
+        self.entries.lock().get(&uid).copied()
     }
 
     /// Returns true if the replica may have lost records that it acknowledged.
@@ -133,7 +138,7 @@ impl Fences {
         let mut inner = self.inner.lock();
         let mut changed = Vec::new();
         for uid in segments {
-            let known = inner.entries.get(&uid).copied();
+            let known = self.get(uid);
             let mut entry = known.unwrap_or(FenceEntry {
                 uid,
                 fence_epoch: Epoch::NONE,
@@ -155,7 +160,7 @@ impl Fences {
     pub(crate) fn mark_clean(&self, lengths: &[(SegmentUid, u64)]) -> Result<(), StoreError> {
         let mut inner = self.inner.lock();
         let clean = lengths.iter().filter_map(|(uid, length)| {
-            let entry = inner.entries.get(uid).copied().filter(|entry| self.is_complete(entry))?;
+            let entry = self.get(*uid).filter(|entry| self.is_complete(entry))?;
             Some(FenceEntry { clean_length: Some(*length), ..entry })
         });
         let clean = clean.collect();
@@ -167,7 +172,7 @@ impl Fences {
         let mut inner = self.inner.lock();
         // Do this even if no marker is set in memory, because a failed write may still have reached the device.
         inner.check()?;
-        let known = segments.iter().filter_map(|uid| inner.entries.get(uid).copied());
+        let known = segments.iter().filter_map(|uid| self.get(*uid));
         let changed =
             known.filter(|entry| entry.clean_length.is_some()).map(|entry| FenceEntry { clean_length: None, ..entry });
         let changed = changed.collect();
@@ -190,11 +195,11 @@ impl Fences {
     pub(crate) fn withdraw(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         let mut inner = self.inner.lock();
         let is_unused = |entry: &FenceEntry| entry.fence_epoch == Epoch::NONE && !inner.relied_on.contains(&entry.uid);
-        let entries = segments.iter().filter_map(|uid| inner.entries.get(uid).copied());
+        let entries = segments.iter().filter_map(|uid| self.get(*uid));
         let unused = entries.filter(is_unused).map(|entry| FenceEntry { forgotten: true, ..entry }).collect();
         inner.put(unused)?;
         #[cfg(feature = "sim")]
-        for uid in segments.iter().filter(|uid| !inner.entries.contains_key(uid)) {
+        for uid in segments.iter().filter(|uid| self.get(**uid).is_none()) {
             steps::replica(disk::address(&inner.disk), *uid, Step::Noted { settled: true });
         }
         Ok(())
@@ -221,7 +226,7 @@ impl Fences {
 
     /// Returns all segments that have an entry.
     pub(crate) fn all(&self) -> Vec<SegmentUid> {
-        self.inner.lock().entries.keys().copied().collect()
+        self.entries.lock().keys().copied().collect()
     }
 
     /// Records that the replicas again hold every record that they acknowledged.
@@ -241,8 +246,9 @@ impl Fences {
     /// Removes the entries of segments that are deleted, or sealed and complete on this node.
     pub(crate) fn forget(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         let known: Vec<SegmentUid> = {
-            let inner = self.inner.lock();
-            segments.iter().copied().filter(|uid| inner.entries.contains_key(uid)).collect()
+            // Wait for a write in progress, which may add one of these entries.
+            let _inner = self.inner.lock();
+            segments.iter().copied().filter(|uid| self.get(*uid).is_some()).collect()
         };
         #[cfg(feature = "sim")]
         for uid in &known {
@@ -266,10 +272,10 @@ impl Inner {
             #[cfg(feature = "sim")]
             steps::replica(disk::address(&self.disk), entry.uid, Step::Noted { settled: entry.clean_length.is_some() });
             if entry.forgotten {
-                self.entries.remove(&entry.uid);
+                self.entries.lock().remove(&entry.uid);
                 self.relied_on.remove(&entry.uid);
             } else {
-                self.entries.insert(entry.uid, entry);
+                self.entries.lock().insert(entry.uid, entry);
             }
         }
         Ok(())
@@ -298,7 +304,7 @@ impl Inner {
     /// old file remains valid.
     fn rewrite(&mut self) -> io::Result<()> {
         let mut bytes = stamp_entry(self.stamp).encode().to_vec();
-        bytes.extend(self.entries.values().flat_map(FenceEntry::encode));
+        bytes.extend(self.entries.lock().values().flat_map(FenceEntry::encode));
         let end = bytes.len() as u64;
         let grown = atomic_file::reserve_spare(&self.path, (2 * end).max(CAPACITY_BYTES_MIN));
         // On a full disk, make do with the space that was reserved earlier.

@@ -1,5 +1,6 @@
 //! The data that all handles of a segment share, and its transitions on append, write completion and failure.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -14,11 +15,13 @@ use walrus_common::types::Durability;
 
 use super::Segment;
 use crate::disk::stall_detector::IoGuard;
+use crate::format::BATCH_HEADER_BYTES;
 use crate::segment::state::{FooterState, Incoming, State};
 use crate::waiters::Waiters;
 use crate::write::background_fsync::Task;
 use crate::write::batch::Batch;
-use crate::write::{group_commit, zero_copy};
+use crate::write::group_commit::Caller;
+use crate::write::{group_commit, preallocate, spare, zero_copy};
 use crate::{Appended, Observer, SegmentSpec, Shared, StoreError};
 
 /// The stage at which an I/O operation failed.
@@ -90,16 +93,18 @@ impl Inner {
         Ok(Appended { first_index, count: incoming.count(), full })
     }
 
-    /// Returns true if an append of `bytes` may use a zero-copy write. The append must be large, the segment must be
-    /// unreplicated, and no earlier batch may be waiting.
-    pub(super) fn may_write_directly(&self, state: &State, bytes: usize) -> bool {
-        zero_copy::is_large_enough(bytes, &self.shared.pool)
+    /// Returns the file if an append of `bytes` may use a zero-copy write. The append must be large, the segment must
+    /// be unreplicated, and no earlier batch may be waiting.
+    pub(super) fn file_for_zero_copy(&self, state: &State, bytes: usize) -> Option<Arc<File>> {
+        let is_allowed = zero_copy::is_large_enough(bytes, &self.shared.pool)
             && self.spec.durability == Durability::PageCache
             && self.observer.is_none()
             && !state.in_flight
             && !state.clean
             && state.pending.is_empty()
-            && !self.shared.slow_writes.now()
+            && !self.shared.slow_writes.now();
+        let end = state.file_end() + (BATCH_HEADER_BYTES + bytes) as u64;
+        is_allowed.then(|| preallocate::ready_file(self, state, end)).flatten()
     }
 
     /// Enqueues a segment whose `queued` flag is set.
@@ -124,7 +129,7 @@ impl Inner {
     pub(crate) fn write_all_here(self: &Arc<Self>) {
         #[cfg(feature = "sim")]
         self.shared.in_flight_writes.end_of(self);
-        while cfg!(feature = "sim") && group_commit::write_here(self) {}
+        while cfg!(feature = "sim") && group_commit::write_now(self, Caller::MayBlock) {}
     }
 
     /// Counts a write as in flight for stall detection until the returned guard is dropped.
@@ -204,6 +209,11 @@ impl Inner {
         state.durable_position = position + batch_bytes;
         state.pending_bytes -= batch_bytes;
         self.shared.background.record_write(self, &mut state, batch_bytes);
+        if spare::is_due(&self.spec, (position, base_index), (state.durable_position, end_index)) {
+            // Add an eighth, because the successor's records may be larger and its last append exceeds the limit.
+            let bytes = 2 * state.durable_position + state.durable_position / 4;
+            self.shared.background.send(Task::MakeSpare { segment: Arc::clone(self), bytes });
+        }
         let more = state.wants_writer();
         state.queued |= more;
         self.local_end.store(end_index, Ordering::Release);

@@ -127,9 +127,9 @@ impl Segment {
     fn try_append_encoded(&self, incoming: Incoming<'_>) -> Result<Appended, StoreError> {
         let inner = &self.inner;
         let state = inner.lock_open()?;
-        if inner.may_write_directly(&state, incoming.bytes()) {
+        if let Some(file) = inner.file_for_zero_copy(&state, incoming.bytes()) {
             inner.shared.pool.check_size(incoming.bytes())?;
-            return Ok(zero_copy::write(inner, state, incoming));
+            return Ok(zero_copy::write(inner, state, &file, incoming));
         }
         inner.copy_in(state, incoming)
     }

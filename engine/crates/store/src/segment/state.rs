@@ -110,6 +110,8 @@ pub(crate) struct State {
     pub(crate) sealed_count: Option<u64>,
     /// End of the space reserved in the file, or 0 if the file does not exist yet.
     pub(crate) reserved_end: u64,
+    /// When this handle created the file.
+    pub(crate) created_at: Option<tokio::time::Instant>,
     /// When space was last reserved.
     pub(crate) reserved_at: Option<Instant>,
     /// The bytes just below `durable_position` that have not been written back to the device.

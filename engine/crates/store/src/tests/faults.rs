@@ -9,7 +9,7 @@ use crate::recovery::salvage;
 use crate::segment::{Inner, footer};
 use crate::write::group_commit;
 
-fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
+pub(super) fn store_on(dir: &Path) -> (Store, Arc<FaultDisk>) {
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dir), Arc::<FaultDisk>::clone(&disk)).unwrap();
     (store, disk)

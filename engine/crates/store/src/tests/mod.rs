@@ -124,6 +124,7 @@ macro_rules! on_every_backend {
     };
 }
 
+mod blocking;
 mod faults;
 mod files;
 mod lists;

@@ -127,7 +127,7 @@ impl Fixture {
     }
 }
 
-fn fill(segment: &Segment, records: u64) {
+pub(super) fn fill(segment: &Segment, records: u64) {
     for _ in 0..records {
         let appended = segment.append_blocking(&[&RECORD], SplitPolicy::AllOrNone).unwrap();
         segment.wait_local_end_blocking(appended.first_index + 1).unwrap();

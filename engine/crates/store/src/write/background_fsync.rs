@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::types::Durability;
 
+use super::spare;
 use super::writeback::Schedule;
 use crate::Shared;
 use crate::format::{FlushedMark, MARK_POSITION};
@@ -35,6 +36,8 @@ pub(crate) enum Task {
     Wake,
     /// Fsyncs a sealed segment and writes its index and footer.
     Seal(Arc<Inner>),
+    /// Allocates a file of this size for the segment's successor.
+    MakeSpare { segment: Arc<Inner>, bytes: u64 },
     /// Fsyncs the segments in one half of the journal, then frees that half.
     ReleaseJournal { half: usize },
     /// Fsyncs all dirty segments and exits the thread.
@@ -129,6 +132,7 @@ pub(crate) fn perform(shared: &Shared, schedule: &mut Schedule, tasks: impl Iter
         match task {
             Task::Wake => {}
             Task::Seal(segment) => schedule.seal(segment),
+            Task::MakeSpare { segment, bytes } => spare::start_making(segment, bytes),
             Task::ReleaseJournal { half } => shared.journal.release(half),
             Task::Stop => keeps_running = false,
         }

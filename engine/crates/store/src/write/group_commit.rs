@@ -98,6 +98,17 @@ impl Queue {
         self.wake_if(ready.sleepers > 0, ready);
     }
 
+    /// Like [`Queue::push`], but returns false instead if the writer threads may have exited.
+    fn push_unless_stopping(&self, segment: &Arc<Inner>) -> bool {
+        let mut ready = self.ready.lock();
+        if ready.stopping {
+            return false;
+        }
+        ready.add(Arc::clone(segment));
+        self.wake_if(ready.sleepers > 0, ready);
+        true
+    }
+
     /// Like [`Queue::push`], but wakes no thread. The batch is written by a thread that waits for its records or by a
     /// writer thread that is already awake, whichever comes first.
     pub(crate) fn push_quietly(&self, segment: Arc<Inner>) {
@@ -219,10 +230,23 @@ impl Write {
     }
 }
 
+/// The kind of thread that is about to write a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// One of the store's threads, or another that may wait for the device.
+    MayBlock,
+    /// A thread that may also serve clients. It leaves the batch to the store's threads unless the file is ready.
+    Request,
+}
+
 /// Takes the segment's first pending batch, fills in its header and reserves file space for it. Returns `None` if there
 /// is nothing to write now, or if the reservation failed and with it the segment.
 pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
-    let (mut batch, position, reserved_end) = {
+    prepare_as(segment, Caller::MayBlock)
+}
+
+fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
+    let (mut batch, position, reserved_end, file) = {
         let mut state = segment.state.lock();
         state.queued = false;
         // The current writer requeues the segment if more is pending when it finishes.
@@ -234,10 +258,17 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
             drop(state);
             return clean_marker::wake(segment);
         }
+        let position = state.durable_position.max(DATA_START);
+        let file = preallocate::ready_file(&segment, &state, position + state.pending.front()?.total_bytes() as u64);
+        if file.is_none() && caller == Caller::Request {
+            state.queued = true;
+            drop(state);
+            return if segment.shared.queue.push_unless_stopping(&segment) { None } else { prepare(segment) };
+        }
         let batch = state.pending.pop_front()?;
         assert!(state.failure.is_none(), "invariant 4: failed segment {} has a pending batch", segment.spec.uid);
         state.in_flight = true;
-        (batch, state.durable_position.max(DATA_START), state.reserved_end)
+        (batch, position, state.reserved_end, file)
     };
     let io_guard = segment.begin_operation();
     if !batch.is_raw() {
@@ -253,7 +284,8 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
             timestamp_ms: now_ms(),
         });
     }
-    match preallocate::prepare_file(&segment, position + batch.total_bytes() as u64, reserved_end) {
+    let end = position + batch.total_bytes() as u64;
+    match file.map_or_else(|| preallocate::prepare_file(&segment, end, reserved_end), Ok) {
         Ok(file) => {
             let batch = Arc::new(batch);
             segment.submitted(&batch);
@@ -267,9 +299,14 @@ pub(crate) fn prepare(segment: Arc<Inner>) -> Option<Write> {
 }
 
 /// Writes the first pending batch on the calling thread, while it is still in this CPU's cache. Returns false if there
-/// is none or another thread is writing. Meant for page-cache durability, where there is no fsync to share.
+/// is none or another thread writes it. Meant for page-cache durability, where there is no fsync to share.
 pub(crate) fn write_here(segment: &Arc<Inner>) -> bool {
-    let Some(write) = prepare(Arc::clone(segment)) else { return false };
+    write_now(segment, Caller::Request)
+}
+
+/// Like [`write_here`], for any kind of caller.
+pub(crate) fn write_now(segment: &Arc<Inner>, caller: Caller) -> bool {
+    let Some(write) = prepare_as(Arc::clone(segment), caller) else { return false };
     let result = segment.shared.slow_writes.watch(|| write.run());
     complete(write, result);
     true
@@ -357,8 +394,9 @@ impl SlowWrites {
 
 /// Completes a write. With synced durability the batch has been fsynced, in its own file or in the journal.
 pub(crate) fn complete(write: Write, result: io::Result<()>) {
-    let Write { segment, batch, io_guard, .. } = write;
-    drop(io_guard);
+    let Write { segment, batch, file, io_guard, .. } = write;
+    // Once the write has ended, the file may be deleted, and closing it last would free its blocks on this thread.
+    drop((file, io_guard));
     let (bytes, records) = (batch.total_bytes() as u64, batch.base_index..batch.end_index());
     let raw = batch.is_raw();
     drop(batch);

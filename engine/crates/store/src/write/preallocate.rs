@@ -11,6 +11,7 @@ use crate::SegmentSpec;
 use crate::disk::segment_files;
 use crate::format::{DATA_START, FileHeader};
 use crate::segment::Inner;
+use crate::segment::state::State;
 
 /// Size of a segment's first reservation. Later ones double, up to [`RESERVE_MAX_BYTES`].
 const RESERVE_MIN_BYTES: u64 = 1024 * 1024;
@@ -20,15 +21,23 @@ const RESERVE_MAX_BYTES: u64 = 64 * 1024 * 1024;
 const FILLED_FAST: Duration = Duration::from_secs(2);
 /// Limits that reservation to 1/16 of the free space, because many segments may fill quickly in a burst and then go
 /// idle.
-const FAST_SHARE: u64 = 16;
-/// Returns the segment's file with space reserved up to `end`. Creates the file on the first write.
+pub(super) const FAST_SHARE: u64 = 16;
+
+/// Returns the segment's file if it is open and has space up to `end`, so that a write is only a memory copy.
+pub(crate) fn ready_file(segment: &Inner, state: &State, end: u64) -> Option<Arc<File>> {
+    (end <= state.reserved_end).then(|| segment.shared.files.get_if_open(segment.spec.uid)).flatten()
+}
+
+/// Returns the segment's file with space reserved up to `end`. Creates the file on the first write. Blocks.
 pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> io::Result<Arc<File>> {
     let shared = &segment.shared;
     let uid = segment.spec.uid;
-    if end <= reserved_end {
-        return shared.files.get(uid);
-    }
     let file = if reserved_end == 0 { create_file(segment)? } else { shared.files.get(uid)? };
+    // A new file may have been a spare one.
+    let reserved_end = segment.state.lock().reserved_end;
+    if end <= reserved_end {
+        return Ok(file);
+    }
     let filled_in = segment.state.lock().reserved_at.replace(Instant::now()).map(|before| before.elapsed());
     let free_bytes = || segment_files::free_bytes(shared.files.dir());
     let next = next_reservation(reserved_end, segment.spec.segment_bytes, filled_in, free_bytes);
@@ -40,6 +49,7 @@ pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) ->
             segment.state.lock().reserved_end = target;
             break;
         }
+        shared.spares.remove_all(shared);
     }
     outcome.map(|()| file)
 }
@@ -83,7 +93,8 @@ pub(crate) fn make_file_ahead(segment: &Arc<Inner>) {
 fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     let SegmentSpec { uid, epoch, durability, .. } = segment.spec;
     let shared = &segment.shared;
-    let file = shared.files.create(uid)?;
+    let spare_bytes = shared.spares.take(shared, uid);
+    let file = if spare_bytes.is_some() { shared.files.get(uid) } else { shared.files.create(uid) }?;
     let header = FileHeader { uid, epoch, durability }.encode();
     // Write the entire header page, so that the first batch starts on a page boundary.
     let rest = [0; DATA_START as usize - FileHeader::BYTES];
@@ -94,7 +105,8 @@ fn create_file(segment: &Arc<Inner>) -> io::Result<Arc<File>> {
     }
     let mut state = segment.state.lock();
     state.durable_position = DATA_START;
-    state.reserved_end = DATA_START;
+    state.reserved_end = spare_bytes.unwrap_or(DATA_START);
+    state.created_at = Some(tokio::time::Instant::now());
     Ok(file)
 }
 

@@ -127,6 +127,7 @@ impl Schedule {
     /// Does the work that is needed only once per flush interval.
     pub(crate) fn end_interval(&mut self, shared: &Shared) {
         background_fsync::sync_dir(shared);
+        shared.spares.remove_unused(shared);
         let active = shared.background.take_active();
         // Synced records are already durable. Their fsync only advances the flushed mark.
         self.due.extend(active.iter().filter(|segment| segment.spec.durability == Durability::Synced).cloned());

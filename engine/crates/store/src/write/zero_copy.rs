@@ -1,9 +1,11 @@
 //! Zero-copy writes. A large append that is already encoded is written to the file straight from the caller's buffer
 //! and is in the page cache when the append returns.
 //!
-//! This path is used only while the segment has no pending or in-flight batch. Otherwise the records are copied into
-//! the pending batch. Other threads see a zero-copy write as an ordinary in-flight batch.
+//! This path is used only while the segment has no pending or in-flight batch, and its file is open and has space.
+//! Otherwise the records are copied into the pending batch. Other threads see a zero-copy write as an ordinary
+//! in-flight batch.
 
+use std::fs::File;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
@@ -11,7 +13,6 @@ use parking_lot::MutexGuard;
 use walrus_common::platform::clock::now_ms;
 
 use super::buffer_pool::Pool;
-use super::preallocate;
 use crate::Appended;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START};
 use crate::segment::Inner;
@@ -29,10 +30,14 @@ pub(crate) fn is_large_enough(bytes: usize, pool: &Pool) -> bool {
 
 /// Assigns the next indices to encoded records and writes them on the calling thread. The caller learns the outcome
 /// from the segment's local end or failure.
-pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, incoming: Incoming<'_>) -> Appended {
+pub(crate) fn write(
+    segment: &Arc<Inner>,
+    mut state: MutexGuard<'_, State>,
+    file: &File,
+    incoming: Incoming<'_>,
+) -> Appended {
     let (bytes, count) = ((BATCH_HEADER_BYTES + incoming.bytes()) as u64, incoming.count());
     let (first_index, position) = (state.next_index, state.durable_position.max(DATA_START));
-    let reserved_end = state.reserved_end;
     state.in_flight = true;
     state.pending_bytes += bytes;
     state.next_index += count;
@@ -50,11 +55,8 @@ pub(crate) fn write(segment: &Arc<Inner>, mut state: MutexGuard<'_, State>, inco
         Incoming::Records(_) => [&[], &[]],
     };
     let header = header(segment, first_index, &incoming, pieces);
-    let result = preallocate::prepare_file(segment, position + bytes, reserved_end).and_then(|file| {
-        let disk = &segment.shared.disk;
-        let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
-        segment.shared.slow_writes.watch(|| disk.write(&file, position, pieces, false))
-    });
+    let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
+    let result = segment.shared.slow_writes.watch(|| segment.shared.disk.write(file, position, pieces, false));
     drop(io_guard);
     complete_write(segment, bytes, first_index..first_index + count, result);
     Appended { first_index, count, full }

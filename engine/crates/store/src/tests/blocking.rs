@@ -1,0 +1,97 @@
+//! Tests of invariant 8: request threads do not wait for the file system.
+
+use std::os::unix::fs::MetadataExt;
+use std::task::{Context, Waker};
+
+use super::faults::store_on;
+use super::writeback::fill;
+use super::*;
+use crate::write::spare::HALF_BYTES_MIN;
+
+/// Appends and polls once, as a connection does. Returns true if the record was written on this thread.
+fn is_written_here(segment: &Segment, bytes: usize) -> bool {
+    let list = [&(bytes as u32).to_le_bytes()[..], &vec![7; bytes]].concat();
+    let end = segment.try_append_list(&list, 1).unwrap().first_index + 1;
+    segment.start_writing();
+    segment.poll_local_end(end, &mut Context::from_waker(Waker::noop())).is_ready()
+}
+
+/// This test hangs if the appending thread touches the stalled disk.
+#[test]
+fn creating_allocating_and_reopening_a_file_are_left_to_the_stores_threads() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, disk) = store_on(dir.path());
+    let [new, full, evicted] = [1, 2, 3].map(|partition| store.create(spec(partition, Durability::PageCache)));
+    [&full, &evicted].into_iter().for_each(|segment| append_durably(segment, 0..1));
+    assert!(is_written_here(&evicted, 64 << 10), "the file is open and has space");
+    let stall = disk.hang();
+    assert!(!is_written_here(&new, 100) && !is_written_here(&full, 2 << 20));
+    store.running.shared.files.close();
+    assert!(!is_written_here(&evicted, 64 << 10));
+    drop(stall);
+    for (segment, end) in [(new, 1), (full, 2), (evicted, 3)] {
+        segment.wait_local_end_blocking(end).unwrap();
+    }
+}
+
+/// This test hangs if reading an entry waits for the write of another.
+#[test]
+fn fence_entries_can_be_read_while_the_file_is_being_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, disk) = store_on(dir.path());
+    let uid = spec(1, Durability::PageCache).uid;
+    std::thread::scope(|scope| {
+        let (_stall, written) = (disk.hang(), disk.written());
+        scope.spawn(|| store.record_ahead(&[uid]).unwrap());
+        while disk.written() == written {
+            std::thread::yield_now();
+        }
+        assert!(store.running.shared.fences.get(uid).is_none(), "the entry is not durable yet");
+    });
+    assert!(store.running.shared.fences.get(uid).is_some());
+}
+
+/// Fills a segment past its half, waits for the spare file, and returns the spec of the successor.
+fn successor_with_a_spare(store: &Store, partition: u64) -> SegmentSpec {
+    let first = SegmentSpec { segment_bytes: 2 * HALF_BYTES_MIN, ..spec(partition, Durability::PageCache) };
+    let segment = store.create(first);
+    while segment.size_bytes() < HALF_BYTES_MIN {
+        fill(&segment, 1);
+    }
+    while !store.running.shared.spares.has(first.uid.next()) {
+        std::thread::yield_now();
+    }
+    SegmentSpec { uid: first.uid.next(), ..first }
+}
+
+#[test]
+fn the_successor_of_a_busy_segment_needs_no_allocation_and_survives_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, disk) = store_on(dir.path());
+    let [used, unused] = [1, 2].map(|partition| successor_with_a_spare(&store, partition));
+    let unused_path = store.running.shared.files.spare_path(unused.uid);
+    assert!(std::fs::metadata(&unused_path).unwrap().blocks() * 512 >= unused.segment_bytes);
+    assert_eq!(store.list().unwrap().len(), 2, "a spare file is not a replica");
+    disk.set(Fault::Full);
+    let segment = store.create(used);
+    append_durably(&segment, 0..10_000);
+    crash(store);
+    let store = Store::open(StoreConfig::new(dir.path())).unwrap();
+    expect(&store.recover(used).unwrap().0, 0..10_000);
+    assert_eq!(store.recover(unused).unwrap().1.count, 0);
+    while unused_path.exists() {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn spare_files_are_deleted_when_the_disk_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, disk) = store_on(dir.path());
+    let path = store.running.shared.files.spare_path(successor_with_a_spare(&store, 1).uid);
+    assert!(path.exists());
+    disk.set(Fault::Full);
+    let other = store.create(spec(2, Durability::PageCache));
+    append(&other, 0..1);
+    assert!(other.wait_local_end_blocking(1).is_err() && !path.exists());
+}
