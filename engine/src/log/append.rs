@@ -234,6 +234,8 @@ fn append_to(
         Ok(appended) => {
             if appended.full {
                 rollover::start(log, partition, &segment, None);
+            } else if appended.overruns {
+                rollover::start_when_fast(log, partition, &segment);
             }
             Ok(Accepted { segment, base_offset, first_index: appended.first_index, count: appended.count })
         }

@@ -63,6 +63,9 @@ pub use self::write::backlog::Role;
 pub use self::write::batch::Batch;
 use self::write::buffer_pool::Pool;
 
+/// The most records by which a segment may overrun `segment_entries`, unless a single append crosses that limit.
+pub const OVERRUN_RECORDS_MAX: u64 = 1 << 29;
+
 /// Settings of a [`Store`].
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
@@ -131,6 +134,9 @@ pub struct Appended {
     pub count: u64,
     /// The segment has reached a limit and is closed. The caller should roll over to the next one.
     pub full: bool,
+    /// This append reached a limit, but the segment stays open (see [`Segment::allow_overrun`]). The caller should roll
+    /// over soon. Set at most once per segment.
+    pub overruns: bool,
 }
 
 /// Receives the events of a replicated segment. The methods run on the writing thread, without the segment's lock, and

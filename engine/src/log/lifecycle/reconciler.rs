@@ -399,6 +399,7 @@ fn prepare(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo) -> O
         let leading = Arc::new(leading);
         (log.store.create_observed(spec, Arc::<LedSegment>::clone(&leading)), Some(leading))
     };
+    segment.allow_overrun();
     Opening { partition: Arc::clone(partition), info, segment, leading }
 }
 

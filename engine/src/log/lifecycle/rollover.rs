@@ -4,11 +4,14 @@
 //! that length. From then on it neither appends nor moves cursors in that segment, even if the proposal times out: it
 //! repeats the same proposal until the metadata shows the outcome. If the records do not commit in time, it requests a
 //! recovery instead. The [`crate::log::lifecycle::reconciler`] of the next leader opens the new segment.
+//!
+//! Writers wait for that proposal. A large segment therefore stays open past its limit while metadata writes are slow.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Closing, Command, Phase, Placement, SegmentAt};
@@ -25,6 +28,33 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of segments per command.
 const LIST_MAX: usize = 1000;
+/// A rollover is postponed while a metadata write takes longer than this.
+const SLOW_PROPOSAL: Duration = Duration::from_millis(50);
+/// Bounds of the postponement, because metadata writes may never get faster. The store also bounds the segment's size.
+const PROBES_MAX: usize = 3;
+const POSTPONE_MAX: Duration = Duration::from_secs(10);
+
+/// Starts the rollover of a segment that overruns its limit, once metadata writes are fast.
+pub fn start_when_fast(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment) {
+    let (log, partition, segment) = (Arc::clone(log), Arc::clone(partition), segment.clone());
+    tokio::spawn(async move {
+        let _ = tokio::time::timeout(POSTPONE_MAX, wait_for_fast_metadata(&log, &segment)).await;
+        start(&log, &partition, &segment, None);
+    });
+}
+
+/// Probes with a command that changes nothing. It takes the path of the real one, so it meets the same slow disk,
+/// whether that is this node's or another's.
+async fn wait_for_fast_metadata(log: &Log, segment: &Segment) {
+    for _ in 0..PROBES_MAX {
+        let began = Instant::now();
+        let probe = log.metadata.propose(Command::SealAndOpen { closings: Vec::new(), at_ms: now_ms() }).await;
+        log.wait_reconciled().await;
+        if probe.is_ok() && began.elapsed() < SLOW_PROPOSAL || !segment.is_open() {
+            return;
+        }
+    }
+}
 
 /// Starts the rollover of `segment`, unless it has already started. `failure` is the error that made the segment
 /// unusable, if any.
@@ -233,6 +263,21 @@ mod tests {
 
     use super::*;
     use crate::node::test_nodes::{RECORDS, Running, eventually};
+
+    #[test]
+    fn a_large_segment_accepts_records_while_metadata_writes_are_slow_and_rolls_over_afterwards() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let node = Running::start(1, dir.path(), &[]);
+        let (mut client, record) = (node.client(), vec![7; 1 << 20]);
+        let settings = TopicSettings { segment_entries: Some(33), ..TopicSettings::default() };
+        client.register("t", settings).expect("is registered");
+        let partition = node.log().partitions.get("t").expect("is there");
+        (0..32).for_each(|_| client.put("t", &record).expect("is taken"));
+        let stall = node.stall_metadata();
+        (32..40).for_each(|_| client.put("t", b"past the limit").expect("does not wait for the rollover"));
+        drop(stall);
+        eventually("the segment is sealed", || (partition.chain().segments[0].sealed_count == Some(40)).then_some(()));
+    }
 
     /// This happens when many writers hit a full disk at once.
     #[test]

@@ -15,6 +15,8 @@ use super::{PartitionInfo, Phase, TopicConfig};
 
 /// Upper bound on the records in one append: a frame is smaller than 4 GiB, and a record takes at least 4 bytes.
 const APPEND_RECORDS_MAX: u64 = 1 << 30;
+// A segment exceeds its limit either by one append or by an overrun, and the gap must cover both cases.
+const _: () = assert!(walrus_store::OVERRUN_RECORDS_MAX <= APPEND_RECORDS_MAX);
 /// Upper bound on the records in a segment, regardless of its settings. No disk holds this many.
 const SEGMENT_RECORDS_MAX: u64 = 1 << 48;
 

@@ -67,20 +67,30 @@ impl Inner {
         Ok(state)
     }
 
+    /// Like [`Inner::lock_open`], for an append of `count` records that cannot be split. During an overrun, closes the
+    /// segment instead if they would pass the hard limit.
+    pub(super) fn lock_open_for(&self, count: u64) -> Result<MutexGuard<'_, State>, StoreError> {
+        let mut state = self.lock_open()?;
+        if state.next_index >= self.spec.segment_entries && state.next_index + count > state.hard_limits(&self.spec).0 {
+            state.closed = true;
+            return Err(StoreError::Closed);
+        }
+        Ok(state)
+    }
+
     /// Copies `incoming` into the pending batch, then writes the batch or queues the segment.
     pub(super) fn copy_in(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, State>,
         incoming: Incoming<'_>,
     ) -> Result<Appended, StoreError> {
-        let first_index = state.next_index;
         if let Err(error) = state.copy_in(incoming, self.spec.durability, &self.shared.pool) {
             drop(state);
             // The pool may be full of batches that no caller waits for.
             self.shared.queue.write_pending();
             return Err(error);
         }
-        let full = state.close_if_full(&self.spec);
+        let appended = state.finish_append(&self.spec, incoming.count());
         let here = state.is_grown(self.spec.durability) && !self.shared.slow_writes.now();
         let wake_writer = !here && state.wants_writer();
         state.queued |= wake_writer;
@@ -90,7 +100,7 @@ impl Inner {
         } else if wake_writer {
             self.hand_over();
         }
-        Ok(Appended { first_index, count: incoming.count(), full })
+        Ok(appended)
     }
 
     /// Returns the file if an append of `bytes` may use a zero-copy write. The append must be large, the segment must

@@ -29,7 +29,7 @@ use walrus_common::sim::steps::Step;
 use walrus_common::types::{Durability, Offset};
 
 pub(crate) use self::inner::Inner;
-use self::state::{FooterState, Incoming, State};
+use self::state::{FooterState, Incoming, Overrun, State};
 use crate::waiters::{Waiters, block_on};
 use crate::write::{group_commit, preallocate, zero_copy};
 use crate::{Appended, Observer, ReadBatch, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
@@ -85,6 +85,12 @@ impl Segment {
         &self.inner.spec
     }
 
+    /// Lets the segment exceed its limits by half if it is large, so that the caller can choose when to roll over. See
+    /// [`Appended::overruns`]. Call it before the first append.
+    pub fn allow_overrun(&self) {
+        self.inner.state.lock().overrun = Overrun::Allowed;
+    }
+
     /// Copies records into the pending batch and assigns them the next indices. Does not wait for the device. On
     /// [`StoreError::PoolEmpty`] nothing was appended, and the caller should wait and retry.
     ///
@@ -92,8 +98,8 @@ impl Segment {
     /// thread that waits for it, so a caller that does not wait must call [`Segment::write_pending`].
     pub fn try_append(&self, records: &[&[u8]], take: SplitPolicy) -> Result<Appended, StoreError> {
         let inner = &self.inner;
-        let state = inner.lock_open()?;
-        let available = inner.spec.segment_entries.saturating_sub(state.next_index);
+        let state = inner.lock_open_for(if take == SplitPolicy::AllOrNone { records.len() as u64 } else { 0 })?;
+        let available = state.hard_limits(&inner.spec).0.saturating_sub(state.next_index);
         let records = match take {
             SplitPolicy::AllOrNone => records,
             SplitPolicy::UpToLimit => &records[..records.len().min(usize::try_from(available).unwrap_or(usize::MAX))],
@@ -126,7 +132,7 @@ impl Segment {
 
     fn try_append_encoded(&self, incoming: Incoming<'_>) -> Result<Appended, StoreError> {
         let inner = &self.inner;
-        let state = inner.lock_open()?;
+        let state = inner.lock_open_for(incoming.count())?;
         if let Some(file) = inner.file_for_zero_copy(&state, incoming.bytes()) {
             inner.shared.pool.check_size(incoming.bytes())?;
             return Ok(zero_copy::write(inner, state, &file, incoming));

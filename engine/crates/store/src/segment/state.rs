@@ -54,13 +54,26 @@ use crate::write::backlog::Allowance;
 use crate::write::batch::{Batch, FILLER_BYTES_MAX};
 use crate::write::buffer_pool::Pool;
 use crate::write::group_commit;
-use crate::{SegmentSpec, StoreError};
+use crate::{Appended, OVERRUN_RECORDS_MAX, SegmentSpec, StoreError};
 
 /// A page-cache batch is padded to end at a multiple of this file position, if little padding is needed. The kernel
 /// uses large folios only for aligned writes (`docs/decisions/004`).
 const ALIGNMENT_BYTES: u64 = 256 * 1024;
 /// The alignment used while so many partitions share the pool that few batches grow large.
 const SMALL_ALIGNMENT_BYTES: u64 = 32 * 1024;
+
+/// Only a segment of this size may overrun its limits. A smaller one would gain too little time.
+pub(crate) const OVERRUN_FROM_BYTES: u64 = if cfg!(feature = "sim") { DATA_START + 1024 } else { 32 << 20 };
+
+/// Whether a segment accepts records past its limits. See [`crate::Segment::allow_overrun`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Overrun {
+    #[default]
+    Forbidden,
+    Allowed,
+    /// An append has reported that it reached a limit.
+    Begun,
+}
 
 /// The progress of writing a sealed segment's index and footer.
 ///
@@ -104,6 +117,7 @@ pub(crate) struct State {
     /// `index` and `durable_position` are filled in. A sealed segment loads them on its first read.
     pub(crate) loaded: bool,
     pub(crate) closed: bool,
+    pub(crate) overrun: Overrun,
     pub(crate) failure: Option<StoreError>,
     /// An fsync has failed, so it is unknown which parts of the file are on the device.
     pub(crate) fsync_failed: bool,
@@ -152,10 +166,26 @@ impl State {
         !self.pending.is_empty() && !self.queued && !self.in_flight
     }
 
-    /// Closes the segment if it has reached a size limit. Returns true if it has.
-    pub(crate) fn close_if_full(&mut self, spec: &SegmentSpec) -> bool {
-        self.closed = self.next_index >= spec.segment_entries || self.file_end() >= spec.segment_bytes;
-        self.closed
+    /// Returns the number of records and the file size at which the segment closes.
+    pub(crate) fn hard_limits(&self, spec: &SegmentSpec) -> (u64, u64) {
+        let SegmentSpec { segment_entries: entries, segment_bytes: bytes, .. } = *spec;
+        if self.overrun == Overrun::Forbidden || self.file_end() < OVERRUN_FROM_BYTES {
+            return (entries, bytes);
+        }
+        (entries.saturating_add((entries / 2).min(OVERRUN_RECORDS_MAX)), bytes.saturating_add(bytes / 2))
+    }
+
+    /// Applies the segment's limits after `count` records were appended, and describes that append.
+    pub(crate) fn finish_append(&mut self, spec: &SegmentSpec, count: u64) -> Appended {
+        let has_reached = |(entries, bytes)| self.next_index >= entries || self.file_end() >= bytes;
+        let full = has_reached(self.hard_limits(spec));
+        let overruns =
+            !full && self.overrun == Overrun::Allowed && has_reached((spec.segment_entries, spec.segment_bytes));
+        self.closed = full;
+        if overruns {
+            self.overrun = Overrun::Begun;
+        }
+        Appended { first_index: self.next_index - count, count, full, overruns }
     }
 
     /// Returns the size that the file will have once all pending batches are written.

@@ -105,3 +105,23 @@ pub fn a_file_that_cannot_be_made_ahead_is_made_by_the_first_write(config: Store
     append_durably(&segment, 0..20);
     expect(&segment, 0..20);
 }
+
+#[test]
+fn only_a_large_segment_overruns_its_limit_and_by_at_most_half() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(StoreConfig::new(dir.path())).unwrap();
+    let open = |partition| {
+        let segment = store.create(SegmentSpec { segment_entries: 32, ..spec(partition, Durability::PageCache) });
+        segment.allow_overrun();
+        segment
+    };
+    let (small, large, record) = (open(1), open(2), vec![7; 1 << 20]);
+    assert_eq!(append(&small, 0..40), Appended { first_index: 0, count: 32, full: true, overruns: false });
+    let appended: Vec<Appended> =
+        (0..40).map(|_| large.append_blocking(&[&record], SplitPolicy::UpToLimit).unwrap()).collect();
+    assert!(appended.iter().all(|it| !it.full && it.overruns == (it.first_index == 31)));
+    assert_eq!(append(&large, 40..47).count, 7);
+    // The gap after a possible loss allows for one oversized append or for an overrun, but not for both.
+    assert!(matches!(large.try_append(&[b"a", b"b"], SplitPolicy::AllOrNone), Err(StoreError::Closed)));
+    assert!(!large.is_open() && large.next_index() == 47);
+}

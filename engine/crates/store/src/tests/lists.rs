@@ -22,7 +22,10 @@ pub fn lists_and_records_follow_one_another(config: StoreConfig) {
     for (partition, durability) in [(1, Durability::PageCache), (2, Durability::Synced)] {
         let segment = store.create(spec(partition, durability));
         // Append a list to an empty segment, one after a pending record, a small one, and two in a row.
-        assert_eq!(append_list(&segment, 0..400), Appended { first_index: 0, count: 400, full: false });
+        assert_eq!(
+            append_list(&segment, 0..400),
+            Appended { first_index: 0, count: 400, full: false, overruns: false }
+        );
         append(&segment, 400..401);
         assert_eq!(append_list(&segment, 401..800).first_index, 401);
         assert_eq!(append_list(&segment, 800..802).first_index, 800);

@@ -11,7 +11,7 @@ use crate::SegmentSpec;
 use crate::disk::segment_files;
 use crate::format::{DATA_START, FileHeader};
 use crate::segment::Inner;
-use crate::segment::state::State;
+use crate::segment::state::{OVERRUN_FROM_BYTES, State};
 
 /// Size of a segment's first reservation. Later ones double, up to [`RESERVE_MAX_BYTES`].
 const RESERVE_MIN_BYTES: u64 = 1024 * 1024;
@@ -62,8 +62,9 @@ fn next_reservation(
     filled_in: Option<Duration>,
     free_bytes: impl FnOnce() -> u64,
 ) -> u64 {
-    // Never reserve past the limit, so that small segments stay small.
-    let rest = limit.saturating_sub(reserved_end);
+    // Small segments stay small. Large ones overrun their limit until the rollover, and must not wait for space then.
+    let overrun = if limit >= OVERRUN_FROM_BYTES { limit / 8 } else { 0 };
+    let rest = limit.saturating_add(overrun).saturating_sub(reserved_end).max(overrun);
     let step = reserved_end.next_power_of_two().clamp(RESERVE_MIN_BYTES, RESERVE_MAX_BYTES);
     let fills_fast = step == RESERVE_MAX_BYTES && filled_in.is_some_and(|time| time < FILLED_FAST);
     let takes_all = fills_fast && rest <= free_bytes() / FAST_SHARE;
@@ -121,11 +122,11 @@ mod tests {
         let next = |reserved_end, filled_in, free_bytes| {
             next_reservation(reserved_end, 1024 * MIB, Some(Duration::from_secs(filled_in)), || free_bytes)
         };
-        assert_eq!(next(64 * MIB, 1, 15_360 * MIB), 1024 * MIB);
-        assert_eq!(next(64 * MIB, 1, 15_359 * MIB), 128 * MIB, "little is free");
+        assert_eq!(next(64 * MIB, 1, 17_408 * MIB), 1152 * MIB);
+        assert_eq!(next(64 * MIB, 1, 17_407 * MIB), 128 * MIB, "little is free");
         assert_eq!(next(64 * MIB, 2, u64::MAX), 128 * MIB, "it fills slowly");
         assert_eq!(next(16 * MIB, 0, u64::MAX), 32 * MIB, "the reservations are still growing");
-        assert_eq!(next(1000 * MIB, 2, u64::MAX), 1024 * MIB, "capped at the segment limit");
-        assert_eq!(next(1025 * MIB, 0, u64::MAX), 1025 * MIB, "a batch has exceeded the limit");
+        assert_eq!(next(1152 * MIB, 0, u64::MAX), 1280 * MIB, "the segment overruns its limit");
+        assert_eq!(next_reservation(2 * MIB, 3 * MIB, None, || 0), 3 * MIB, "a small one is capped at its limit");
     }
 }

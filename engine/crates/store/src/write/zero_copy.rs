@@ -41,7 +41,7 @@ pub(crate) fn write(
     state.in_flight = true;
     state.pending_bytes += bytes;
     state.next_index += count;
-    let full = state.close_if_full(&segment.spec);
+    let appended = state.finish_append(&segment.spec, count);
     drop(state);
 
     let io_guard = segment.begin_operation();
@@ -59,7 +59,7 @@ pub(crate) fn write(
     let result = segment.shared.slow_writes.watch(|| segment.shared.disk.write(file, position, pieces, false));
     drop(io_guard);
     complete_write(segment, bytes, first_index..first_index + count, result);
-    Appended { first_index, count, full }
+    appended
 }
 
 fn header(segment: &Inner, base_index: u64, incoming: &Incoming<'_>, pieces: [&[u8]; 2]) -> [u8; BATCH_HEADER_BYTES] {
