@@ -117,6 +117,8 @@ fn run(shared: &Shared, tasks: &Receiver<Task>) {
             Err(RecvTimeoutError::Disconnected) => Some(Task::Stop),
             received => received.ok(),
         };
+        // Writers wait for this thread, so it counts as stalled wherever it blocks.
+        let _io_guard = shared.backlog.begin_writeback();
         let mut schedule = shared.background.schedule.lock();
         if !perform(shared, &mut schedule, first.into_iter().chain(tasks.try_iter()).take(TASKS_MAX)) {
             return schedule.flush_all(shared);
@@ -227,6 +229,8 @@ fn end_mark(segment: &Inner) -> FlushedMark {
 
 /// Advances the flushed mark after a successful fsync up to `mark`.
 pub(crate) fn record_fsync(segment: &Inner, file: &File, mark: FlushedMark) {
+    // Every completed fsync counts as progress for the stall detector.
+    drop(segment.shared.backlog.begin_writeback());
     // Report progress to the stall detector: a device that is busy with thousands of fsyncs is not stalled.
     drop(segment.begin_operation());
     // The data is durable even if this fails, and a stale mark only understates that.

@@ -24,7 +24,7 @@ pub(crate) const ALLOWANCE_BYTES: u64 = if cfg!(feature = "sim") { 256 } else { 
 /// other partitions of the replication stream.
 const FOLLOWER_FACTOR: u64 = 8;
 /// Allowances are also renewed after this long, so that a pause of the device slows writers but does not stop them.
-/// This ends when the backlog exceeds the configured limit by a quarter.
+/// This ends when the backlog exceeds the configured limit by a sixteenth, which is below the kernel's threshold.
 const RENEWAL: Duration = Duration::from_millis(50);
 /// The disk counts as stalled if the backlog is at its limit and writeback has made no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -138,7 +138,7 @@ impl Backlog {
             return false;
         }
         let (renewal, now) = (self.renewals.load(Ordering::Relaxed), Instant::now());
-        let expires = self.bytes().saturating_sub(self.limit_max) <= self.limit_max / 4;
+        let expires = self.bytes().saturating_sub(self.limit_max) <= self.limit_max / 16;
         let is_current = |it: &Allowance| it.renewal == renewal && !(expires && now >= it.granted + RENEWAL);
         let mut state = segment.state.lock();
         let position = state.file_end();

@@ -32,7 +32,11 @@ pub(crate) fn ready_file(segment: &Inner, state: &State, end: u64) -> Option<Arc
 pub(crate) fn prepare_file(segment: &Arc<Inner>, end: u64, reserved_end: u64) -> io::Result<Arc<File>> {
     let shared = &segment.shared;
     let uid = segment.spec.uid;
-    let file = if reserved_end == 0 { create_file(segment)? } else { shared.files.get(uid)? };
+    let file = if reserved_end == 0 {
+        create_file(segment).inspect_err(|_| shared.spares.remove_all(shared))?
+    } else {
+        shared.files.get(uid)?
+    };
     // A new file may have been a spare one.
     let reserved_end = segment.state.lock().reserved_end;
     if end <= reserved_end {

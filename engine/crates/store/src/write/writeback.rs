@@ -67,6 +67,8 @@ pub(crate) struct Schedule {
     burst_began: Option<Instant>,
     /// A segment was written to in the previous flush interval.
     was_busy: bool,
+    /// The previous turn began with the largest backlogs.
+    served_largest: bool,
 }
 
 impl Schedule {
@@ -80,6 +82,7 @@ impl Schedule {
             interval_began: now,
             burst_began: None,
             was_busy: false,
+            served_largest: false,
         }
     }
 
@@ -104,10 +107,12 @@ impl Schedule {
         if now >= self.next_round() {
             self.round_began = now;
             self.due.extend(self.waiting.drain(..));
-        } else if self.due.is_empty() && shared.backlog.is_urgent() {
-            // Take only the largest, because an fsync of each quiet segment would free little and take long.
-            let largest = self.waiting.iter().map(|segment| backlog_bytes(segment)).max().unwrap_or(0);
-            self.due.extend(self.waiting.extract_if(.., |segment| backlog_bytes(segment) >= largest / 2));
+        }
+        // An fsync of each quiet segment frees little and takes long. While writeback is urgent, the largest backlogs
+        // therefore get at least every second turn.
+        self.served_largest = shared.backlog.is_urgent() && (self.due.is_empty() || !self.served_largest);
+        if self.served_largest {
+            self.move_largest_to_front();
         }
         self.take_turn(shared);
         self.write_footers(shared);
@@ -118,6 +123,13 @@ impl Schedule {
         } else {
             now.max(Instant::now()) + TURN_PAUSE
         }
+    }
+
+    fn move_largest_to_front(&mut self) {
+        let largest = self.due.iter().chain(&self.waiting).map(|segment| backlog_bytes(segment)).max().unwrap_or(0);
+        let is_large = |segment: &Arc<Inner>| backlog_bytes(segment) >= largest / 2;
+        let (large, small): (Vec<_>, Vec<_>) = self.due.drain(..).partition(is_large);
+        self.due.extend(large.into_iter().chain(self.waiting.extract_if(.., |segment| is_large(segment))).chain(small));
     }
 
     fn next_round(&self) -> Instant {
@@ -178,6 +190,8 @@ impl Schedule {
         };
         let ready: Vec<Arc<Inner>> = self.sealed.extract_if(.., is_ready).collect();
         if !ready.is_empty() {
+            // A footer is trusted at startup, so the file's name must be durable first.
+            background_fsync::sync_dir(shared);
             footer::write_all(shared, &ready);
         }
         if !self.sealed.is_empty() {
