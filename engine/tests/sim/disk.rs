@@ -288,6 +288,12 @@ impl Disk for SimDisk {
         RealDisk.read(file, position, buffer)
     }
 
+    fn read_cached(&self, file: &File, position: u64, length: usize) -> Option<Vec<u8>> {
+        // Some reads miss the cache, so that both read paths run.
+        let is_cached = self.lock().fault != DiskFault::Stalled && !random::next().is_multiple_of(4);
+        is_cached.then(|| self.read_new(file, position, length).ok())?
+    }
+
     fn boot_id(&self) -> String {
         format!("boot {} of machine {}", self.lock().boots, self.node)
     }

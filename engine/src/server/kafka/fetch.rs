@@ -1,9 +1,6 @@
 //! `Fetch`: reads record batches from several partitions, and waits for new records if there are too few.
 
-use std::future::{Future, poll_fn};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
@@ -13,13 +10,14 @@ use walrus_common::types::Offset;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::fetch_wait::{Unread, wait_for_bytes, wait_for_data};
 use super::internal_name;
 use super::leader_wait::LeaderWait;
 use super::wire::{Malformed, begin_reply, end_reply, put_count, put_string};
 use crate::broker::forward::messages::BrokerRequest;
-use crate::broker::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
+use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
 use crate::error::ErrorKind;
-use crate::log::partition::reader::{Read, wait_past};
+use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
 use crate::server::connection::Close;
 use crate::server::reply_memory::ReplyMemory;
@@ -37,6 +35,14 @@ struct FetchPartition<'a> {
     index: i32,
     offset: i64,
     max_bytes: usize,
+}
+
+impl FetchPartition<'_> {
+    /// Starts to count the requested bytes. Returns `None` if only a read can tell what the response should be.
+    fn unread(&self, broker: &Broker) -> Option<Unread> {
+        let partition = broker.log.partitions.get(&internal_name(self.topic, self.index)?)?;
+        Unread::new(partition, Offset(u64::try_from(self.offset).ok()?), self.max_bytes)
+    }
 }
 
 struct Fetch<'a> {
@@ -142,17 +148,36 @@ impl Connection {
         let mut deadline = Instant::now() + fetch.wait.min(longest);
         // A request reserves no reply memory while it waits for records.
         let (mut memory, mut has_capacity) = (ReplyMemory::default(), true);
+        let mut min_bytes = fetch.min_bytes.min(fetch.max_bytes.min(broker.log.config.max_frame_bytes).max(1));
+        if min_bytes > 1
+            && let Some(unread) = fetch.partitions.iter().map(|wanted| wanted.unread(&broker)).collect()
+        {
+            self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, min_bytes, deadline))).await?;
+        }
         loop {
             let found = self.channel.send_while(Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory))).await?;
             let bytes = found.iter().map(PartitionData::bytes).sum::<usize>();
             // A closing Java consumer sends a fetch without partitions and waits for the response.
             let is_enough = found.is_empty()
-                || bytes >= fetch.min_bytes
+                || bytes >= min_bytes
                 || found.iter().any(|found| found.code != Code::None || bytes > 0 && found.is_truncated());
             if !is_enough && Instant::now() < deadline && !broker.log.shutdown.is_stopping() {
                 memory = ReplyMemory::default();
-                let next = found.into_iter().filter_map(|found| found.next).collect();
-                self.channel.send_while(Box::pin(wait_for_data(&broker, next, bytes > 0, deadline))).await?;
+                let missing = min_bytes - bytes;
+                let unread = |(wanted, found): (&FetchPartition<'_>, &PartitionData)| {
+                    let (partition, offset) = found.next.clone()?;
+                    Unread::new(partition, offset, wanted.max_bytes.saturating_sub(found.bytes()))
+                };
+                let unread = (missing > 1).then(|| fetch.partitions.iter().zip(&found).map(unread).collect()).flatten();
+                let next: Vec<_> = found.into_iter().filter_map(|found| found.next).collect();
+                self.channel.send_while(Box::pin(wait_for_data(&broker, &next, deadline))).await?;
+                if let Some(unread) = unread {
+                    self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, missing, deadline))).await?;
+                }
+                if bytes > 0 {
+                    // No record is read a third time, even if a rollover ended the wait early.
+                    min_bytes = 1;
+                }
                 continue;
             }
             if memory.grow(&broker, bytes).is_err() {
@@ -317,30 +342,6 @@ async fn is_led_here(broker: &Broker, partition: &Partition, leader_wait: Leader
     }
     let route = partition.wait_for(|chain| Some(chain.route()).filter(|route| *route != Route::Wait));
     timeout_at(leader_wait.deadline, route).await.is_ok_and(|route| route == Route::Here)
-}
-
-/// Waits until a partition may have new records, the deadline passes or the broker stops.
-///
-/// `has_records` means that the previous read found records, but fewer than `min_bytes`. Each attempt reads those
-/// again, so in that case this waits an extra `RETRY_INTERVAL` to limit the number of attempts.
-async fn wait_for_data(broker: &Broker, next: Vec<(Arc<Partition>, Offset)>, has_records: bool, deadline: Instant) {
-    let mut more: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> = Vec::with_capacity(next.len());
-    for (partition, offset) in next {
-        more.push(Box::pin(async move { wait_past(&partition, offset).await }));
-    }
-    let any = poll_fn(|cx| {
-        let is_any = more.iter_mut().any(|more| more.as_mut().poll(cx).is_ready());
-        if is_any { Poll::Ready(()) } else { Poll::Pending }
-    });
-    let stopping = broker.log.shutdown.stopping();
-    tokio::select! {
-        () = any => {}
-        () = tokio::time::sleep_until(deadline) => return,
-        () = stopping => return,
-    }
-    if has_records {
-        tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_INTERVAL)).await;
-    }
 }
 
 #[cfg(test)]

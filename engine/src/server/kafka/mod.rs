@@ -13,6 +13,7 @@ mod configs;
 mod connection;
 mod errors;
 mod fetch;
+mod fetch_wait;
 mod groups;
 mod init_producer_id;
 mod leader_wait;

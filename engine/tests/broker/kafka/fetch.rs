@@ -1,9 +1,11 @@
 //! Fetch: long polling and response size limits.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::records::Compression;
+use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::frames::batch;
 use walrus_testkit::text::parse_fetched;
 
@@ -107,6 +109,67 @@ fn a_full_response_does_not_wait_for_min_bytes() {
     request.topics[0].partitions[0].partition_max_bytes = 25_000;
     let started = Instant::now();
     assert_eq!(records(&client.call(&request, 11).responses[0].partitions[0]).len(), 20);
+    assert!(started.elapsed() < Duration::from_secs(30));
+}
+
+/// Starts a broker with the topics `a` and `b` on a disk that counts reads.
+fn start_counting() -> (TestBroker, Arc<FaultDisk>) {
+    let disk = Arc::new(FaultDisk::default());
+    let broker = TestBroker::start_on(disk.clone());
+    ["a", "b"].iter().for_each(|topic| assert_eq!(broker.client().call(format!("REGISTER {topic}")), "OK"));
+    (broker, disk)
+}
+
+#[test]
+fn a_consumer_at_the_tail_reads_each_record_once_without_a_blocking_read() {
+    let (broker, disk) = start_counting();
+    let mut client = Client::connect(&broker);
+    let (reads, bytes) = (disk.blocking_reads(), disk.read_bytes());
+    for offset in 0..100 {
+        client.produce("a", batch(&[[7; 1000]], Compression::None));
+        assert_eq!(records(&client.fetch("a", offset, 0)).len(), 1);
+    }
+    assert_eq!(disk.blocking_reads(), reads);
+    assert!(disk.read_bytes() - bytes < 120_000, "{} bytes", disk.read_bytes() - bytes);
+}
+
+#[test]
+fn a_fetch_that_waits_for_min_bytes_reads_its_records_once() {
+    let (broker, disk) = start_counting();
+    let (mut reader, mut writer) = (Client::connect(&broker), Client::connect(&broker));
+    let one = batch(&[[7; 1000]], Compression::None);
+    let mut request = fetch_request("a", 0, 60_000).with_min_bytes(200 * one.len() as i32);
+    request.topics.extend(fetch_request("b", 0, 0).topics);
+    let (started, before) = (Instant::now(), disk.read_bytes());
+    reader.send(&request, 11);
+    for topic in ["a", "b"].repeat(100) {
+        assert_eq!(writer.produce(topic, one.clone()).error_code, 0);
+    }
+    let found = reader.receive::<FetchRequest>(11).responses;
+    assert_eq!([0, 1].map(|at| records(&found[at].partitions[0]).len()), [100, 100]);
+    assert!(started.elapsed() < Duration::from_secs(30), "the last record ends the wait");
+    // On a busy machine the request may arrive after the first records, whose size is then overestimated.
+    assert!(disk.read_bytes() - before < 440 * one.len() as u64, "{} bytes", disk.read_bytes() - before);
+
+    let (started, before) = (Instant::now(), disk.read_bytes());
+    let found = reader.call(&request.with_min_bytes(1 << 20).with_max_wait_ms(100), 11).responses;
+    assert!(started.elapsed() >= Duration::from_millis(100) && records(&found[1].partitions[0]).len() == 100);
+    assert!(disk.read_bytes() - before < 220 * one.len() as u64, "{} bytes", disk.read_bytes() - before);
+}
+
+#[test]
+fn errors_and_rollovers_do_not_leave_a_fetch_waiting_for_min_bytes() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t segment_entries=2");
+    let (mut reader, mut writer) = (Client::connect(&broker), Client::connect(&broker));
+    let request = |topic, offset| fetch_request(topic, offset, 60_000).with_min_bytes(5000);
+    let started = Instant::now();
+    for (topic, offset, code) in [("t", 1, 1), ("t", -1, 1), ("unknown", 0, 3)] {
+        assert_eq!(reader.call(&request(topic, offset), 11).responses[0].partitions[0].error_code, code);
+    }
+    reader.send(&request("t", 0), 11);
+    (0..5).for_each(|_| drop(writer.produce("t", batch(&[[7; 1000]], Compression::None))));
+    assert!(!records(&reader.receive::<FetchRequest>(11).responses[0].partitions[0]).is_empty());
     assert!(started.elapsed() < Duration::from_secs(30));
 }
 

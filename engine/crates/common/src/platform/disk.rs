@@ -36,6 +36,11 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
         self.read(file, position, &mut bytes)?;
         Ok(bytes)
     }
+    /// Like [`Disk::read_new`], but never waits for the device. Returns `None` unless the page cache has the whole
+    /// range.
+    fn read_cached(&self, _file: &File, _position: u64, _length: usize) -> Option<Vec<u8>> {
+        None
+    }
     /// Returns the machine's boot id. If it has changed, data that was not fsynced may be lost.
     fn boot_id(&self) -> String {
         sys::boot_id()
@@ -106,6 +111,15 @@ impl Disk for RealDisk {
 
     fn read_new(&self, file: &File, position: u64, length: usize) -> io::Result<Vec<u8>> {
         sys::read_new(file, position, length)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_cached(&self, file: &File, position: u64, length: usize) -> Option<Vec<u8>> {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        let mut bytes = vec![0; length];
+        // A file system that does not support the flag fails the call.
+        let read = preadv2(file, &mut [io::IoSliceMut::new(&mut bytes)], position, ReadWriteFlags::NOWAIT);
+        (read == Ok(length)).then_some(bytes)
     }
 
     fn mount_id(&self, dir: &Path) -> Option<u64> {

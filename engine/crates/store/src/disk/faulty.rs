@@ -50,6 +50,8 @@ pub struct FaultDisk {
     fault: Mutex<Fault>,
     flushes: AtomicU64,
     written: AtomicU64,
+    read_bytes: AtomicU64,
+    blocking_reads: AtomicU64,
     mounts: AtomicU64,
     changed: Condvar,
 }
@@ -99,6 +101,16 @@ impl FaultDisk {
     /// Returns the number of bytes passed to `write` so far, including failed writes.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of bytes read so far.
+    pub fn read_bytes(&self) -> u64 {
+        self.read_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of reads so far that were allowed to wait for the device.
+    pub fn blocking_reads(&self) -> u64 {
+        self.blocking_reads.load(Ordering::Relaxed)
     }
 
     fn flush_fault(&self) -> io::Result<()> {
@@ -170,6 +182,8 @@ impl Disk for FaultDisk {
     }
 
     fn read(&self, file: &File, position: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.blocking_reads.fetch_add(1, Ordering::Relaxed);
+        self.read_bytes.fetch_add(buffer.len() as u64, Ordering::Relaxed);
         let range = position..position + buffer.len() as u64;
         // A stall blocks only writers.
         let fault = *self.fault.lock();
@@ -177,5 +191,14 @@ impl Disk for FaultDisk {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         RealDisk.read(file, position, buffer)
+    }
+
+    /// Treats everything as cached unless a fault is set, so that tests do not depend on the file system.
+    fn read_cached(&self, file: &File, position: u64, length: usize) -> Option<Vec<u8>> {
+        if *self.fault.lock() != Fault::None {
+            return None;
+        }
+        self.read_bytes.fetch_add(length as u64, Ordering::Relaxed);
+        RealDisk.read_new(file, position, length).ok()
     }
 }

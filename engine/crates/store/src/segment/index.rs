@@ -1,7 +1,12 @@
-//! A sparse index from record index to file position, with an entry about every 64 KiB.
+//! Maps record indices to file positions: a sparse index with an entry about every 64 KiB, and bookmarks for the exact
+//! positions at which consumers continue.
+
+use std::collections::VecDeque;
 
 /// Minimum distance between two entries, in bytes of file.
 const STRIDE_BYTES: u64 = 64 * 1024;
+/// Maximum number of bookmarks per segment. Consumers at the same position share one.
+const BOOKMARKS_MAX: usize = 64;
 
 /// Pairs of a batch's first record index and its file position, in increasing order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,9 +73,38 @@ impl SparseIndex {
     }
 }
 
+/// The batch boundaries at which the latest reads ended, as pairs of record index and file position. Consumers read
+/// sequentially, so their next read starts at one. A segment without consumers has none, and writes do not touch them.
+#[derive(Debug, Default)]
+pub struct Bookmarks(VecDeque<(u64, u64)>);
+
+impl Bookmarks {
+    /// Remembers that the batch at `position` starts with record `index`. Replaces the oldest bookmark if necessary.
+    pub fn record(&mut self, index: u64, position: u64) {
+        if !self.0.contains(&(index, position)) {
+            self.0.truncate(BOOKMARKS_MAX - 1);
+            self.0.push_front((index, position));
+        }
+    }
+
+    /// Returns the position of the closest bookmark at or before record `index`.
+    pub fn position_before(&self, index: u64) -> Option<u64> {
+        self.0.iter().filter(|(first, _)| *first <= index).map(|(_, position)| *position).max()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_latest_distinct_bookmarks_are_kept() {
+        let mut bookmarks = Bookmarks::default();
+        for batch in (0..=BOOKMARKS_MAX as u64).flat_map(|batch| [batch, batch]) {
+            bookmarks.record(batch * 10, batch * 1000);
+        }
+        assert_eq!([9, 10, 29].map(|index| bookmarks.position_before(index)), [None, Some(1000), Some(2000)]);
+    }
 
     #[test]
     fn finds_the_batch_at_or_before_a_record() {

@@ -217,6 +217,7 @@ impl Inner {
         let position = state.durable_position;
         state.index.record(base_index, position);
         state.durable_position = position + batch_bytes;
+        state.written_bytes += batch_bytes - BATCH_HEADER_BYTES as u64;
         state.pending_bytes -= batch_bytes;
         self.shared.background.record_write(self, &mut state, batch_bytes);
         if spare::is_due(&self.spec, (position, base_index), (state.durable_position, end_index)) {

@@ -361,6 +361,23 @@ impl Segment {
         read::read(&self.inner, from_index, max_records, max_bytes)
     }
 
+    /// Like [`Segment::read`], but never blocks. Returns `None` if the read is large, needs the device, or fails.
+    pub fn try_read(&self, from_index: u64, max_records: u64, max_bytes: usize) -> Option<Vec<ReadBatch>> {
+        read::try_read(&self.inner, from_index, max_records, max_bytes)
+    }
+
+    /// Returns an upper bound of the stored bytes from record `index` to the local end. It is tight if a recent read
+    /// ended at that record. Does no I/O.
+    pub fn bytes_from(&self, index: u64) -> u64 {
+        let state = self.inner.state.lock();
+        if index >= self.local_end() { 0 } else { state.durable_position.saturating_sub(state.position_before(index)) }
+    }
+
+    /// Returns the bytes that were appended and written through this handle, without batch headers.
+    pub fn written_bytes(&self) -> u64 {
+        self.inner.state.lock().written_bytes
+    }
+
     /// Waits until the record at `index` is readable, or the segment has failed or is sealed.
     pub async fn readable(&self, index: u64) {
         self.inner

@@ -1,15 +1,19 @@
 //! Reads records by index. Batches are returned verbatim after their checksums are verified.
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex};
 use walrus_common::records::{RecordFormat, kafka};
 
 use super::Inner;
-use crate::format::{BatchHeader, DATA_START, RECORD_PREFIX_BYTES};
+use crate::format::{BatchHeader, RECORD_PREFIX_BYTES};
 use crate::{ReadBatch, StoreError, recovery};
 
 /// Maximum total size of concurrent reads. A larger read waits until it is the only one.
 const READING_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a read on a request thread. Above it, a thread switch costs less than delaying other requests.
+const INLINE_BYTES_MAX: usize = 128 << 10;
 
 /// Bounds the memory of concurrent reads. Each read loads entire batches, even if it needs only a few records.
 #[derive(Debug, Default)]
@@ -50,58 +54,48 @@ pub(crate) fn read(
     max_bytes: usize,
 ) -> Result<Vec<ReadBatch>, StoreError> {
     recovery::load_if_sealed(segment)?;
-    let (limit, start, end) = {
-        let state = segment.state.lock();
-        let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
-        if let Some(range) = state.corrupt_ranges.iter().find(|range| range.contains(&from)) {
-            return Err(corrupt(segment, from, range.end, "detected when the segment was opened"));
-        }
-        let start = state.index.position_before(from).unwrap_or(DATA_START);
-        let end = state.index.end_of_read(start, max_bytes as u64).unwrap_or(state.durable_position);
-        (limit, start, end.min(state.durable_position))
-    };
-    if from >= limit || max_records == 0 {
+    let (mut cut, range) = Cut::plan(segment, from, max_records, max_bytes)?;
+    if !cut.wants_more() {
         return Ok(Vec::new());
     }
     let shared = &segment.shared;
-    let what = || format!("reading segment {}", segment.spec.uid);
-    let file = shared.files.get(segment.spec.uid).map_err(|error| StoreError::io(what(), error))?;
-    let length = end.saturating_sub(start) as usize;
+    let failed = |error| StoreError::io(format!("reading segment {}", segment.spec.uid), error);
+    let file = shared.files.get(segment.spec.uid).map_err(failed)?;
+    let length = length_of(&range);
     let _reading = shared.readers.start(length);
     // Consumers read sequentially, so prefetch the next range while this one is verified and sent.
-    shared.disk.read_ahead(&file, end, length as u64);
-    let bytes = shared.disk.read_new(&file, start, length).map_err(|error| StoreError::io(what(), error))?;
-    let mut cut = Cut { from, limit, records_left: max_records, bytes_left: max_bytes, out: Vec::new() };
-    let mut rest = Bytes::from(bytes);
-    while !rest.is_empty() && cut.wants_more() {
-        let next = check_batch(segment, &rest, &cut);
-        let (header, valid) = match next {
-            Ok(header) => header,
-            // Return the valid records first. The next read starts at the corruption and reports it.
-            Err(_) if !cut.out.is_empty() => break,
-            Err(error) => return Err(error),
-        };
-        let whole = rest.split_to(header.total_bytes() as usize);
-        if valid && !cut.add(&header, &whole.slice(header.records())) {
-            break;
-        }
-    }
-    assert!(cut.next_index() <= segment.local_end(), "invariant 3: read past the end of segment {}", segment.spec.uid);
-    Ok(compact(cut.out, length))
+    shared.disk.read_ahead(&file, range.end, length as u64);
+    let bytes = shared.disk.read_new(&file, range.start, length).map_err(failed)?;
+    let outcome = cut.add_buffer(segment, range.start, bytes.into());
+    cut.finish(segment, outcome)
+}
+
+/// See [`crate::Segment::try_read`].
+pub(crate) fn try_read(segment: &Inner, from: u64, max_records: u64, max_bytes: usize) -> Option<Vec<ReadBatch>> {
+    let (mut cut, range) = Cut::plan(segment, from, max_records, max_bytes).ok()?;
+    // The range is empty while the index of a sealed segment is not loaded.
+    let length = Some(length_of(&range)).filter(|length| (1..=INLINE_BYTES_MAX).contains(length))?;
+    let file = segment.shared.files.get_open(segment.spec.uid)?;
+    let bytes = segment.shared.disk.read_cached(&file, range.start, length)?;
+    let outcome = cut.add_buffer(segment, range.start, bytes.into());
+    cut.finish(segment, outcome).ok()
+}
+
+fn length_of(range: &Range<u64>) -> usize {
+    range.end.saturating_sub(range.start) as usize
 }
 
 /// Copies the records to a new buffer if they would otherwise pin a read buffer more than twice their size.
-fn compact(mut batches: Vec<ReadBatch>, read_bytes: usize) -> Vec<ReadBatch> {
+fn compact(batches: &mut [ReadBatch], read_bytes: usize) {
     let wanted: usize = batches.iter().map(|batch| batch.records.len()).sum();
     if wanted >= read_bytes / 2 {
-        return batches;
+        return;
     }
     let mut copy = BytesMut::with_capacity(wanted);
-    for batch in &mut batches {
+    for batch in batches {
         copy.extend_from_slice(&batch.records);
         batch.records = copy.split().freeze();
     }
-    batches
 }
 
 /// Decodes the next batch header. Also returns whether the batch has requested records, and if so verifies its
@@ -135,9 +129,63 @@ struct Cut {
     records_left: u64,
     bytes_left: usize,
     out: Vec<ReadBatch>,
+    /// The record index and position of the batch at which the next read will start.
+    bookmark: Option<(u64, u64)>,
 }
 
 impl Cut {
+    /// Starts a read, and returns the range of the file that it needs.
+    fn plan(segment: &Inner, from: u64, max_records: u64, max_bytes: usize) -> Result<(Self, Range<u64>), StoreError> {
+        let state = segment.state.lock();
+        let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
+        if let Some(range) = state.corrupt_ranges.iter().find(|range| range.contains(&from)) {
+            return Err(corrupt(segment, from, range.end, "detected when the segment was opened"));
+        }
+        let start = state.position_before(from);
+        let end = state.index.end_of_read(start, max_bytes as u64).unwrap_or(state.durable_position);
+        let cut =
+            Cut { from, limit, records_left: max_records, bytes_left: max_bytes, out: Vec::new(), bookmark: None };
+        Ok((cut, start..end.min(state.durable_position)))
+    }
+
+    /// Verifies and adds the batches in `rest`, which was read at `position`. Returns false if the read ends within it.
+    fn add_buffer(&mut self, segment: &Inner, mut position: u64, mut rest: Bytes) -> Result<bool, StoreError> {
+        let (first, read_bytes) = (self.out.len(), rest.len());
+        let mut outcome = Ok(true);
+        while matches!(outcome, Ok(true)) && !rest.is_empty() && self.wants_more() {
+            outcome = check_batch(segment, &rest, self).map(|(header, is_wanted)| {
+                let whole = rest.split_to(header.total_bytes() as usize);
+                let has_room = !is_wanted || self.add(&header, &whole.slice(header.records()));
+                if is_wanted {
+                    self.mark(&header, position);
+                }
+                position += header.total_bytes();
+                has_room
+            });
+        }
+        compact(&mut self.out[first..], read_bytes);
+        outcome
+    }
+
+    /// Moves the bookmark to the verified batch at `position`, or past it if all of its records were read.
+    fn mark(&mut self, header: &BatchHeader, position: u64) {
+        let end = (header.base_index + u64::from(header.count), position + header.total_bytes());
+        self.bookmark = Some(if self.next_index() == end.0 { end } else { (header.base_index, position) });
+    }
+
+    /// Ends the read. Valid records take precedence over an error, which the next read starts at and reports.
+    fn finish(self, segment: &Inner, outcome: Result<bool, StoreError>) -> Result<Vec<ReadBatch>, StoreError> {
+        if self.out.is_empty() {
+            return outcome.map(|_| Vec::new());
+        }
+        let uid = segment.spec.uid;
+        assert!(self.next_index() <= segment.local_end(), "invariant 3: read past the end of segment {uid}");
+        if let Some((index, position)) = self.bookmark {
+            segment.state.lock().bookmarks.record(index, position);
+        }
+        Ok(self.out)
+    }
+
     fn next_index(&self) -> u64 {
         self.out.last().map_or(self.from, |batch| batch.base_index + batch.count)
     }
@@ -231,7 +279,7 @@ mod tests {
     #[test]
     fn a_small_result_does_not_pin_the_read_buffer() {
         let read = Bytes::from(vec![7; 1000]);
-        let cut = |range: std::ops::Range<usize>| ReadBatch {
+        let cut = |range: Range<usize>| ReadBatch {
             form: RecordFormat::Plain,
             base_index: 0,
             count: 1,
@@ -239,10 +287,12 @@ mod tests {
             records: read.slice(range),
         };
         let lies_in_read = |batch: &ReadBatch| read.as_ptr_range().contains(&batch.records.as_ptr());
-        let small = compact(vec![cut(10..20), cut(100..300)], read.len());
+        let mut small = [cut(10..20), cut(100..300)];
+        compact(&mut small, read.len());
         assert!(!small.iter().any(lies_in_read));
         assert_eq!((small[0].records.len(), small[1].records.len()), (10, 200));
-        let large = compact(vec![cut(10..400), cut(500..900)], read.len());
+        let mut large = [cut(10..400), cut(500..900)];
+        compact(&mut large, read.len());
         assert!(large.iter().all(lies_in_read), "a result that uses most of the buffer is not copied");
     }
 

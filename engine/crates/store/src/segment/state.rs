@@ -48,7 +48,7 @@ use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::RecordBatch;
 use walrus_common::types::{Durability, Epoch, Offset};
 
-use super::index::SparseIndex;
+use super::index::{Bookmarks, SparseIndex};
 use crate::format::DATA_START;
 use crate::write::backlog::Allowance;
 use crate::write::batch::{Batch, FILLER_BYTES_MAX};
@@ -114,6 +114,9 @@ pub(crate) struct State {
     /// File position after the last durable batch.
     pub(crate) durable_position: u64,
     pub(crate) index: SparseIndex,
+    pub(crate) bookmarks: Bookmarks,
+    /// See [`crate::Segment::written_bytes`].
+    pub(crate) written_bytes: u64,
     /// `index` and `durable_position` are filled in. A sealed segment loads them on its first read.
     pub(crate) loaded: bool,
     pub(crate) closed: bool,
@@ -155,6 +158,11 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Returns the position of the closest known batch at or before the one that holds record `index`.
+    pub(crate) fn position_before(&self, index: u64) -> u64 {
+        self.index.position_before(index).max(self.bookmarks.position_before(index)).unwrap_or(DATA_START)
+    }
+
     /// Returns true if the appending thread should write the first batch: it is large and no write is in flight.
     pub(crate) fn is_grown(&self, durability: Durability) -> bool {
         let large = |batch: &Batch| batch.is_padded() || batch.total_bytes() >= group_commit::WRITE_HERE_BYTES_MIN;

@@ -130,6 +130,7 @@ mod files;
 mod lists;
 mod memory;
 mod power_loss;
+mod reads;
 mod replicas;
 mod writeback;
 use self::files::*;

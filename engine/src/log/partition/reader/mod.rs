@@ -24,17 +24,24 @@ const SEGMENTS_MAX: usize = 16;
 const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of reads from this node's disk whose results have not been handed to their callers yet.
 const READS_MAX: usize = 64;
+/// Maximum number of those reads that belong to a backfill. Each keeps a core or the device busy, so more of them would
+/// only delay writers. Prefetching keeps the device's queue filled.
+const BACKFILLS_MAX: usize = 2;
+/// A consumer that is further behind in an open segment is backfilling, like one that reads a sealed segment.
+const BACKFILL_LAG_BYTES: u64 = 8 << 20;
 
 /// Bounds the memory of reads on a node, until their callers account for the results.
 pub struct ReadBudget {
     /// The memory budget for decompression.
     pub decoders: Decoders,
     reads: Semaphore,
+    backfills: Semaphore,
 }
 
 impl Default for ReadBudget {
     fn default() -> Self {
-        ReadBudget { decoders: Decoders::default(), reads: Semaphore::new(READS_MAX) }
+        let (reads, backfills) = (Semaphore::new(READS_MAX), Semaphore::new(BACKFILLS_MAX));
+        ReadBudget { decoders: Decoders::default(), reads, backfills }
     }
 }
 
@@ -98,7 +105,16 @@ impl From<ReadError> for BrokerError {
     }
 }
 
-/// Reads from the local replicas. Disk I/O runs on the blocking thread pool.
+/// How a read accesses segment files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    /// Fails instead of waiting for the device.
+    Cached,
+    Blocking,
+}
+
+/// Reads from the local replicas. A small read from the page cache runs on the calling thread, and any other on the
+/// blocking thread pool.
 pub async fn read(budget: &ReadBudget, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
     let offset = limits.offset;
     wait_for_local_replica(partition, offset).await?;
@@ -107,12 +123,22 @@ pub async fn read(budget: &ReadBudget, partition: &Arc<Partition>, limits: Limit
     if entry.end_offset() == next_offset {
         return Ok(Read { next_offset, ..Read::default() });
     }
-    // The semaphore is never closed.
-    let mut slot = budget.reads.acquire().await.ok();
+    // A request for many partitions must not monopolize its thread.
+    tokio::task::coop::consume_budget().await;
+    if let Ok(read) = read_local(partition, limits, Access::Cached, &mut Decoder::default()) {
+        return Ok(read);
+    }
+    let lag_bytes = entry.segment.as_ref().map_or(0, |segment| segment.bytes_from(next_offset - entry.base_offset));
+    let is_backfill = entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES;
+    drop(entry);
+    // The semaphores are never closed.
+    let backfill = if is_backfill { budget.backfills.acquire().await.ok() } else { None };
+    let mut slot = Some((backfill, budget.reads.acquire().await.ok()));
     let mut permit = DecoderPermit::default();
     loop {
         let partition = Arc::clone(partition);
-        let attempt = exec::spawn_blocking(move || (read_blocking(&partition, limits, permit.decoder()), permit)).await;
+        let work = move || (read_local(&partition, limits, Access::Blocking, permit.decoder()), permit);
+        let attempt = exec::spawn_blocking(work).await;
         let read;
         (read, permit) = attempt
             .map_err(|_| ReadError::Rejected(BrokerError::new(ErrorKind::Internal, "the read was cancelled")))?;
@@ -168,7 +194,7 @@ pub struct Limits {
 
 /// Reads about `max_bytes`, and at least one record if there is one. Corruption at the start offset is an error. Later
 /// corruption or a gap ends the read early.
-fn read_blocking(partition: &Partition, limits: Limits, decoder: &mut Decoder) -> Result<Read, ReadError> {
+fn read_local(partition: &Partition, limits: Limits, access: Access, decoder: &mut Decoder) -> Result<Read, ReadError> {
     let mut read = Read { next_offset: limits.offset, ..Read::default() };
     for _ in 0..SEGMENTS_MAX {
         if read.count >= limits.max_records {
@@ -186,8 +212,10 @@ fn read_blocking(partition: &Partition, limits: Limits, decoder: &mut Decoder) -
         if entry.end_offset() == next_offset {
             break;
         }
-        match read_segment(&entry, &mut read, limits, decoder) {
+        match read_segment(&entry, &mut read, limits, access, decoder) {
             Ok(()) => {}
+            // The blocking read that follows gets further, or determines the cause.
+            Err(error) if access == Access::Cached => return Err(error),
             Err(ReadError::Rejected(rejection)) if read.count == 0 => {
                 let (first, tail) = partition.bounds();
                 // Retention may have deleted the segment during the read.
@@ -216,7 +244,13 @@ fn redirect(entry: &SegmentEntry, rejection: BrokerError) -> ReadError {
     ReadError::Elsewhere { number: entry.number, sealed: entry.sealed_count.is_some(), rejection }
 }
 
-fn read_segment(entry: &SegmentEntry, read: &mut Read, limits: Limits, decoder: &mut Decoder) -> Result<(), ReadError> {
+fn read_segment(
+    entry: &SegmentEntry,
+    read: &mut Read,
+    limits: Limits,
+    access: Access,
+    decoder: &mut Decoder,
+) -> Result<(), ReadError> {
     let from = read.next_offset - entry.base_offset;
     let number = entry.number;
     let corrupt = |text: String| ReadError::Rejected(BrokerError::new(ErrorKind::Corrupt, text));
@@ -227,7 +261,12 @@ fn read_segment(entry: &SegmentEntry, read: &mut Read, limits: Limits, decoder: 
     };
     let segment = entry.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = limits.max_bytes.saturating_sub(read.bytes());
-    let batches = match segment.read(from, limits.max_records - read.count, bytes_left) {
+    let records_left = limits.max_records - read.count;
+    let batches = match access {
+        Access::Cached => Ok(segment.try_read(from, records_left, bytes_left).unwrap_or_default()),
+        Access::Blocking => segment.read(from, records_left, bytes_left),
+    };
+    let batches = match batches {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
         batches => batches.map_err(|error| ReadError::Rejected(error.into()))?,
     };
@@ -361,86 +400,4 @@ pub async fn wait_past(partition: &Partition, offset: Offset) {
 }
 
 #[cfg(all(test, not(feature = "sim")))]
-mod tests {
-    use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
-    use walrus_store::{Batch, Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
-
-    use super::*;
-    use crate::log::partition::AppendState;
-    use crate::log::partition::tests::partition_named;
-
-    /// Stands in for followers. The tests set the committed count directly.
-    #[derive(Debug)]
-    struct Others;
-
-    impl Observer for Others {
-        fn submitted(&self, _segment: &Segment, _batch: &Arc<Batch>) {}
-        fn progressed(&self, _segment: &Segment) {}
-    }
-
-    /// Returns a partition that this node leads, and its open segment.
-    fn led(store: &Store) -> (Arc<Partition>, Segment) {
-        let (partition, uid) = (partition_named("t"), SegmentUid { partition_id: PartitionId(1), number: 1 });
-        let spec = SegmentSpec {
-            uid,
-            epoch: Epoch(1),
-            durability: Durability::PageCache,
-            segment_entries: 1000,
-            segment_bytes: 1 << 20,
-        };
-        let segment = store.create_observed(spec, Arc::new(Others));
-        partition.change(|chain| {
-            chain.segments[0].segment = Some(segment.clone());
-            chain.writing = AppendState::Open;
-        });
-        (partition, segment)
-    }
-
-    async fn read(partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-        super::read(&ReadBudget::default(), partition, limits).await
-    }
-
-    fn ten_from(offset: u64) -> Limits {
-        let form = RecordFormat::Plain;
-        Limits { offset: Offset(offset), max_records: 10, max_bytes: 1000, reply_bytes_max: 1000, form }
-    }
-
-    #[tokio::test]
-    async fn a_reader_waits_for_records_that_only_followers_have() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let (partition, segment) = led(&store);
-        segment.commit(5);
-        let write = async {
-            segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).expect("appended");
-            segment.write_pending();
-        };
-        // Read from the start, and from a high watermark that the consumer learned elsewhere.
-        let (from_start, at_tail, ()) =
-            tokio::join!(read(&partition, ten_from(0)), read(&partition, ten_from(5)), write);
-        assert_eq!(from_start.expect("records").count, 5);
-        assert_eq!(at_tail.expect("nothing yet").count, 0);
-    }
-
-    /// A new segment appears in the chain shortly before it accepts appends.
-    #[tokio::test]
-    async fn a_waiting_reader_is_woken_when_the_segment_opens() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let (partition, segment) = led(&store);
-        partition.change(|chain| chain.segments[0].segment = None);
-        let open = async { partition.change(|chain| chain.segments[0].segment = Some(segment)) };
-        let waited = async { tokio::join!(wait_past(&partition, Offset(0)), open) };
-        tokio::time::timeout(Duration::from_secs(10), waited).await.expect("the waiter is woken");
-    }
-
-    #[tokio::test]
-    async fn a_lagging_leader_replica_returns_an_error_instead_of_an_empty_read() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = Store::open(StoreConfig::new(dir.path())).expect("a store");
-        let (partition, segment) = led(&store);
-        segment.commit(5);
-        let rejection = BrokerError::from(read(&partition, ten_from(0)).await.expect_err("it has none of the five"));
-        assert_eq!(rejection.kind, ErrorKind::NotReady);
-    }
-}
+mod tests;
