@@ -102,6 +102,8 @@ pub struct RequestContext {
     pub reply_bytes_max: usize,
     /// The deadline for finding a partition leader. `None` means `--request-timeout-ms` from now.
     pub leader_deadline: Option<Instant>,
+    /// The records go straight to a socket that can send them from their files. Otherwise they are copied into memory.
+    pub zero_copy: bool,
 }
 
 /// The response to a [`BrokerRequest`].

@@ -178,7 +178,7 @@ impl Search {
 
     fn find(&mut self, read: &Read) -> Option<(i64, Offset)> {
         let (time_ms, decoder) = (self.time_ms, self.permit.decoder());
-        let batches = read.chunks.iter().flat_map(|chunk| kafka::batches(chunk));
+        let batches = read.buffers().flat_map(|chunk| kafka::batches(chunk));
         let mut candidates =
             batches.filter(|(head, _)| head.times.latest_ms().is_none_or(|latest_ms| latest_ms >= time_ms)).peekable();
         candidates.peek()?;
@@ -254,7 +254,7 @@ async fn read_sealed(
             let asked = call(log, node_id, fetch.clone(), &nothing);
             match tokio::time::timeout(timeout, asked).await {
                 Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
-                    return Ok(Some(Read { next_offset, count, chunks: vec![records] }));
+                    return Ok(Some(Read { next_offset, count, chunks: vec![records.into()] }));
                 }
                 Ok(Ok((ReplicaResponse::TooLarge { bytes }, _))) => return Err(ReadError::TooLarge { bytes }),
                 Ok(_) => {}

@@ -294,7 +294,7 @@ impl<S: StateMachine> StateLog<S> {
                 break;
             }
             bytes += read.bytes() as u64;
-            for record in read.chunks.iter().filter_map(|chunk| Records::parse(chunk).ok()).flatten() {
+            for record in read.buffers().filter_map(|chunk| Records::parse(chunk).ok()).flatten() {
                 match serde_json::from_slice(record) {
                     Ok(event) => state.apply(event, now),
                     Err(error) => tracing::warn!(%partition, %error, "failed to decode an event"),

@@ -1,12 +1,13 @@
-//! The send buffer of a connection. It coalesces small replies into one write, and sends records without copying them.
+//! The send buffer of a connection. It coalesces small replies into one write, and sends records without copying them:
+//! from the buffers of their read, or with `sendfile` from their files.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use tokio::time::Instant;
-use walrus_common::platform::net::TcpStream;
+use walrus_common::platform::net::{TcpStream, set_cork, try_send_file};
+use walrus_store::{OpenLoan, RecordBytes};
 
 use crate::memory::{MemoryBudget, Reservation};
 
@@ -34,9 +35,11 @@ pub struct Output {
     pub small: Vec<u8>,
     start: usize,
     /// Record data from the store, sent after `small` without copying.
-    records: Vec<Bytes>,
+    records: Vec<RecordBytes>,
     /// Index of the first chunk of `records` that is not completely sent.
     next_record: usize,
+    /// See [`Output::take_accepted`].
+    accepted_bytes: usize,
     /// The reservation for a large reply, or for small replies that the client is not reading.
     memory: Option<Reservation>,
     /// When the socket blocked. Cleared once the client has accepted [`PROGRESS_BYTES_MIN`] or all of the output.
@@ -86,26 +89,35 @@ impl Output {
     }
 
     /// Queues records behind the current output. The caller must add no small replies until they are sent.
-    pub fn push_records(&mut self, records: Vec<Bytes>) {
+    ///
+    /// If a range of a file can no longer be sent, it and all later records are dropped. The caller must check
+    /// [`Output::take_accepted`] and push the rest again.
+    pub fn push_records(&mut self, records: Vec<RecordBytes>) {
         assert!(self.records.is_empty(), "the previous records must be sent first");
         self.records = records.into_iter().filter(|piece| !piece.is_empty()).collect();
-        self.next_record = 0;
+        (self.next_record, self.accepted_bytes) = (0, 0);
     }
 
-    /// Drops the unsent records except for a copy of their first few bytes, and releases their memory. Returns the
-    /// number of bytes dropped.
-    pub fn withdraw_records(&mut self) -> usize {
+    /// Returns how many more bytes of the pushed records have been sent, or are certain to be, since the last call.
+    pub fn take_accepted(&mut self) -> usize {
+        std::mem::take(&mut self.accepted_bytes)
+    }
+
+    /// Drops the unsent records except for their first few bytes, and releases their memory.
+    pub fn withdraw_records(&mut self) {
         let mut remaining = KEPT_RECORD_BYTES;
-        let mut dropped_bytes = 0;
-        for piece in self.records.drain(..).skip(self.next_record) {
-            let kept = piece.len().min(remaining);
-            self.small.extend_from_slice(&piece[..kept]);
-            remaining -= kept;
-            dropped_bytes += piece.len() - kept;
+        for piece in std::mem::take(&mut self.records).into_iter().skip(self.next_record) {
+            let kept = piece.slice(0..piece.len().min(remaining));
+            remaining -= kept.len();
+            let Some(bytes) = kept.in_memory() else {
+                self.records.extend((!kept.is_empty()).then_some(kept));
+                break;
+            };
+            self.small.extend_from_slice(bytes);
+            self.accepted_bytes += bytes.len();
         }
         self.next_record = 0;
         self.memory = None;
-        dropped_bytes
     }
 
     /// Sends as much as the socket accepts. Ready when all is sent. Output that stays blocked is charged to `budget`.
@@ -115,8 +127,27 @@ impl Output {
         cx: &mut Context<'_>,
         budget: &Arc<MemoryBudget>,
     ) -> Poll<io::Result<()>> {
+        if self.records[self.next_record..].iter().all(|piece| piece.in_memory().is_some()) {
+            return self.poll_send_all(stream, cx, budget);
+        }
+        // Each range is a system call of its own, and would otherwise end with a partial packet.
+        set_cork(stream, true)?;
+        let sent = self.poll_send_all(stream, cx, budget);
+        set_cork(stream, false)?;
+        sent
+    }
+
+    fn poll_send_all(
+        &mut self,
+        stream: &TcpStream,
+        cx: &mut Context<'_>,
+        budget: &Arc<MemoryBudget>,
+    ) -> Poll<io::Result<()>> {
+        let mut open = OpenLoan::default();
         while !self.is_empty() {
-            match self.try_send(stream) {
+            match self.try_send(stream, &mut open) {
+                // The loan of a file range has lapsed.
+                Ok(0) if self.unsent_bytes() == 0 => self.next_record = self.records.len(),
                 Ok(bytes) => {
                     self.sent_bytes += bytes as u64;
                     self.progress_bytes += bytes;
@@ -157,14 +188,20 @@ impl Output {
         }
     }
 
-    fn try_send(&self, stream: &TcpStream) -> io::Result<usize> {
+    fn try_send(&self, stream: &TcpStream, open: &mut OpenLoan) -> io::Result<usize> {
         if self.records.is_empty() {
             return stream.try_write(&self.small[self.start..]);
+        }
+        let records = &self.records[self.next_record..];
+        if self.unsent_bytes() == 0
+            && let [piece @ RecordBytes::File(range), ..] = records
+        {
+            return try_send_file(stream, move || open.file_of(range), range.position(), piece.len());
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         slices[0] = IoSlice::new(&self.small[self.start..]);
         let mut used = 1;
-        for (slice, piece) in slices[1..].iter_mut().zip(&self.records[self.next_record..]) {
+        for (slice, piece) in slices[1..].iter_mut().zip(records.iter().map_while(RecordBytes::in_memory)) {
             *slice = IoSlice::new(piece);
             used += 1;
         }
@@ -175,10 +212,11 @@ impl Output {
         let step = bytes.min(self.small.len() - self.start);
         self.start += step;
         bytes -= step;
+        self.accepted_bytes += bytes;
         while bytes > 0 {
             let piece = &mut self.records[self.next_record];
             let step = bytes.min(piece.len());
-            bytes::Buf::advance(piece, step);
+            *piece = piece.slice(step..piece.len());
             bytes -= step;
             if piece.is_empty() {
                 self.next_record += 1;

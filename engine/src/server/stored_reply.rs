@@ -4,6 +4,9 @@
 //! few milliseconds. A blocked reply releases its records, which are still in the log, and reads them again one part at
 //! a time when the client has made progress. Any number of slow clients therefore leaves memory for the others.
 //!
+//! Records that are still in their files count against the budget too. If their loan lapses before they are sent, they
+//! are released in the same way. The second read always copies.
+//!
 //! The reply's length has been sent by then, so the second read must return the same bytes. If it does not, because the
 //! records were deleted in the meantime, the connection is closed.
 
@@ -15,6 +18,7 @@ use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
+use walrus_store::{FileRange, RecordBytes};
 
 use super::connection::{Channel, Close, PendingResponses};
 use super::reply_memory::ReplyMemory;
@@ -42,25 +46,57 @@ pub(super) struct Source {
 /// Consecutive bytes of a reply.
 pub(super) struct Part {
     /// Empty while the part is released.
-    chunks: Vec<Bytes>,
+    chunks: Vec<RecordBytes>,
     bytes: usize,
     /// Bytes at the front that are sent already, or do not belong to the reply.
     skip: usize,
     /// `None` if the part cannot be read again.
     source: Option<Source>,
-    /// Set when the part is first released.
-    checksum: Option<u64>,
+    /// Identifies consecutive bytes of the part, each with their number. Set when the part is first released.
+    fingerprints: Vec<(usize, Fingerprint)>,
+}
+
+/// Identifies released bytes.
+enum Fingerprint {
+    Checksum(u64),
+    /// The records of a whole batch, which were never in memory.
+    Batch(FileRange),
+}
+
+impl Fingerprint {
+    /// Returns one fingerprint for each file range, and one for each run of chunks in between.
+    fn all_of(chunks: &[RecordBytes]) -> Vec<(usize, Self)> {
+        let runs = chunks.chunk_by(|one, next| one.in_memory().is_some() && next.in_memory().is_some());
+        let of = |run: &[RecordBytes]| match run {
+            [RecordBytes::File(range)] => Fingerprint::Batch(range.clone()),
+            _ => Fingerprint::Checksum(checksum(run.iter().filter_map(RecordBytes::in_memory))),
+        };
+        runs.map(|run| (run.iter().map(RecordBytes::len).sum(), of(run))).collect()
+    }
+
+    fn matches(&self, bytes: &[u8]) -> bool {
+        match self {
+            Fingerprint::Checksum(expected) => checksum([bytes]) == *expected,
+            Fingerprint::Batch(range) => range.is_batch_of(bytes),
+        }
+    }
 }
 
 impl Part {
     /// Creates a part that stays in memory.
     pub(super) fn literal(bytes: Bytes) -> Self {
-        Part { bytes: bytes.len(), chunks: vec![bytes], skip: 0, source: None, checksum: None }
+        Part { bytes: bytes.len(), chunks: vec![bytes.into()], skip: 0, source: None, fingerprints: Vec::new() }
     }
 
     /// Creates a part from the result of a read. The first `skip` bytes are not sent.
-    pub(super) fn records(chunks: Vec<Bytes>, skip: usize, source: Source) -> Self {
-        Part { bytes: chunks.iter().map(Bytes::len).sum(), chunks, skip, source: Some(source), checksum: None }
+    pub(super) fn records(chunks: Vec<RecordBytes>, skip: usize, source: Source) -> Self {
+        Part {
+            bytes: chunks.iter().map(RecordBytes::len).sum(),
+            chunks,
+            skip,
+            source: Some(source),
+            fingerprints: Vec::new(),
+        }
     }
 
     /// Returns the number of bytes that remain to be sent.
@@ -72,18 +108,20 @@ impl Part {
         self.chunks.is_empty() && self.bytes > 0
     }
 
-    fn unsent(&self) -> impl Iterator<Item = Bytes> {
+    fn unsent(&self) -> impl Iterator<Item = RecordBytes> {
         let mut skip = self.skip;
         self.chunks.iter().map(move |chunk| {
             let start = skip.min(chunk.len());
             skip -= start;
-            chunk.slice(start..)
+            chunk.slice(start..chunk.len())
         })
     }
 
     fn release(&mut self) {
         if self.source.is_some() {
-            self.checksum.get_or_insert_with(|| checksum(&self.chunks));
+            if self.fingerprints.is_empty() {
+                self.fingerprints = Fingerprint::all_of(&self.chunks);
+            }
             self.chunks = Vec::new();
         }
     }
@@ -92,10 +130,11 @@ impl Part {
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, form } = *self.source.as_ref()?;
         let reply_bytes_max = self.bytes.max(2 * broker.log.config.max_frame_bytes);
-        let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None };
-        let (mut chunks, mut bytes_left) = (Vec::new(), self.bytes);
+        let context =
+            RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: false };
+        let mut all = Vec::with_capacity(self.bytes);
         // The same read may end earlier now: where it ends depends on the segment's index and on the replica.
-        while bytes_left > 0 && count > 0 {
+        while all.len() < self.bytes && count > 0 {
             let request =
                 BrokerRequest::Fetch { topic: partition, offset, max_records: count, max_bytes, wait_ms: None, form };
             let Ok(BrokerResponse::Records(read)) = broker.handle(request, context).await else { return None };
@@ -103,21 +142,24 @@ impl Part {
                 return None;
             }
             (offset, count) = (read.next_offset, count.saturating_sub(read.count));
-            for mut chunk in read.chunks {
+            for chunk in read.buffers() {
                 // Records that were appended since may follow.
-                chunk.truncate(bytes_left);
-                bytes_left -= chunk.len();
-                chunks.push(chunk);
+                all.extend_from_slice(&chunk[..chunk.len().min(self.bytes - all.len())]);
             }
         }
-        (bytes_left == 0 && self.checksum == Some(checksum(&chunks))).then(|| self.chunks = chunks)
+        let mut rest = &all[..];
+        for (bytes, fingerprint) in &self.fingerprints {
+            rest.split_off(..*bytes).filter(|bytes| fingerprint.matches(bytes))?;
+        }
+        self.chunks = vec![Bytes::from(all).into()];
+        Some(())
     }
 }
 
-fn checksum(chunks: &[Bytes]) -> u64 {
+fn checksum(chunks: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u64 {
     // Not CRC32C, which could cancel out against the CRC32C that each record batch contains.
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
-    chunks.iter().for_each(|chunk| digest.update(chunk));
+    chunks.into_iter().for_each(|chunk| digest.update(chunk.as_ref()));
     digest.finalize()
 }
 
@@ -126,20 +168,20 @@ impl<O: PendingResponses> Channel<O> {
     pub(super) async fn send_parts(&mut self, parts: Vec<Part>, mut memory: ReplyMemory) -> Result<(), Close> {
         let mut parts = VecDeque::from(parts);
         loop {
-            let loaded = || parts.iter().take_while(|part| !part.is_released());
-            let pushed_bytes: usize = loaded().map(Part::unsent_bytes).sum();
-            self.output.push_records(loaded().flat_map(Part::unsent).collect());
+            let loaded = parts.iter().take_while(|part| !part.is_released());
+            self.output.push_records(loaded.flat_map(Part::unsent).collect());
             let reservation = std::mem::take(&mut memory).into_reservation();
             let reserved_bytes = reservation.as_ref().map(Reservation::bytes);
             self.output.hold(reservation);
-            let withdrawn_bytes = match reserved_bytes {
+            match reserved_bytes {
                 Some(bytes) if self.send_until_blocked(bytes).await? => self.output.withdraw_records(),
-                _ => 0,
-            };
-            advance(&mut parts, pushed_bytes - withdrawn_bytes);
+                _ => self.drain_and_send().await?,
+            }
+            advance(&mut parts, self.output.take_accepted());
             parts.iter_mut().for_each(Part::release);
             // The few bytes that stay in the output show when the client reads again, and keep its deadline running.
             self.drain_and_send().await?;
+            advance(&mut parts, self.output.take_accepted());
             if parts.is_empty() {
                 return Ok(());
             }
@@ -177,7 +219,7 @@ impl<O: PendingResponses> Channel<O> {
             }
         }
         self.send_while(Box::pin(part.reload(&broker))).await?.ok_or_else(|| {
-            tracing::info!("failed to read the rest of a slow client's reply again; closing the connection");
+            tracing::info!("failed to read the rest of a reply again; closing the connection");
             Close::Io
         })
     }

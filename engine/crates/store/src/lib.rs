@@ -56,6 +56,7 @@ use self::replica::fences::Fences;
 pub use self::replica::raw_batches::{BatchError, EncodedBatches};
 pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
+pub use self::segment::lend::{FileRange, OpenLoan, RecordBytes};
 use self::segment::state::{FooterState, State};
 use self::write::background_fsync::Background;
 use self::write::backlog::Backlog;
@@ -150,7 +151,7 @@ pub trait Observer: Send + Sync + std::fmt::Debug {
 
 /// Consecutive records in their on-disk encoding, with the checksum verified.
 #[derive(Debug, Clone)]
-pub struct ReadBatch {
+pub struct ReadBatch<R = Bytes> {
     /// The encoding of `records`.
     pub form: RecordFormat,
     /// Index of the first record within the segment. Kafka record batches are never split, so this may be lower than
@@ -160,7 +161,7 @@ pub struct ReadBatch {
     pub count: u64,
     /// When the batch was written, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    pub records: Bytes,
+    pub records: R,
 }
 
 /// What recovery found in a segment that was open when the process stopped.

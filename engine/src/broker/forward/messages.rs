@@ -238,7 +238,7 @@ pub fn put_response(out: &mut Vec<u8>, response: &Result<BrokerResponse, BrokerE
             out.put_u8(RECORDS);
             out.put_u64_le(read.next_offset.0);
             out.put_u64_le(read.count);
-            read.chunks.iter().for_each(|chunk| out.put_slice(chunk));
+            read.buffers().for_each(|chunk| out.put_slice(chunk));
         }
         Ok(BrokerResponse::NotLeader) => out.put_u8(NOT_LEADER),
         Ok(BrokerResponse::TooLarge { bytes }) => {
@@ -264,7 +264,7 @@ pub fn take_response(mut body: Bytes) -> Option<Result<BrokerResponse, BrokerErr
         JSON => BrokerResponse::Json(body),
         RECORDS => {
             let (next_offset, count) = (Offset(body.try_get_u64_le().ok()?), body.try_get_u64_le().ok()?);
-            let chunks = if body.is_empty() { Vec::new() } else { vec![body] };
+            let chunks = if body.is_empty() { Vec::new() } else { vec![body.into()] };
             BrokerResponse::Records(Read { next_offset, count, chunks })
         }
         NOT_LEADER => BrokerResponse::NotLeader,
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn responses_round_trip() {
-        let read = Read { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a")] };
+        let read = Read { next_offset: Offset(7), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a").into()] };
         let responses = [
             Ok(BrokerResponse::Done),
             Ok(BrokerResponse::Record { partition: 3, offset: Offset(7), payload: Bytes::from_static(b"record") }),

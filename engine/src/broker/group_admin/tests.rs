@@ -11,7 +11,7 @@ use crate::groups::kafka;
 use crate::node::test_nodes::{RECORDS, Running, eventually};
 
 const CONTEXT: RequestContext =
-    RequestContext { origin: Origin::Client, reply_bytes_max: 1 << 20, leader_deadline: None };
+    RequestContext { origin: Origin::Client, reply_bytes_max: 1 << 20, leader_deadline: None, zero_copy: false };
 
 /// The surviving nodes have no replica of the open segment, and would mistake its start for the high watermark.
 #[test]

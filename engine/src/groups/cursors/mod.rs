@@ -162,7 +162,7 @@ async fn take_turn(
                 return Ok(Turn::Nothing { may_be_new: position.at.offset == Offset::default() });
             };
             position.at.offset = found.first_offset();
-            position.ahead = ReadAhead::new(found.chunks);
+            position.ahead = ReadAhead::new(found.buffers().cloned().collect());
         }
         return deliver(groups, partition, &mut position, reply_bytes_max, is_new);
     }

@@ -193,7 +193,7 @@ async fn records(log: &Log, call: &ReplicaRequest) -> (ReplicaResponse, Bytes) {
         Ok(read) if read.bytes() > reply_bytes_max => (ReplicaResponse::TooLarge { bytes: read.bytes() }, Bytes::new()),
         Ok(read) => {
             let reply = ReplicaResponse::Records { next_offset: read.next_offset, count: read.count };
-            (reply, read.chunks.concat().into())
+            (reply, read.buffers().map(Bytes::as_ref).collect::<Vec<&[u8]>>().concat().into())
         }
         Err(reader::ReadError::TooLarge { bytes }) => (ReplicaResponse::TooLarge { bytes }, Bytes::new()),
         Err(error) => failed(BrokerError::from(error).text.to_string()),

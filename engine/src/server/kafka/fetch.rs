@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::BufMut;
 use tokio::time::{Instant, timeout_at};
+use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
+use walrus_store::RecordBytes;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -60,7 +62,7 @@ struct PartitionData {
     /// The offset after the last committed record, as far as this node knows.
     high_watermark: i64,
     first: i64,
-    records: Vec<Bytes>,
+    records: Vec<RecordBytes>,
     /// How to read `records` again.
     source: Option<Source>,
     /// The partition and offset at which to wait for more records. `None` after an error.
@@ -99,7 +101,7 @@ impl PartitionData {
     }
 
     fn bytes(&self) -> usize {
-        self.records.iter().map(Bytes::len).sum()
+        self.records.iter().map(RecordBytes::len).sum()
     }
 
     /// Returns true if the read stopped before the high watermark, so that waiting would not enlarge the response.
@@ -313,7 +315,8 @@ async fn read(
         BrokerRequest::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: RecordFormat::Kafka };
     // Another node sends the records in Kafka format, in which short text records are larger.
     let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
-    let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None };
+    let context =
+        RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: CAN_SEND_FILES };
     let read = match broker.handle(request, context).await {
         Ok(BrokerResponse::Records(read)) => read,
         Ok(_) => return PartitionData::error(Code::NotLeaderOrFollower),

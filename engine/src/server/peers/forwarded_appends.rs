@@ -79,6 +79,7 @@ async fn handle_request(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u
         origin: Origin::Node,
         reply_bytes_max: body.try_get_u32_le().ok()? as usize,
         leader_deadline: None,
+        zero_copy: false,
     };
     let response = match serde_json::from_slice::<BrokerRequest<'_>>(&body) {
         Ok(request) => broker.handle(request, context).await,

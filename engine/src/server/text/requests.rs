@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use walrus_client::protocol::command::DEFAULT_FETCH_BYTES;
 use walrus_client::protocol::{Request, reply};
+use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, put_prefix};
 use walrus_common::types::{Offset, partition_name, split_partition};
 
@@ -122,6 +124,7 @@ impl Connection {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
                 leader_deadline: None,
+                zero_copy: CAN_SEND_FILES && matches!(request, Request::Fetch { .. }),
             };
             let response = self.channel.send_while(Box::pin(dispatch_gated(&broker, request, context))).await?;
             let bytes = match &response {
@@ -157,12 +160,12 @@ impl Connection {
                 put_prefix(&mut prefix, payload.len());
                 let partition = partition_name(split_partition(topic).0, partition).into();
                 let source = Source { partition, offset, count: 1, max_bytes: 1, form: RecordFormat::Plain };
-                return Some(Part::records(vec![prefix.into(), payload], PREFIX_BYTES, source));
+                return Some(Part::records(vec![Bytes::from(prefix).into(), payload.into()], PREFIX_BYTES, source));
             }
             Ok(BrokerResponse::Record { payload, .. }) => reply::put_payload(out, &payload),
             Ok(BrokerResponse::Json(json)) if json.len() > SMALL_BYTES => {
                 put_prefix(out, json.len());
-                self.channel.output.push_records(vec![json]);
+                self.channel.output.push_records(vec![json.into()]);
             }
             Ok(BrokerResponse::Json(json)) => reply::put_json(out, &json),
             Ok(BrokerResponse::Records(read)) => {

@@ -16,3 +16,5 @@ mod slow_clients;
 mod topics;
 mod unavailable;
 mod versions;
+#[cfg(target_os = "linux")]
+mod zero_copy;

@@ -41,6 +41,10 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn read_cached(&self, _file: &File, _position: u64, _length: usize) -> Option<Vec<u8>> {
         None
     }
+    /// Returns true if the page cache is known to have the whole range. Does not wait, and reads nothing.
+    fn is_cached(&self, _file: &File, _position: u64, _length: usize) -> bool {
+        false
+    }
     /// Returns the machine's boot id. If it has changed, data that was not fsynced may be lost.
     fn boot_id(&self) -> String {
         sys::boot_id()
@@ -49,7 +53,7 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn mount_id(&self, _dir: &Path) -> Option<u64> {
         None
     }
-    /// Returns true for the real disk, whose writes may also be submitted through io_uring.
+    /// Returns true for the real disk, whose files may also be accessed through io_uring and `sendfile`.
     fn is_real(&self) -> bool {
         false
     }
@@ -122,6 +126,11 @@ impl Disk for RealDisk {
         (read == Ok(length)).then_some(bytes)
     }
 
+    #[cfg(target_os = "linux")]
+    fn is_cached(&self, file: &File, position: u64, length: usize) -> bool {
+        sys::is_cached_by_cachestat(file, position, length) || sys::is_cached_by_mincore(file, position, length)
+    }
+
     fn mount_id(&self, dir: &Path) -> Option<u64> {
         sys::mount_id(dir)
     }
@@ -170,6 +179,48 @@ mod sys {
     #[cfg(not(target_os = "linux"))]
     pub(super) fn mount_id(_dir: &Path) -> Option<u64> {
         None
+    }
+
+    #[cfg(target_os = "linux")]
+    fn page_bytes() -> usize {
+        // SAFETY: `sysconf` takes no pointers.
+        unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+    }
+
+    /// Asks `cachestat`, which is cheap, but needs Linux 6.5 and may see no pages through overlayfs.
+    #[cfg(target_os = "linux")]
+    pub(super) fn is_cached_by_cachestat(file: &File, position: u64, length: usize) -> bool {
+        use std::os::fd::AsRawFd;
+        const SYS_CACHESTAT: libc::c_long = 451;
+        let pages = (position as usize % page_bytes() + length).div_ceil(page_bytes());
+        // `struct cachestat_range`, and `struct cachestat`, whose first field counts the cached pages.
+        let (range, mut counts) = ([position, length as u64], [0_u64; 5]);
+        // SAFETY: both arrays have the layout of their structures, and live through the call.
+        let result = unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) };
+        result == 0 && counts[0] == pages as u64
+    }
+
+    /// Asks `mincore` about a temporary mapping, which works everywhere.
+    #[cfg(target_os = "linux")]
+    pub(super) fn is_cached_by_mincore(file: &File, position: u64, length: usize) -> bool {
+        use std::os::fd::AsRawFd;
+        let page_bytes = page_bytes();
+        let before = position as usize % page_bytes;
+        let (start, length) = ((position - before as u64) as libc::off_t, before + length);
+        let mut pages = vec![0_u8; length.div_ceil(page_bytes)];
+        // SAFETY: the mapping is new, is never accessed, and is removed before the block ends. `pages` has one byte for
+        // each of its pages.
+        let is_known = unsafe {
+            let map =
+                libc::mmap(std::ptr::null_mut(), length, libc::PROT_NONE, libc::MAP_SHARED, file.as_raw_fd(), start);
+            if map == libc::MAP_FAILED {
+                return false;
+            }
+            let result = libc::mincore(map, length, pages.as_mut_ptr());
+            libc::munmap(map, length);
+            result == 0
+        };
+        is_known && pages.iter().all(|page| page & 1 == 1)
     }
 
     /// Reads into a new buffer without zeroing it first.
@@ -318,6 +369,14 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+
+    #[test]
+    fn a_range_is_cached_only_if_all_of_its_pages_are() {
+        let file = tempfile::tempfile().expect("a file");
+        RealDisk.write(&file, 0, &mut [IoSlice::new(&vec![7; 100_000])], false).expect("writes");
+        assert!(RealDisk.is_cached(&file, 5000, 95_000) && sys::is_cached_by_mincore(&file, 5000, 95_000));
+        assert!(!RealDisk.is_cached(&file, 5000, 8 << 20));
+    }
 
     #[test]
     fn a_rejected_reservation_allocates_nothing() {

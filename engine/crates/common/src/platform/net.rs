@@ -5,6 +5,8 @@
 //!
 //! Connections over loopback addresses are not paced: see [`unpace_loopback`].
 
+use std::fs::File;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 
@@ -64,6 +66,47 @@ pub fn unpace_loopback(socket: &impl AsFd, address: IpAddr) {
     #[cfg(target_os = "linux")]
     if address.to_canonical().is_loopback() {
         let _ = socket2::SockRef::from(socket).set_tcp_congestion(UNPACED.as_bytes());
+    }
+}
+
+/// True if [`try_send_file`] is implemented.
+pub const CAN_SEND_FILES: bool = cfg!(all(target_os = "linux", not(feature = "sim")));
+
+/// Sends up to `length` bytes from `position` of a file without copying them, or fails with `WouldBlock`. `file` is
+/// called only if the socket is writable. Returns 0 if it returns `None` or the file cannot be sent this way.
+///
+/// The call blocks unless the range is in the page cache. The socket keeps referring to those pages afterwards, so the
+/// client receives whatever they contain when they are transmitted.
+pub fn try_send_file<'a>(
+    stream: &TcpStream,
+    file: impl FnOnce() -> Option<&'a File>,
+    position: u64,
+    length: usize,
+) -> io::Result<usize> {
+    #[cfg(all(target_os = "linux", not(feature = "sim")))]
+    return stream.try_io(tokio::io::Interest::WRITABLE, || {
+        use rustix::io::Errno;
+        let Some(file) = file() else { return Ok(0) };
+        match rustix::fs::sendfile(stream, file, Some(&mut { position }), length) {
+            Err(error @ (Errno::AGAIN | Errno::PIPE | Errno::CONNRESET)) => Err(error.into()),
+            sent => Ok(sent.unwrap_or(0)),
+        }
+    });
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    {
+        let _ = (stream, file, position, length);
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// Sets `TCP_CORK`, which makes consecutive sends share packets. Clearing it sends the last partial packet.
+pub fn set_cork(stream: &TcpStream, is_corked: bool) -> io::Result<()> {
+    #[cfg(all(target_os = "linux", not(feature = "sim")))]
+    return socket2::SockRef::from(stream).set_tcp_cork(is_corked);
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    {
+        let _ = (stream, is_corked);
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -241,7 +284,7 @@ mod tests {
             let came = read_into(&receiver, &mut &mut buffer[..]).expect("it is there");
             assert_eq!((&buffer[..came.0], came), (sent, (sent.len(), all)));
             let more = read_into(&receiver, &mut &mut buffer[..]).expect_err("nothing is left");
-            assert_eq!(more.kind(), std::io::ErrorKind::WouldBlock);
+            assert_eq!(more.kind(), io::ErrorKind::WouldBlock);
         }
         drop(sender);
         receiver.readable().await.expect("the end counts as something");

@@ -2,5 +2,6 @@
 
 pub mod faulty;
 pub(crate) mod health;
+pub(crate) mod loans;
 pub(crate) mod segment_files;
 pub(crate) mod stall_detector;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::types::{PartitionId, SegmentUid};
 
+use super::loans::Loans;
+
 /// Segment files by uid.
 #[derive(Debug)]
 pub struct Files {
@@ -23,6 +25,7 @@ pub struct Files {
     /// Held during the directory fsync, so that a concurrent caller cannot return before that fsync is done.
     syncing: Mutex<()>,
     remover: Remover,
+    pub(crate) loans: Loans,
 }
 
 #[derive(Debug)]
@@ -141,6 +144,7 @@ impl Files {
             dir_changed: AtomicBool::new(true),
             syncing: Mutex::default(),
             remover,
+            loans: Loans::default(),
         })
     }
 
@@ -199,11 +203,49 @@ impl Files {
 
     /// Creates an empty file for a segment, truncating any existing one.
     pub fn create(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
+        let suspended = self.loans.suspend(uid);
+        if suspended.lent_end > 0 {
+            self.remove(uid)?;
+        }
         let removals = self.open.lock().removals;
         let file = self.open_file(uid, OpenOptions::new().read(true).write(true).create(true).truncate(true))?;
         self.dir_changed.store(true, Ordering::Release);
         let _evicted = self.open.lock().insert(uid, &file, removals);
         Ok(file)
+    }
+
+    /// Sets the length of a segment's file, and returns the file to use from now on. No write may be in flight.
+    ///
+    /// Truncation zeroes the rest of the last page in place, even if a socket still refers to it. A file that would
+    /// lose lent bytes is therefore replaced by a shorter copy. Only committed records are lent, so this happens only
+    /// after corruption or data loss.
+    pub fn truncate(&self, uid: SegmentUid, length: u64) -> io::Result<Arc<File>> {
+        let suspended = self.loans.suspend(uid);
+        if suspended.lent_end <= length {
+            let file = self.get(uid)?;
+            return file.set_len(length).map(|()| file);
+        }
+        // The extension makes the next startup delete the copy after a crash.
+        let (path, copy_path) = (self.path(uid), self.path(uid).with_extension(format!("copy.{REMOVED}")));
+        let replace = || {
+            let mut copy = File::create(&copy_path)?;
+            io::copy(&mut File::open(&path)?.take(length), &mut copy)?;
+            copy.set_len(length)?;
+            copy.sync_data()?;
+            fs::rename(&copy_path, &path)
+        };
+        replace().inspect_err(|_| remove_now(&copy_path, None))?;
+        drop(self.unlinked(uid));
+        self.sync_dir()?;
+        self.get(uid)
+    }
+
+    /// Forgets a file that has lost its name. Returns its descriptor if that was cached.
+    fn unlinked(&self, uid: SegmentUid) -> Option<Arc<File>> {
+        self.dir_changed.store(true, Ordering::Release);
+        let mut open = self.open.lock();
+        open.removals += 1;
+        open.files.remove(&uid).map(|(file, _)| file)
     }
 
     /// Opens a file. If descriptors have run out, closes the cached ones and retries once.
@@ -228,18 +270,15 @@ impl Files {
         let is_large = fs::metadata(&path).is_ok_and(|file| file.blocks() * 512 >= LARGE_BYTES);
         let is_aside = is_large && fs::rename(&path, &aside).is_ok();
         let removed = if is_aside { Ok(()) } else { fs::remove_file(&path) };
-        self.dir_changed.store(true, Ordering::Release);
-        let mut open = self.open.lock();
-        open.removals += 1;
-        let kept = open.files.remove(&uid).map(|(file, _)| file);
-        drop(open);
+        let kept = self.unlinked(uid);
         if is_aside {
             self.remover.remove(aside, kept);
         }
         match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => self.loans.forget(uid),
         }
+        Ok(())
     }
 
     /// Hard-links a segment's file under a name that the store ignores, and returns that path.

@@ -158,6 +158,11 @@ impl BatchHeader {
         BATCH_HEADER_BYTES..end.max(BATCH_HEADER_BYTES)
     }
 
+    /// Returns true if the checksum is correct. `records` must cover the records and the padding.
+    pub fn has_checksum(&self, records: Crc) -> bool {
+        u32_at(&self.seal(records), 8) == self.crc
+    }
+
     /// Verifies the length and checksum of the encoded batch at the start of `bytes`.
     pub fn verify(&self, bytes: &[u8]) -> Result<(), FormatError> {
         let total = self.total_bytes() as usize;

@@ -113,7 +113,7 @@ fn find(
         possible_loss: possible_loss(scan.count) || scan.header_corrupt,
         corrupt_ranges: scan.corrupt_ranges.clone(),
     };
-    file.set_len(scan.end).map_err(|error| StoreError::io(what(), error))?;
+    shared.files.truncate(spec.uid, scan.end).map_err(|error| StoreError::io(what(), error))?;
     // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
     let on_device = shared.flushed.has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
     let segment = Segment::new(shared, spec, scan.count, scan.into_state(), observer);

@@ -55,14 +55,13 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
         flush(segment)?;
     }
     let shared = &segment.shared;
-    let file = shared.files.get(segment.spec.uid)?;
     let data_end = data_end(segment, count)?;
     index.cut(data_end);
     let entries = index.entries();
     let footer =
         Footer { uid: segment.spec.uid, epoch: segment.spec.epoch, count, data_end, entries: entries.len() as u32 };
     let bytes = footer.encode(entries);
-    file.set_len(data_end)?;
+    let file = shared.files.truncate(segment.spec.uid, data_end)?;
     shared.disk.write(&file, data_end, &mut [IoSlice::new(&bytes)], false)?;
     // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;

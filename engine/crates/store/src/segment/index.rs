@@ -67,6 +67,11 @@ impl SparseIndex {
         self.entries.get(self.entries.partition_point(|(first, _)| *first <= index)).map(|(first, _)| *first)
     }
 
+    /// Returns the position of the first entry after `position`.
+    pub fn next_position(&self, position: u64) -> Option<u64> {
+        self.entries.get(self.entries.partition_point(|(_, at)| *at <= position)).map(|(_, at)| *at)
+    }
+
     /// Removes the entries at or past `position`.
     pub fn cut(&mut self, position: u64) {
         self.entries.truncate(self.entries.partition_point(|(_, at)| *at < position));

@@ -13,6 +13,7 @@
 pub(crate) mod footer;
 pub(crate) mod index;
 mod inner;
+pub(crate) mod lend;
 pub(crate) mod read;
 pub(crate) mod state;
 mod time_search;
@@ -23,6 +24,7 @@ use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::records::RecordFormat;
 use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
@@ -32,7 +34,7 @@ pub(crate) use self::inner::Inner;
 use self::state::{FooterState, Incoming, Overrun, State};
 use crate::waiters::{Waiters, block_on};
 use crate::write::{group_commit, preallocate, zero_copy};
-use crate::{Appended, Observer, ReadBatch, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
+use crate::{Appended, Observer, ReadBatch, RecordBytes, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
 
 /// A handle to one segment. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -359,6 +361,20 @@ impl Segment {
     /// `max_records`, at least one record if any is available, and nothing at the end. Blocks on I/O.
     pub fn read(&self, from_index: u64, max_records: u64, max_bytes: usize) -> Result<Vec<ReadBatch>, StoreError> {
         read::read(&self.inner, from_index, max_records, max_bytes)
+    }
+
+    /// Like [`Segment::read`], but leaves large batches of format `form` in the file, to be sent with `sendfile`.
+    pub fn read_zero_copy(
+        &self,
+        from_index: u64,
+        max_records: u64,
+        max_bytes: usize,
+        form: RecordFormat,
+    ) -> Result<Vec<ReadBatch<RecordBytes>>, StoreError> {
+        match lend::read(&self.inner, from_index, max_records, max_bytes, form)? {
+            Some(batches) => Ok(batches),
+            None => Ok(self.read(from_index, max_records, max_bytes)?.into_iter().map(Into::into).collect()),
+        }
     }
 
     /// Like [`Segment::read`], but never blocks. Returns `None` if the read is large, needs the device, or fails.

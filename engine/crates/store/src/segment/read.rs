@@ -1,5 +1,7 @@
 //! Reads records by index. Batches are returned verbatim after their checksums are verified.
 
+use std::fs::File;
+use std::io;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
@@ -24,7 +26,7 @@ pub(crate) struct Readers {
 
 impl Readers {
     /// Blocks until a read of `bytes` may start. Dropping the returned guard releases the memory.
-    fn start(&self, bytes: usize) -> Reading<'_> {
+    pub(super) fn start(&self, bytes: usize) -> Reading<'_> {
         let mut reading = self.reading_bytes.lock();
         let waits = |reading: &mut usize| *reading > 0 && *reading + bytes > READING_BYTES_MAX;
         self.done.wait_while(&mut reading, waits);
@@ -34,7 +36,7 @@ impl Readers {
 }
 
 /// The memory reservation of one read.
-struct Reading<'a> {
+pub(super) struct Reading<'a> {
     readers: &'a Readers,
     bytes: usize,
 }
@@ -59,13 +61,11 @@ pub(crate) fn read(
         return Ok(Vec::new());
     }
     let shared = &segment.shared;
-    let failed = |error| StoreError::io(format!("reading segment {}", segment.spec.uid), error);
-    let file = shared.files.get(segment.spec.uid).map_err(failed)?;
+    let file = shared.files.get(segment.spec.uid).map_err(|error| failed(segment, error))?;
     let length = length_of(&range);
     let _reading = shared.readers.start(length);
-    // Consumers read sequentially, so prefetch the next range while this one is verified and sent.
-    shared.disk.read_ahead(&file, range.end, length as u64);
-    let bytes = shared.disk.read_new(&file, range.start, length).map_err(failed)?;
+    prefetch(segment, &file, &range);
+    let bytes = shared.disk.read_new(&file, range.start, length).map_err(|error| failed(segment, error))?;
     let outcome = cut.add_buffer(segment, range.start, bytes.into());
     cut.finish(segment, outcome)
 }
@@ -76,12 +76,31 @@ pub(crate) fn try_read(segment: &Inner, from: u64, max_records: u64, max_bytes: 
     // The range is empty while the index of a sealed segment is not loaded.
     let length = Some(length_of(&range)).filter(|length| (1..=INLINE_BYTES_MAX).contains(length))?;
     let file = segment.shared.files.get_open(segment.spec.uid)?;
-    let bytes = segment.shared.disk.read_cached(&file, range.start, length)?;
+    let Some(bytes) = segment.shared.disk.read_cached(&file, range.start, length) else {
+        // The attempt may have made the kernel read ahead. See `prefetch`.
+        segment.shared.files.loans.distrust(segment.spec.uid);
+        return None;
+    };
     let outcome = cut.add_buffer(segment, range.start, bytes.into());
     cut.finish(segment, outcome).ok()
 }
 
-fn length_of(range: &Range<u64>) -> usize {
+/// Starts to load the range after `range` while that one is verified and sent, because consumers read sequentially.
+pub(super) fn prefetch(segment: &Inner, file: &File, range: &Range<u64>) {
+    let (shared, length) = (&segment.shared, length_of(range) as u64);
+    let both = range.start..segment.state.lock().durable_position.min(range.end + length);
+    if !shared.disk.is_cached(file, both.start, length_of(&both)) {
+        // The device may return other bytes than those that were verified before they were evicted.
+        shared.files.loans.distrust(segment.spec.uid);
+        shared.disk.read_ahead(file, range.end, length);
+    }
+}
+
+pub(super) fn failed(segment: &Inner, error: io::Error) -> StoreError {
+    StoreError::io(format!("reading segment {}", segment.spec.uid), error)
+}
+
+pub(super) fn length_of(range: &Range<u64>) -> usize {
     range.end.saturating_sub(range.start) as usize
 }
 
@@ -119,23 +138,33 @@ fn check_batch(segment: &Inner, bytes: &Bytes, cut: &Cut) -> Result<(BatchHeader
 }
 
 fn corrupt(segment: &Inner, first_index: u64, end_index: u64, reason: &str) -> StoreError {
+    segment.shared.files.loans.distrust(segment.spec.uid);
     StoreError::Corrupt { uid: segment.spec.uid, first_index, end_index, reason: reason.into() }
 }
 
 /// Trims batches to the requested range and limits.
-struct Cut {
+pub(super) struct Cut {
     from: u64,
+    /// The index after the last record that was added.
+    next: u64,
     limit: u64,
     records_left: u64,
     bytes_left: usize,
-    out: Vec<ReadBatch>,
+    pub(super) out: Vec<ReadBatch>,
+    /// The part of the file that holds the verified batches.
+    pub(super) verified: Option<Range<u64>>,
     /// The record index and position of the batch at which the next read will start.
     bookmark: Option<(u64, u64)>,
 }
 
 impl Cut {
     /// Starts a read, and returns the range of the file that it needs.
-    fn plan(segment: &Inner, from: u64, max_records: u64, max_bytes: usize) -> Result<(Self, Range<u64>), StoreError> {
+    pub(super) fn plan(
+        segment: &Inner,
+        from: u64,
+        max_records: u64,
+        max_bytes: usize,
+    ) -> Result<(Self, Range<u64>), StoreError> {
         let state = segment.state.lock();
         let limit = state.sealed_count.map_or_else(|| segment.readable_end(), |count| count.min(segment.local_end()));
         if let Some(range) = state.corrupt_ranges.iter().find(|range| range.contains(&from)) {
@@ -143,13 +172,26 @@ impl Cut {
         }
         let start = state.position_before(from);
         let end = state.index.end_of_read(start, max_bytes as u64).unwrap_or(state.durable_position);
-        let cut =
-            Cut { from, limit, records_left: max_records, bytes_left: max_bytes, out: Vec::new(), bookmark: None };
+        let cut = Cut {
+            from,
+            next: from,
+            verified: None,
+            limit,
+            records_left: max_records,
+            bytes_left: max_bytes,
+            out: Vec::new(),
+            bookmark: None,
+        };
         Ok((cut, start..end.min(state.durable_position)))
     }
 
     /// Verifies and adds the batches in `rest`, which was read at `position`. Returns false if the read ends within it.
-    fn add_buffer(&mut self, segment: &Inner, mut position: u64, mut rest: Bytes) -> Result<bool, StoreError> {
+    pub(super) fn add_buffer(
+        &mut self,
+        segment: &Inner,
+        mut position: u64,
+        mut rest: Bytes,
+    ) -> Result<bool, StoreError> {
         let (first, read_bytes) = (self.out.len(), rest.len());
         let mut outcome = Ok(true);
         while matches!(outcome, Ok(true)) && !rest.is_empty() && self.wants_more() {
@@ -171,11 +213,31 @@ impl Cut {
     fn mark(&mut self, header: &BatchHeader, position: u64) {
         let end = (header.base_index + u64::from(header.count), position + header.total_bytes());
         self.bookmark = Some(if self.next_index() == end.0 { end } else { (header.base_index, position) });
+        self.verified.get_or_insert(position..end.1).end = end.1;
+    }
+
+    /// Returns true if the read continues with all records of this batch.
+    pub(super) fn wants_all(&self, header: &BatchHeader) -> bool {
+        header.base_index == self.next
+            && u64::from(header.count) <= self.records_left.min(self.limit - self.next)
+            && header.records().len() <= self.bytes_left
+    }
+
+    /// Counts the verified batch at `position`, which the caller returns itself. See [`Cut::wants_all`].
+    pub(super) fn count_all(&mut self, header: &BatchHeader, position: u64) {
+        self.next += u64::from(header.count);
+        self.records_left -= u64::from(header.count);
+        self.bytes_left -= header.records().len();
+        self.mark(header, position);
     }
 
     /// Ends the read. Valid records take precedence over an error, which the next read starts at and reports.
-    fn finish(self, segment: &Inner, outcome: Result<bool, StoreError>) -> Result<Vec<ReadBatch>, StoreError> {
-        if self.out.is_empty() {
+    pub(super) fn finish(
+        self,
+        segment: &Inner,
+        outcome: Result<bool, StoreError>,
+    ) -> Result<Vec<ReadBatch>, StoreError> {
+        if self.next == self.from {
             return outcome.map(|_| Vec::new());
         }
         let uid = segment.spec.uid;
@@ -186,11 +248,11 @@ impl Cut {
         Ok(self.out)
     }
 
-    fn next_index(&self) -> u64 {
-        self.out.last().map_or(self.from, |batch| batch.base_index + batch.count)
+    pub(super) fn next_index(&self) -> u64 {
+        self.next
     }
 
-    fn wants_more(&self) -> bool {
+    pub(super) fn wants_more(&self) -> bool {
         self.records_left > 0 && self.next_index() < self.limit
     }
 
@@ -211,7 +273,7 @@ impl Cut {
             if next_index <= first {
                 (base_index, start) = (next_index, next);
             } else {
-                let any = end > start || !self.out.is_empty();
+                let any = end > start || self.next > self.from;
                 let is_too_much =
                     next - start > self.bytes_left || end_index.saturating_sub(first) >= self.records_left;
                 if next_index > self.limit || any && is_too_much {
@@ -229,6 +291,7 @@ impl Cut {
 
     fn push(&mut self, header: &BatchHeader, base_index: u64, count: u64, records: Bytes) {
         self.bytes_left = self.bytes_left.saturating_sub(records.len());
+        self.next = base_index + count;
         let (form, time_ms) = (header.form, header.timestamp_ms);
         self.out.push(ReadBatch { form, base_index, count, time_ms, records });
     }
@@ -240,7 +303,7 @@ impl Cut {
         let wanted = available.min(self.records_left).min(self.limit - first);
         let start = walk(records, 0, skip, usize::MAX).0;
         let whole = wanted == available && records.len() - start <= self.bytes_left;
-        if !whole && !self.out.is_empty() && records.len() - start > self.bytes_left {
+        if !whole && self.next > self.from && records.len() - start > self.bytes_left {
             return false;
         }
         let (end, count) = if whole { (records.len(), wanted) } else { walk(records, start, wanted, self.bytes_left) };

@@ -128,6 +128,8 @@ mod blocking;
 mod faults;
 mod files;
 mod lists;
+#[cfg(target_os = "linux")]
+mod loans;
 mod memory;
 mod power_loss;
 mod reads;

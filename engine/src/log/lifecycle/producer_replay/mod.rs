@@ -138,7 +138,7 @@ async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: 
         form: RecordFormat::Kafka,
     };
     let last = read(&log.read_budget, partition, limits).await.unwrap_or_default();
-    last.chunks.iter().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
+    last.buffers().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
 }
 
 /// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that
@@ -175,7 +175,7 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         if read.count == 0 || read.first_offset() > offset {
             producers.record_loss();
         }
-        for (head, _) in read.chunks.iter().flat_map(|chunk| kafka::batches(chunk)) {
+        for (head, _) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
             if let Some(stamp) = head.stamp {
                 let first = Offset(head.base_offset as u64);
                 added += usize::from(producers.record(stamp, first, head.span(), written_at(first + head.span())));

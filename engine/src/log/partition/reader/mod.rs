@@ -11,7 +11,7 @@ use walrus_common::platform::exec;
 use walrus_common::records::kafka::{Decoder, PayloadError, PayloadLimits};
 use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
-use walrus_store::{ReadBatch, Segment, StoreError};
+use walrus_store::{ReadBatch, RecordBytes, Segment, StoreError};
 
 use super::{Chain, Partition, Route, SegmentEntry};
 use crate::error::{BrokerError, ErrorKind};
@@ -53,8 +53,8 @@ pub struct Read {
     pub next_offset: Offset,
     /// Number of records. Kafka batches are returned whole, so the first may start before the requested offset.
     pub count: u64,
-    /// The encoded records.
-    pub chunks: Vec<Bytes>,
+    /// The encoded records. Only a zero-copy read leaves any of them in their files.
+    pub chunks: Vec<RecordBytes>,
 }
 
 impl Read {
@@ -65,7 +65,12 @@ impl Read {
 
     /// Returns the total size of the chunks.
     pub fn bytes(&self) -> usize {
-        self.chunks.iter().map(Bytes::len).sum()
+        self.chunks.iter().map(RecordBytes::len).sum()
+    }
+
+    /// Returns the chunks of a read that copied its records.
+    pub fn buffers(&self) -> impl Iterator<Item = &Bytes> {
+        self.chunks.iter().map(|chunk| chunk.in_memory().expect("only replies to clients are read without copying"))
     }
 }
 
@@ -111,11 +116,23 @@ enum Access {
     /// Fails instead of waiting for the device.
     Cached,
     Blocking,
+    /// Blocks too, but leaves large batches in their files.
+    ZeroCopy,
 }
 
 /// Reads from the local replicas. A small read from the page cache runs on the calling thread, and any other on the
 /// blocking thread pool.
 pub async fn read(budget: &ReadBudget, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
+    read_with(budget, partition, limits, false).await
+}
+
+/// Like [`read`]. With `zero_copy`, large batches that need no conversion stay in their files.
+pub async fn read_with(
+    budget: &ReadBudget,
+    partition: &Arc<Partition>,
+    limits: Limits,
+    zero_copy: bool,
+) -> Result<Read, ReadError> {
     let offset = limits.offset;
     wait_for_local_replica(partition, offset).await?;
     // Fast path: most consumers are at the high watermark, where there is nothing to read.
@@ -135,9 +152,10 @@ pub async fn read(budget: &ReadBudget, partition: &Arc<Partition>, limits: Limit
     let backfill = if is_backfill { budget.backfills.acquire().await.ok() } else { None };
     let mut slot = Some((backfill, budget.reads.acquire().await.ok()));
     let mut permit = DecoderPermit::default();
+    let access = if zero_copy { Access::ZeroCopy } else { Access::Blocking };
     loop {
         let partition = Arc::clone(partition);
-        let work = move || (read_local(&partition, limits, Access::Blocking, permit.decoder()), permit);
+        let work = move || (read_local(&partition, limits, access, permit.decoder()), permit);
         let attempt = exec::spawn_blocking(work).await;
         let read;
         (read, permit) = attempt
@@ -262,9 +280,11 @@ fn read_segment(
     let segment = entry.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = limits.max_bytes.saturating_sub(read.bytes());
     let records_left = limits.max_records - read.count;
+    let copied = |batches: Vec<ReadBatch>| batches.into_iter().map(Into::into).collect();
     let batches = match access {
-        Access::Cached => Ok(segment.try_read(from, records_left, bytes_left).unwrap_or_default()),
-        Access::Blocking => segment.read(from, records_left, bytes_left),
+        Access::Cached => Ok(copied(segment.try_read(from, records_left, bytes_left).unwrap_or_default())),
+        Access::Blocking => segment.read(from, records_left, bytes_left).map(copied),
+        Access::ZeroCopy => segment.read_zero_copy(from, records_left, bytes_left, limits.form),
     };
     let batches = match batches {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
@@ -301,7 +321,7 @@ impl Read {
     /// the segment's.
     fn add(
         &mut self,
-        batch: ReadBatch,
+        batch: ReadBatch<RecordBytes>,
         base_offset: Offset,
         limits: Limits,
         decoder: &mut Decoder,
@@ -309,7 +329,7 @@ impl Read {
         let start = base_offset + batch.base_index;
         let records = match (batch.form, limits.form) {
             (RecordFormat::Plain, RecordFormat::Kafka) => {
-                kafka::from_payloads(&batch.records, batch.count, start, batch.time_ms).into()
+                Bytes::from(kafka::from_payloads(to_convert(&batch), batch.count, start, batch.time_ms)).into()
             }
             (RecordFormat::Kafka, RecordFormat::Plain) => return self.add_payloads(&batch, start, limits, decoder),
             _ => batch.records,
@@ -324,7 +344,7 @@ impl Read {
     /// read stops before an offset that has no record.
     fn add_payloads(
         &mut self,
-        batch: &ReadBatch,
+        batch: &ReadBatch<RecordBytes>,
         start: Offset,
         limits: Limits,
         decoder: &mut Decoder,
@@ -335,15 +355,19 @@ impl Read {
         }
         let reserved_bytes = if self.count == 0 { limits.reply_bytes_max } else { 0 };
         let limits = PayloadLimits { max_records: limits.max_records - self.count, max_bytes, reserved_bytes };
-        let found = kafka::payloads(&batch.records, skip, limits, decoder)?;
+        let found = kafka::payloads(to_convert(batch), skip, limits, decoder)?;
         if self.count > 0 && found.next - found.count > skip {
             return Ok(false);
         }
         self.count += found.count;
         self.next_offset = start + found.next;
-        self.chunks.extend((found.count > 0).then(|| found.list.into()));
+        self.chunks.extend((found.count > 0).then(|| Bytes::from(found.list).into()));
         Ok(found.next == batch.count)
     }
+}
+
+fn to_convert(batch: &ReadBatch<RecordBytes>) -> &[u8] {
+    batch.records.in_memory().expect("the store copies batches of another format")
 }
 
 /// Returns the local segment to read from, and the offset of its first record at or after `offset`.
