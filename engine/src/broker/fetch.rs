@@ -35,7 +35,7 @@ impl Broker {
         let timed_out = || Instant::now() >= leader_deadline || self.log.lease.is_isolated();
         loop {
             let observed = partition.route_and_last();
-            let read = reader::read_with(&self.log.read_budget, partition, limits, context.zero_copy).await;
+            let read = reader::read_for_consumer(&self.log.read_budget, partition, limits, context.zero_copy).await;
             let at_tail = match &read {
                 Ok(read) => read.count == 0 && max_records > 0,
                 Err(error) => matches!(error, ReadError::PastTail(_)),

@@ -259,6 +259,12 @@ impl Files {
             }
             opened => opened,
         };
+        // Otherwise a read on a request thread updates the inode, which can wait for the file system's journal. Only
+        // the file's owner may set the flag, and reads work without it.
+        #[cfg(target_os = "linux")]
+        if let Ok(file) = &opened {
+            let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::NOATIME);
+        }
         opened.map(Arc::new)
     }
 

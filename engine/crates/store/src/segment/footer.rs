@@ -69,6 +69,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     let mut state = segment.state.lock();
     state.durable_position = data_end;
     state.index.cut(data_end);
+    state.bookmarks = Bookmarks::default();
     state.footer = FooterState::Written;
     drop(state);
     segment.waiters.wake_all();

@@ -123,15 +123,26 @@ enum Access {
 /// Reads from the local replicas. A small read from the page cache runs on the calling thread, and any other on the
 /// blocking thread pool.
 pub async fn read(budget: &ReadBudget, partition: &Arc<Partition>, limits: Limits) -> Result<Read, ReadError> {
-    read_with(budget, partition, limits, false).await
+    read_as(budget, partition, limits, Access::Blocking, false).await
 }
 
-/// Like [`read`]. With `zero_copy`, large batches that need no conversion stay in their files.
-pub async fn read_with(
+/// Like [`read`], for a consumer. A backfill waits for its turn, which recovery and other nodes must never do. With
+/// `zero_copy`, large batches that need no conversion stay in their files.
+pub async fn read_for_consumer(
     budget: &ReadBudget,
     partition: &Arc<Partition>,
     limits: Limits,
     zero_copy: bool,
+) -> Result<Read, ReadError> {
+    read_as(budget, partition, limits, if zero_copy { Access::ZeroCopy } else { Access::Blocking }, true).await
+}
+
+async fn read_as(
+    budget: &ReadBudget,
+    partition: &Arc<Partition>,
+    limits: Limits,
+    access: Access,
+    is_consumer: bool,
 ) -> Result<Read, ReadError> {
     let offset = limits.offset;
     wait_for_local_replica(partition, offset).await?;
@@ -146,13 +157,12 @@ pub async fn read_with(
         return Ok(read);
     }
     let lag_bytes = entry.segment.as_ref().map_or(0, |segment| segment.bytes_from(next_offset - entry.base_offset));
-    let is_backfill = entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES;
+    let is_backfill = is_consumer && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
     drop(entry);
     // The semaphores are never closed.
     let backfill = if is_backfill { budget.backfills.acquire().await.ok() } else { None };
     let mut slot = Some((backfill, budget.reads.acquire().await.ok()));
     let mut permit = DecoderPermit::default();
-    let access = if zero_copy { Access::ZeroCopy } else { Access::Blocking };
     loop {
         let partition = Arc::clone(partition);
         let work = move || (read_local(&partition, limits, access, permit.decoder()), permit);

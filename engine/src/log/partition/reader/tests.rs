@@ -72,8 +72,9 @@ async fn backfills_queue_without_delaying_consumers_of_the_open_segment() {
     let others = budget.backfills.try_acquire_many(BACKFILLS_MAX as u32).expect("none is in use");
     assert_eq!(super::read(&budget, &partition, ten_from(0)).await.expect("a record").count, 1);
     partition.change(|chain| chain.segments[0].sealed_count = Some(1));
-    let mut backfill = std::pin::pin!(super::read(&budget, &partition, ten_from(0)));
+    let mut backfill = std::pin::pin!(read_for_consumer(&budget, &partition, ten_from(0), false));
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut backfill).await.is_err());
+    assert_eq!(super::read(&budget, &partition, ten_from(0)).await.expect("recovery does not queue").count, 1);
     drop(others);
     assert_eq!(backfill.await.expect("a record").count, 1);
 }
