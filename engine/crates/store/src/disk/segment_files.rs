@@ -196,11 +196,6 @@ impl Files {
         Ok(file)
     }
 
-    /// Returns a segment's file if it is open already. Does no I/O.
-    pub fn get_open(&self, uid: SegmentUid) -> Option<Arc<File>> {
-        self.open.lock().touch(uid)
-    }
-
     /// Creates an empty file for a segment, truncating any existing one.
     pub fn create(&self, uid: SegmentUid) -> io::Result<Arc<File>> {
         let suspended = self.loans.suspend(uid);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Inner;
+use super::index::Bookmarks;
 use super::state::FooterState;
 use crate::Shared;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START, Footer};

@@ -75,7 +75,7 @@ pub(crate) fn try_read(segment: &Inner, from: u64, max_records: u64, max_bytes: 
     let (mut cut, range) = Cut::plan(segment, from, max_records, max_bytes).ok()?;
     // The range is empty while the index of a sealed segment is not loaded.
     let length = Some(length_of(&range)).filter(|length| (1..=INLINE_BYTES_MAX).contains(length))?;
-    let file = segment.shared.files.get_open(segment.spec.uid)?;
+    let file = segment.shared.files.get_if_open(segment.spec.uid)?;
     let Some(bytes) = segment.shared.disk.read_cached(&file, range.start, length) else {
         // The attempt may have made the kernel read ahead. See `prefetch`.
         segment.shared.files.loans.distrust(segment.spec.uid);
