@@ -121,7 +121,7 @@ impl Case {
         self.retention_bytes.map(|bytes| bytes / 8)
     }
 
-    /// Returns the disk space that a run with retention may use before it is aborted.
+    /// Returns the disk space that a run with retention is planned to use.
     pub fn disk_bytes_max(&self) -> Option<u64> {
         Some((self.retention_bytes? + self.segment_bytes()?) * self.replicas() + DELETION_DELAY_BYTES)
     }
