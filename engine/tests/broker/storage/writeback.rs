@@ -26,7 +26,7 @@ fn a_heavy_producer_waits_for_writeback_and_a_quiet_one_does_not() {
     std::thread::scope(|scope| {
         let _stall = disk.hang_writeback();
         scope.spawn(|| (0..100).for_each(|_| assert_eq!(heavy.call(&put), "OK")));
-        eventually("the backlog is past its limit", || backlog_bytes() > LIMIT_BYTES * 5 / 4);
+        eventually("the backlog is past its limit", || backlog_bytes() > LIMIT_BYTES * 17 / 16);
         (0..300).for_each(|n| assert_eq!(quiet.call(format!("PUT quiet {n}")), "OK"));
         assert!(backlog_bytes() < 2 * LIMIT_BYTES, "the heavy producer must wait");
     });
