@@ -80,7 +80,8 @@ fn stalled_consumers_block_no_other_consumer_and_still_get_their_records() {
     for mut client in stalled {
         let reply = client.receive::<FetchRequest>(11);
         let found = reply.responses.iter().flat_map(|topic| records(&topic.partitions[0]));
-        assert!(found.map(|record| record.value.expect("a value")).eq(values.iter().map(Vec::as_slice)));
+        let found: Vec<_> = found.map(|record| record.value.expect("a value")).collect();
+        assert!(found == values, "records of {:?} bytes", found.iter().map(bytes::Bytes::len).collect::<Vec<_>>());
         assert_eq!(client.fetch("a", 1, 0).error_code, 0, "the connection is still usable");
     }
 }

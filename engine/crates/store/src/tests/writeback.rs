@@ -237,16 +237,17 @@ fn a_deleted_segment_leaves_the_backlog() {
 
 #[tokio::test(start_paused = true)]
 async fn only_heavy_writers_wait_at_the_limit_and_they_get_equal_shares() {
-    let mut fixture = Fixture::new(4 * MIB);
+    let mut fixture = Fixture::new(16 * MIB);
     let [heavy, other, follower, quiet] = [1, 2, 3, 4].map(|partition| fixture.segment(partition, 0));
     let share = ALLOWANCE_BYTES as usize / RECORD.len();
+    fill(&heavy, 12 * PER_MIB);
     assert_eq!(fill_allowance(&heavy, Role::Leader), 4 * PER_MIB as usize + share, "full speed up to the limit");
     assert_eq!(fill_allowance(&other, Role::Leader), share);
     for index in 0..100 {
         assert!(!quiet.is_throttled(Role::Leader));
         append_durably(&quiet, index..index + 1);
     }
-    // Without any writeback, writers continue slowly until the backlog is a quarter above the limit.
+    // Without any writeback, writers continue slowly until the backlog is a sixteenth above the limit.
     fixture.store.wait_for_writeback().await;
     assert_eq!([&heavy, &other].map(|segment| fill_allowance(segment, Role::Leader)), [share; 2]);
     assert_eq!(fill_allowance(&follower, Role::Follower), 8 * share);
