@@ -71,7 +71,8 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
         }
         tracker.commands = state.commands;
         if let Outcome::Created(id) = outcome {
-            tracker.partitions.insert(*id);
+            // Each of the topic's partitions has taken one command number as its id.
+            tracker.partitions.extend((id.0..=state.commands).map(PartitionId));
         }
         // An unchanged replica set only reports that one replica is complete.
         if let (Command::SetReplicas { uid, from, to, .. }, Outcome::Applied(_)) = (command, outcome)
