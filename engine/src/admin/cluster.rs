@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use walrus_client::{Client, ClientConfig};
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::{NodeId, split_partition};
+use walrus_common::types::NodeId;
 use walrus_metadata::state::{NodeInfo, PartitionInfo, Phase, State};
 use walrus_metadata::{RaftMetrics, node_of};
 
@@ -83,9 +83,10 @@ impl ClusterView {
                 .map(|(&id, info)| node_row(state, &states, &own.raft, id, info, response_of(id)))
                 .collect();
             // Hide the internal topic that stores committed offsets.
-            let shown = || state.partitions.iter().filter(|(name, _)| split_partition(name).0 != kafka::TOPIC);
+            let shown =
+                || state.topics.keys().filter(|name| *name != kafka::TOPIC).flat_map(|name| state.partitions_of(name));
             let topics: Vec<Value> =
-                shown().take(ROWS_MAX).map(|(name, info)| self.partition_row(state, &states, name, info)).collect();
+                shown().take(ROWS_MAX).map(|info| self.partition_row(state, &states, &info.name(), info)).collect();
             Some(json!({
                 "node_id": me,
                 "at_ms": now_ms(),
@@ -99,7 +100,7 @@ impl ClusterView {
                 "nodes": nodes,
                 "topics": topics,
                 "consumers": consumer_groups(all()),
-                "topics_total": shown().filter(|(name, _)| !name.contains('/')).count(),
+                "topics_total": shown().filter(|info| info.index == 0).count(),
                 "partitions_total": shown().count(),
                 "segments_total": own.broker.segments,
                 "under_replicated": own.broker.under_replicated_segments,
@@ -135,9 +136,9 @@ impl ClusterView {
             "replicas": last.replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>(),
             "in_sync": states.in_sync(state, info),
             "fully_replicated": !states.is_under_replicated(state, info),
-            "replicas_wanted": info.config.replicas,
+            "replicas_wanted": state.topic_of(info).config.replicas,
             "write_quorum": last.write_quorum,
-            "tier": info.config.durability,
+            "tier": state.topic_of(info).config.durability,
             "losses": info.losses,
         })
     }

@@ -80,7 +80,7 @@ pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
 
 fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
     let same = broker.log.metadata.view(|state| {
-        let config = &state.partitions.get(name)?.config;
+        let config = &state.topics.get(name)?.config;
         let same = |asked: Option<u64>, is: u64| asked.is_none_or(|asked| asked == is);
         let same_limit = |asked: Option<u64>, is: Option<u64>| asked.is_none() || asked == is;
         Some(
@@ -134,7 +134,7 @@ fn reject_internal(name: &str) -> Result<(), BrokerError> {
 pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
-    let found = broker.log.metadata.view(|state| state.partitions.get(name).map(|topic| (topic.id, topic.configured)));
+    let found = broker.log.metadata.view(|state| state.topics.get(name).map(|topic| (topic.id, topic.configured)));
     let (id, configured) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
     propose_and_apply(
         broker,
@@ -289,7 +289,7 @@ mod tests {
             .client()
             .register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() })
             .expect("is registered");
-        let leader = nodes[0].broker().log.metadata.view(|state| state.partitions["t"].last().leader).0 as usize - 1;
+        let leader = nodes[0].broker().log.metadata.view(|state| state.named("t").last().leader).0 as usize - 1;
         let (mut deleting, mut writing) = (nodes[(leader + 1) % 3].client(), nodes[leader].client());
         writing.put("t", b"old").expect("is stored");
         let held = nodes[leader].stall_metadata();

@@ -104,7 +104,7 @@ pub fn describe(log: &Log, partition: &Partition) -> Result<Vec<GroupStatus>, Br
         }
     };
     let groups = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(partition.id)?;
+        let info = state.partition_by_id(partition.id)?;
         Some(info.cursors.iter().map(|cursor| describe(info, cursor)).collect())
     });
     groups.ok_or_else(|| BrokerError::unknown_topic(&partition.name))

@@ -101,11 +101,11 @@ impl ReplicaStates {
 
     /// Returns whether a partition has fewer in-sync replicas than it should have.
     pub fn is_under_replicated(&self, state: &State, partition: &PartitionInfo) -> bool {
-        self.in_sync(state, partition).len() < state.target_replicas(&partition.config)
+        self.in_sync(state, partition).len() < state.target_replicas(&state.topic_of(partition).config)
     }
 
     /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
-    pub fn lagging_partitions<'a>(&self, state: &'a State, node_id: NodeId) -> Vec<&'a str> {
+    pub fn lagging_partitions(&self, state: &State, node_id: NodeId) -> Vec<String> {
         let reported =
             |partition: &PartitionInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&partition.id));
         // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
@@ -114,7 +114,7 @@ impl ReplicaStates {
         };
         let lags =
             |partition| reported(partition) || (self.lags_in_open_segment(partition, node_id) && is_replica(partition));
-        state.partitions.iter().filter(|(_, partition)| lags(partition)).map(|(name, _)| name.as_str()).collect()
+        state.partitions.values().filter(|partition| lags(*partition)).map(PartitionInfo::name).collect()
     }
 
     /// Returns a partition's high watermark as its leader reported it.
@@ -134,17 +134,13 @@ mod tests {
             |node_id: &NodeId| (*node_id, NodeReport { incarnation_id: INCARNATION_ID, ..NodeReport::default() });
         let mut reports = state.nodes.keys().map(healthy).collect();
         change(&mut reports);
-        ReplicaStates::new(state, reports)
-            .in_sync(state, &state.partitions["t"])
-            .iter()
-            .map(|node_id| node_id.0)
-            .collect()
+        ReplicaStates::new(state, reports).in_sync(state, state.named("t")).iter().map(|node_id| node_id.0).collect()
     }
 
     #[test]
     fn a_replica_is_in_sync_only_if_neither_it_nor_its_leader_reports_a_lag() {
         let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
-        let partition_id = state.partitions["t"].id;
+        let partition_id = state.named("t").id;
         assert_eq!(in_sync(&state, |_| {}), [1, 2, 3]);
         assert_eq!(in_sync(&state, |reports| drop(reports.remove(&NodeId(2)))), [1, 3]);
         assert_eq!(in_sync(&state, |reports| reports.get_mut(&NodeId(2)).expect("exists").incarnation_id += 1), [1, 3]);

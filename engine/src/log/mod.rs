@@ -155,7 +155,7 @@ impl Log {
     pub fn knows_tail(&self, partition: &Partition) -> bool {
         let (at, incarnation_id) = (partition.last_at(), self.metadata.incarnation_id());
         let is_ours = |state: &State| {
-            state.partition_by_id(at.uid.partition_id).is_some_and(|(_, info)| {
+            state.partition_by_id(at.uid.partition_id).is_some_and(|info| {
                 let last = info.last();
                 // During a recovery, another node may open the next segment at any moment.
                 last.phase == Phase::Open
@@ -169,9 +169,7 @@ impl Log {
     /// can take arbitrarily long.
     pub fn is_recovering(&self, partition: &Partition) -> bool {
         self.metadata.view(|state| {
-            state
-                .partition_by_id(partition.id)
-                .is_some_and(|(_, info)| matches!(info.last().phase, Phase::Sealing { .. }))
+            state.partition_by_id(partition.id).is_some_and(|info| matches!(info.last().phase, Phase::Sealing { .. }))
         })
     }
 

@@ -55,7 +55,7 @@ pub async fn offset_after_corruption(
         (entry.number, entry.segment.clone()?, entry.base_offset, offset)
     };
     let find = |state: &State| {
-        state.partition_by_id(partition.id)?.1.segments.iter().find(|info| info.number == number).cloned()
+        state.partition_by_id(partition.id)?.segments.iter().find(|info| info.number == number).cloned()
     };
     let info = log.metadata.view(find)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
@@ -123,7 +123,7 @@ impl Search {
     pub fn begin(log: &Log, partition: &Partition, time_ms: i64) -> Self {
         let since_ms = u64::try_from(time_ms).unwrap_or(0);
         let left = log.metadata.view(|state| {
-            let (_, info) = state.partition_by_id(partition.id)?;
+            let info = state.partition_by_id(partition.id)?;
             Some(Candidate::all(info, now_ms(), since_ms))
         });
         let mut left = left.unwrap_or_default();
@@ -237,8 +237,7 @@ async fn read_sealed(
     // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
     let replicas: Vec<Replica> = log.metadata.view(|state| {
-        let segments =
-            state.partition_by_id(partition.id).map(|(_, info)| info.segments.as_slice()).unwrap_or_default();
+        let segments = state.partition_by_id(partition.id).map(|info| info.segments.as_slice()).unwrap_or_default();
         let segment = segments.iter().find(|segment| segment.number == number);
         segment.map(|segment| segment.replicas.clone()).unwrap_or_default()
     });

@@ -16,7 +16,7 @@ fn a_topic_created_on_any_node_is_the_same_on_all() {
     for (node_id, node) in &cluster.nodes {
         let name = format!("t{node_id}");
         assert!(matches!(propose(node, &create(&name)), Outcome::Created(_)));
-        assert!(node.view(|state| state.partitions.contains_key(&name)), "the proposing node has applied the command");
+        assert!(node.view(|state| state.topics.contains_key(&name)), "the proposing node has applied the command");
     }
     let state = cluster.state();
     assert_eq!(state.partitions.len(), 3);
@@ -51,7 +51,7 @@ fn the_cluster_survives_the_loss_of_its_leader_which_then_rejoins() {
     propose(&cluster.nodes[&survivor], &create("without"));
     cluster.start_node(lost, &[]);
     propose(&cluster.nodes[&lost], &create("after"));
-    assert_eq!(cluster.state().partitions.keys().collect::<Vec<_>>(), ["after", "before", "without"]);
+    assert_eq!(cluster.state().topics.keys().collect::<Vec<_>>(), ["after", "before", "without"]);
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn the_state_survives_a_full_restart_with_new_addresses() {
     cluster.start_node(NodeId(3), &[NodeId(1)]);
     propose(&cluster.nodes[&NodeId(3)], &create("u"));
     let after = cluster.state();
-    assert_eq!(after.partitions["t"].id, before.partitions["t"].id);
-    assert!(after.partitions.contains_key("u"));
+    assert_eq!(after.named("t").id, before.named("t").id);
+    assert!(after.topics.contains_key("u"));
     eventually("the new addresses are registered", || {
         let state = cluster.state();
         state.nodes.iter().all(|(node_id, node)| node.peer_address == cluster.addresses[node_id])
@@ -124,7 +124,7 @@ fn a_single_node_is_ready_at_once_and_keeps_its_state() {
     cluster.stop_node(NodeId(1));
     cluster.start_node(NodeId(1), &[]);
     let node = &cluster.nodes[&NodeId(1)];
-    eventually("the topic is there", || node.view(|state| state.partitions.contains_key("t")));
+    eventually("the topic is there", || node.view(|state| state.topics.contains_key("t")));
     eventually("the node is a voter", || voters(node) == [1]);
 }
 
@@ -150,7 +150,7 @@ fn a_leaving_node_is_removed_once_it_holds_no_replica() {
     };
     propose(&node, &Command::SealAndOpen { closings: vec![closing], at_ms: 2 });
     let uid = SegmentUid { partition_id, number: 1 };
-    let from = node.view(|state| state.partitions["t"].segments[0].replicas.clone());
+    let from = node.view(|state| state.named("t").segments[0].replicas.clone());
     let to = from.iter().filter(|replica| replica.node_id != NodeId(3)).cloned().collect();
     propose(&node, &Command::SetReplicas { incarnation_id: node.incarnation_id(), uid, from, to });
     eventually("node 3 is removed", || {

@@ -59,7 +59,7 @@ fn the_majority_commits_and_the_full_node_catches_up(full: NodeId) {
     (0..FILLER_ENTRIES)
         .for_each(|n| commit(Command::DeleteTopic { name: random_name(TOPICS + n), id: PartitionId(0) }));
     commit(create("last"));
-    let has_last = |state: &State| state.partitions.contains_key("last");
+    let has_last = |state: &State| state.topics.contains_key("last");
     assert!(!cluster.nodes[&full].view(has_last), "the scenario must fill the log of node {full}");
 
     disk.make_space().expect("space is freed");

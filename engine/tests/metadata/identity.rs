@@ -19,7 +19,7 @@ fn a_wiped_node_rejoins_under_a_new_raft_id_that_replaces_the_old_one() {
     });
     let state = cluster.state();
     assert_eq!(state.nodes[&NodeId(3)].generation, 1);
-    assert!(state.partitions.contains_key("t"), "the wiped node has caught up");
+    assert!(state.topics.contains_key("t"), "the wiped node has caught up");
     // The new voter counts towards the quorum, so the cluster tolerates losing another node.
     cluster.stop_node(NodeId(1));
     propose(&cluster.nodes[&NodeId(3)], &create("u"));
@@ -47,7 +47,7 @@ fn an_empty_first_node_without_join_finds_its_cluster_instead_of_founding_anothe
     eventually("the node votes under a new Raft id", || {
         cluster.nodes.values().all(|node| voters(node) == [2, 3, 65_537])
     });
-    assert!(cluster.state().partitions.contains_key("t"));
+    assert!(cluster.state().topics.contains_key("t"));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn an_accidental_second_cluster_stops_when_the_original_contacts_it() {
     let MetadataError::Claimed { member, .. } = runtime.block_on(lone.claimed()) else { panic!("another error") };
     assert!([&cluster.addresses[&NodeId(2)], &cluster.addresses[&NodeId(3)]].contains(&&member), "{member}");
     assert!(!lone.lease().is_valid(), "the node must stop acknowledging writes");
-    assert!(cluster.nodes[&NodeId(2)].view(|state| !state.partitions.contains_key("t")));
+    assert!(cluster.nodes[&NodeId(2)].view(|state| !state.topics.contains_key("t")));
     // The conflict is persisted, so the node refuses to start even when no peer is running.
     for node_id in (1..=3).map(NodeId) {
         cluster.stop_node(node_id);
@@ -164,5 +164,5 @@ fn a_node_that_lost_its_raft_log_can_only_rejoin_under_a_new_raft_id() {
     std::fs::remove_dir_all(cluster.dir(NodeId(3))).expect("the file exists");
     cluster.start_node(NodeId(3), &[NodeId(1)]);
     eventually("the node votes under a new Raft id", || voters(&cluster.nodes[&NodeId(1)]) == [1, 2, 65_539]);
-    assert!(cluster.state().partitions.contains_key("t"));
+    assert!(cluster.state().topics.contains_key("t"));
 }

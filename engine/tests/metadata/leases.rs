@@ -14,7 +14,7 @@ use crate::support::{MetadataCluster, create, propose};
 fn last(node: &Metadata, topic: &str) -> SegmentInfo {
     let mut found = None;
     eventually("the node has applied the topic", || {
-        found = node.view(|state| state.partitions.get(topic).map(|topic| topic.last().clone()));
+        found = node.view(|state| state.partition(topic, 0).map(|topic| topic.last().clone()));
         found.is_some()
     });
     found.expect("was found")

@@ -40,11 +40,11 @@ fn the_log_is_purged_and_a_node_that_missed_it_gets_a_snapshot() {
     }
     cluster.start_node(NodeId(3), &[]);
     let state = cluster.state();
-    assert!(state.partitions.contains_key("before") && state.partitions.contains_key("after"));
+    assert!(state.topics.contains_key("before") && state.topics.contains_key("after"));
     // The installed snapshot survives a restart.
     cluster.stop_node(NodeId(3));
     cluster.start_node(NodeId(3), &[]);
-    assert!(cluster.nodes[&NodeId(3)].view(|state| state.partitions.contains_key("before")));
+    assert!(cluster.nodes[&NodeId(3)].view(|state| state.topics.contains_key("before")));
     // A wiped node also catches up from a snapshot.
     cluster.stop_node(NodeId(2));
     cluster.wipe(NodeId(2));
@@ -115,10 +115,7 @@ fn concurrent_proposals_share_log_entries_and_each_gets_its_own_outcome() {
         while let Some(task) = tasks.join_next().await {
             all_leased &= nodes.values().all(|node| node.lease().is_valid());
             let (name, id) = task.expect("no panic");
-            assert_eq!(
-                nodes[&NodeId(1)].view(|state| state.partitions.get(&name).map(|topic| topic.id)).unwrap_or(id),
-                id
-            );
+            assert_eq!(nodes[&NodeId(1)].view(|state| state.topics.get(&name).map(|topic| topic.id)).unwrap_or(id), id);
         }
     });
     let state = cluster.state();
@@ -142,6 +139,6 @@ fn after_catching_up_a_node_sees_every_acknowledged_command() {
         propose(&cluster.nodes[&NodeId(n % 3 + 1)], &create(&name));
         let node = &cluster.nodes[&NodeId((n + 1) % 3 + 1)];
         runtime.block_on(node.catch_up()).expect("there is a leader");
-        assert!(node.view(|state| state.partitions.contains_key(&name)), "{name}");
+        assert!(node.view(|state| state.topics.contains_key(&name)), "{name}");
     }
 }

@@ -71,7 +71,7 @@ impl Broker {
     /// Returns the number of records between `position` and the high watermark.
     fn lag(&self, partition: &Partition, position: Offset, (first, high_watermark): (Offset, Offset)) -> u64 {
         let lag = |state: &State| {
-            Some(state.partition_by_id(partition.id)?.1.records_between(position.max(first), high_watermark))
+            Some(state.partition_by_id(partition.id)?.records_between(position.max(first), high_watermark))
         };
         self.log.metadata.view(lag).unwrap_or_default()
     }

@@ -22,7 +22,7 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
     let settings = TopicSettings { replicas: Some(1), ..TopicSettings::default() };
     nodes[0].client().register("t", settings).expect("is registered");
     nodes[0].client().append("t", [b"a".as_slice(), b"b", b"c"]).expect("is stored");
-    let leads = |state: &State| (state.partitions["t"].id, state.partitions["t"].last().leader);
+    let leads = |state: &State| (state.named("t").id, state.named("t").last().leader);
     let (partition_id, leader) = nodes[0].log().metadata.view(leads);
     drop(nodes.remove(leader.0 as usize - 1));
 
@@ -69,7 +69,7 @@ impl TestCoordinator {
     fn start(dir: &Path) -> Self {
         let node = Running::start(1, dir, &[]);
         node.client().register("t", TopicSettings::default()).expect("is registered");
-        let partition_id = node.log().metadata.view(|state| state.partitions["t"].id);
+        let partition_id = node.log().metadata.view(|state| state.named("t").id);
         let register = topics::register(node.broker(), kafka::TOPIC, kafka::topic_settings());
         let _is_there_already = node.runtime.block_on(register);
         TestCoordinator { node, partition_id }
@@ -90,7 +90,7 @@ impl TestCoordinator {
     /// The first segment of the group's log.
     fn first_segment(&self) -> SegmentUid {
         let internal = self.node.broker().consumers.partition_of("g").expect("is there");
-        let number = self.node.log().metadata.view(|state| state.partitions[&*internal.name].segments[0].number);
+        let number = self.node.log().metadata.view(|state| state.named(&internal.name).segments[0].number);
         SegmentUid { partition_id: internal.id, number }
     }
 }

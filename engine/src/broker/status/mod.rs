@@ -20,13 +20,15 @@ use crate::log::partition::{AppendState, Chain, Partition, Route, producer_budge
 /// Returns this node's view of a partition.
 pub fn partition(broker: &Broker, partition: &Partition) -> Result<PartitionStatus, BrokerError> {
     let name = &*partition.name;
-    let status =
-        broker.log.metadata.view(|state| state.partitions.get(name).map(|info| describe(state, partition, info)));
+    let status = broker
+        .log
+        .metadata
+        .view(|state| state.partition_by_id(partition.id).map(|info| describe(state, partition, info)));
     let mut status = status.ok_or_else(|| BrokerError::unknown_topic(name))?;
     let unreadable = broker.log.replicas.unreadable().into_iter().filter(|uid| uid.partition_id == partition.id);
     status.unreadable_replicas = unreadable.map(|uid| uid.number).collect();
     if !name.contains('/') && partition.partitions() > 1 {
-        let leaders = |state: &State| state.partitions_of(name).map(|(_, info)| info.last().leader).collect();
+        let leaders = |state: &State| state.partitions_of(name).map(|info| info.last().leader).collect();
         status.partition_leaders = Some(broker.log.metadata.view(leaders));
     }
     // Check this last, because leadership may have moved while the state was read.
@@ -66,7 +68,7 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         possible_loss: info.lost.clone(),
         losses: info.losses,
         cursors: info.cursors.iter().map(|(group, cursor)| (group.clone(), cursor.offset)).collect(),
-        settings: info.config.clone(),
+        settings: state.topic_of(info).config.clone(),
         unreadable_replicas: Vec::new(),
         partition_leaders: None,
         from_leader: false,
@@ -109,7 +111,7 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
         .map(|partition| {
             let next_offset = high_watermark(&states, partition);
             let replication = broker.log.metadata.view(|state| {
-                let (_, info) = state.partition_by_id(partition.id)?;
+                let info = state.partition_by_id(partition.id)?;
                 Some((states.in_sync(state, info), states.is_under_replicated(state, info)))
             });
             let (in_sync, is_under_replicated) = replication.unwrap_or_default();
@@ -155,7 +157,7 @@ struct Totals {
 impl Totals {
     fn of(state: &State) -> Self {
         Totals {
-            topics: state.partitions.keys().filter(|name| !name.contains('/')).count(),
+            topics: state.topics.len(),
             partitions: state.partitions.len(),
             segments: state.partitions.values().map(|info| info.segments.len()).sum(),
             under_replicated: state.partitions.values().map(|info| under_replicated_segments(state, info)).sum(),
@@ -166,7 +168,7 @@ impl Totals {
 
 /// Counts the segments of a partition for [`Totals::under_replicated`].
 fn under_replicated_segments(state: &State, info: &PartitionInfo) -> usize {
-    let wanted = state.target_replicas(&info.config);
+    let wanted = state.target_replicas(&state.topic_of(info).config);
     let stays = |replica: &&Replica| state.exists(replica) && !state.leaving.contains(&replica.node_id);
     let has_too_few = |segment: &&SegmentInfo| {
         let complete = segment.replicas.iter().filter(|replica| !segment.incomplete.contains(&replica.node_id));

@@ -93,7 +93,7 @@ async fn expire(
 ) {
     let (cursors, segment) = (partition.cursors(), partition.last_at());
     let plan = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(partition.id)?;
+        let info = state.partition_by_id(partition.id)?;
         Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.config.group_retention_ms))
     });
     let Some(Plan { used, unused }) = plan else { return };

@@ -91,7 +91,7 @@ impl Backlog {
         let mut open = Vec::new();
         let Some(segments) = &mut *backlog else { return Some(open) };
         segments.retain(|uid| {
-            let Some((_, partition)) = state.partition_by_id(uid.partition_id) else { return false };
+            let Some(partition) = state.partition_by_id(uid.partition_id) else { return false };
             let Ok(index) = partition.segments.binary_search_by_key(&uid.number, |info| info.number) else {
                 return false;
             };
@@ -122,14 +122,14 @@ fn concerns(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &R
 /// Returns whether the segment is missing a replica that no other node can provide. The replicas of a node that is
 /// being decommissioned count here, or a planned decommission would make all remaining nodes unready at once.
 fn is_required(state: &State, partition: &PartitionInfo, info: &SegmentInfo, me: &Replica) -> bool {
-    state.members() <= partition.config.replicas as usize
+    state.members() <= state.topic_of(partition).config.replicas as usize
         && !state.leaving.contains(&me.node_id)
         && has_too_few(state, partition, info, &state.declared_dead)
 }
 
 fn has_too_few(state: &State, partition: &PartitionInfo, info: &SegmentInfo, excluded: &BTreeSet<NodeId>) -> bool {
     let counts = |replica: &&Replica| state.exists(replica) && !excluded.contains(&replica.node_id);
-    info.replicas.iter().filter(counts).count() < state.target_replicas(&partition.config)
+    info.replicas.iter().filter(counts).count() < state.target_replicas(&state.topic_of(partition).config)
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
 }
 
 fn segments(state: &mut State) -> &mut Vec<SegmentInfo> {
-    &mut state.partitions.get_mut("t").expect("exists").segments
+    &mut state.partitions.get_mut(&state.topics["t"].id).expect("exists").segments
 }
 
 fn started(state: &State, node_id: u64) -> Backlog {
@@ -55,7 +55,7 @@ fn a_restarted_node_lags_until_each_of_its_replicas_is_confirmed() {
     let backlog = started(&state, 3);
     for number in [2, 1] {
         assert!(lags(&backlog, &state, 3));
-        backlog.remove(SegmentUid { partition_id: state.partitions["t"].id, number });
+        backlog.remove(SegmentUid { partition_id: state.named("t").id, number });
     }
     assert!(!lags(&backlog, &state, 3));
 }

@@ -75,9 +75,10 @@ fn departure(
     let to: Vec<Replica> = info.replicas.iter().filter(|one| state.exists(one) && !leaves(one)).cloned().collect();
     let me = log.config.node_id;
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
-    let spec = segment_spec(partition.id, &partition.config, info);
+    let config = &state.topic_of(partition).config;
+    let spec = segment_spec(partition.id, config, info);
     let due = info.replicas.iter().any(leaves)
-        && to.len() >= state.target_replicas(&partition.config)
+        && to.len() >= state.target_replicas(config)
         && asks
         && complete.contains(&spec.uid);
     due.then(|| Departure { spec, count, from: info.replicas.clone(), to })

@@ -23,7 +23,7 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State};
+use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State, TopicConfig};
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
@@ -45,7 +45,7 @@ const DECLINE_PAUSE: Duration = Duration::from_millis(500);
 
 /// What changed since the last pass.
 struct Changes {
-    partitions: Vec<(String, PartitionInfo)>,
+    partitions: Vec<(PartitionInfo, TopicConfig)>,
     gone: Vec<PartitionId>,
 }
 
@@ -107,11 +107,11 @@ pub async fn run(log: Arc<Log>) {
 fn changes(state: &State, seen: &mut HashMap<PartitionId, u64>, seen_commands: &mut u64) -> Changes {
     let before = std::mem::replace(seen_commands, state.commands);
     let mut partitions = Vec::new();
-    for (name, info) in &state.partitions {
+    for info in state.partitions.values() {
         // `changed` is the number of the last command that changed the partition. Most commands change none.
         let may_be_new = before == 0 || info.changed > before;
         if may_be_new && seen.insert(info.id, info.changed) != Some(info.changed) {
-            partitions.push((name.clone(), info.clone()));
+            partitions.push((info.clone(), state.topic_of(info).config.clone()));
         }
     }
     let mut gone = Vec::new();
@@ -136,13 +136,13 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
         }
     }
     let mut work = Work::default();
-    for (name, info) in changes.partitions {
+    for (info, config) in changes.partitions {
         let partition = log.partitions.by_id(info.id).unwrap_or_else(|| {
-            let partition = Arc::new(Partition::new(&name, &info));
+            let partition = Arc::new(Partition::new(&info, &config));
             log.partitions.insert(&partition);
             partition
         });
-        partition.configure(&info.config);
+        partition.configure(&config);
         unwanted.append(&mut follow_chain(log, &partition, &info));
         follow_last(log, &partition, info, &mut work);
     }

@@ -9,7 +9,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
-use walrus_metadata::state::{Command, PartitionInfo, Phase, State};
+use walrus_metadata::state::{Command, PartitionInfo, Phase, State, TopicInfo};
 
 use super::rollover;
 use crate::log::Log;
@@ -76,14 +76,15 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
     let now_ms = partition.config().retention_ms.and_then(|limit| clock?.trusted(limit));
     let plan = log.metadata.view(|state| {
         // After a pause, this node may still hold a segment that is already sealed. Its size would count twice.
-        let (_, info) =
-            state.partition_by_id(partition.id).filter(|(_, info)| info.last().number == open.spec().uid.number)?;
-        let upto = too_large(info, open_bytes).max(now_ms.and_then(|now_ms| too_old(info, now_ms))).max(deleted(info));
+        let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
+        let TopicInfo { config, configured, .. } = state.topic_of(info);
+        let by_size = config.retention_bytes.and_then(|limit| too_large(info, limit, open_bytes));
+        let timed = config.retention_ms.zip(now_ms);
+        let upto = by_size.max(timed.and_then(|(limit, now_ms)| too_old(info, limit, now_ms))).max(deleted(info));
         // `configured` voids the trim if the retention settings change before it is applied.
-        let trim =
-            upto.map(|upto| Command::Trim { partition_id: partition.id, upto, configured: Some(info.configured) });
+        let trim = upto.map(|upto| Command::Trim { partition_id: partition.id, upto, configured: Some(*configured) });
         let is_deleted = info.last().base_offset + open.committed() <= info.log_start_offset;
-        Some((trim, now_ms.map_or(Age::Young, |now_ms| age(info, now_ms)), is_deleted))
+        Some((trim, timed.map_or(Age::Young, |(limit, now_ms)| age(info, limit, now_ms)), is_deleted))
     });
     let Some((trim, age, is_deleted)) = plan else { return };
     // The reconciler deletes the files once the trim is applied.
@@ -99,9 +100,8 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
     }
 }
 
-/// Returns the offset up to which segments can be trimmed while at least `retention_bytes` remain.
-fn too_large(info: &PartitionInfo, open_bytes: u64) -> Option<Offset> {
-    let limit = info.config.retention_bytes?;
+/// Returns the offset up to which segments can be trimmed while at least `limit` bytes remain.
+fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset> {
     let sealed = info.segments.iter().filter_map(|segment| match segment.phase {
         Phase::Sealed { count, bytes, .. } => Some((segment.base_offset + count, record_bytes(bytes))),
         Phase::Open | Phase::Sealing { .. } => None,
@@ -114,9 +114,8 @@ fn too_large(info: &PartitionInfo, open_bytes: u64) -> Option<Offset> {
     expired.last().map(|(end_offset, _)| end_offset)
 }
 
-/// Returns the end offset of the last segment that was sealed more than `retention_ms` ago.
-fn too_old(info: &PartitionInfo, now_ms: u64) -> Option<Offset> {
-    let limit = info.config.retention_ms?;
+/// Returns the end offset of the last segment that was sealed more than `limit` milliseconds ago.
+fn too_old(info: &PartitionInfo, limit: u64, now_ms: u64) -> Option<Offset> {
     let ended = SealTimes::of(info, now_ms, limit).ended;
     let expired = ended.into_iter().take_while(|(_, ended_ms)| now_ms.saturating_sub(*ended_ms) > limit);
     expired.last().map(|(end_offset, _)| end_offset)
@@ -142,8 +141,7 @@ enum Age {
     Unknown,
 }
 
-fn age(info: &PartitionInfo, now_ms: u64) -> Age {
-    let Some(limit) = info.config.retention_ms else { return Age::Young };
+fn age(info: &PartitionInfo, limit: u64, now_ms: u64) -> Age {
     if !SealTimes::of(info, now_ms, limit).last_is_known {
         Age::Unknown
     } else if now_ms.saturating_sub(info.last().opened_at_ms) > limit {
@@ -181,7 +179,7 @@ impl WallClock {
 
 #[cfg(test)]
 mod tests {
-    use walrus_metadata::state::{SegmentInfo, TopicConfig, fixtures};
+    use walrus_metadata::state::{SegmentInfo, fixtures};
     use walrus_store::format::DATA_START;
 
     use super::*;
@@ -203,10 +201,9 @@ mod tests {
 
     /// Returns a partition with an open segment 3, and segments 1 and 2 sealed at 2,000 and 3,000 ms with 10 records
     /// and 100 bytes each.
-    fn partition(retention_bytes: Option<u64>, retention_ms: Option<u64>) -> PartitionInfo {
+    fn partition() -> PartitionInfo {
         let sealed = |at_ms| Phase::Sealed { count: 10, bytes: file(100), at_ms };
         PartitionInfo {
-            config: TopicConfig { retention_bytes, retention_ms, ..fixtures::topic_config(1) },
             segments: vec![segment(1, sealed(2000)), segment(2, sealed(3000)), segment(3, Phase::Open)],
             ..fixtures::partition()
         }
@@ -214,32 +211,31 @@ mod tests {
 
     #[test]
     fn size_retention_trims_the_oldest_segments_and_keeps_at_least_the_limit() {
-        assert_eq!(too_large(&partition(Some(151), None), file(50)), None);
-        assert_eq!(too_large(&partition(Some(150), None), file(50)), Some(Offset(10)));
-        assert_eq!(too_large(&partition(Some(51), None), file(50)), Some(Offset(10)));
-        assert_eq!(too_large(&partition(Some(50), None), file(50)), Some(Offset(20)));
+        assert_eq!(too_large(&partition(), 151, file(50)), None);
+        assert_eq!(too_large(&partition(), 150, file(50)), Some(Offset(10)));
+        assert_eq!(too_large(&partition(), 51, file(50)), Some(Offset(10)));
+        assert_eq!(too_large(&partition(), 50, file(50)), Some(Offset(20)));
     }
 
     #[test]
     fn time_retention_counts_from_the_seal() {
-        let partition = partition(None, Some(5000));
-        assert_eq!(too_old(&partition, 7000), None);
-        assert_eq!(too_old(&partition, 7001), Some(Offset(10)));
-        assert_eq!(age(&partition, 8000), Age::Young);
-        assert_eq!(age(&partition, 8001), Age::Old);
+        let partition = partition();
+        assert_eq!(too_old(&partition, 5000, 7000), None);
+        assert_eq!(too_old(&partition, 5000, 7001), Some(Offset(10)));
+        assert_eq!(age(&partition, 5000, 8000), Age::Young);
+        assert_eq!(age(&partition, 5000, 8001), Age::Old);
     }
 
     #[test]
     fn a_segment_whose_records_were_all_deleted_is_trimmed() {
-        let upto = |log_start_offset| {
-            deleted(&PartitionInfo { log_start_offset: Offset(log_start_offset), ..partition(None, None) })
-        };
+        let upto =
+            |log_start_offset| deleted(&PartitionInfo { log_start_offset: Offset(log_start_offset), ..partition() });
         assert_eq!([0, 9, 10, 19, 25].map(upto), [None, None, Some(Offset(10)), Some(Offset(10)), Some(Offset(20))]);
     }
 
     /// Returns a partition whose first rollover happened while the clock showed `wrong_ms` instead of 2,000.
     fn sealed_by_a_wrong_clock(wrong_ms: u64) -> PartitionInfo {
-        let mut partition = partition(None, Some(5000));
+        let mut partition = partition();
         partition.segments[0].phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms };
         partition.segments[1].opened_at_ms = wrong_ms;
         partition
@@ -249,21 +245,25 @@ mod tests {
     fn a_brief_clock_error_neither_prevents_nor_hastens_expiry() {
         for wrong_ms in [0, 1 << 50] {
             let partition = sealed_by_a_wrong_clock(wrong_ms);
-            assert_eq!(too_old(&partition, 7500), None, "it may have been sealed as late as the next one: {wrong_ms}");
-            assert_eq!(too_old(&partition, 8001), Some(Offset(20)), "it expires with the next one: {wrong_ms}");
+            assert_eq!(
+                too_old(&partition, 5000, 7500),
+                None,
+                "it may have been sealed as late as the next one: {wrong_ms}"
+            );
+            assert_eq!(too_old(&partition, 5000, 8001), Some(Offset(20)), "it expires with the next one: {wrong_ms}");
         }
     }
 
     #[test]
     fn a_segment_with_an_implausible_opening_time_is_rolled_over() {
         for wrong_ms in [0, 1 << 50] {
-            let mut partition = partition(None, Some(5000));
+            let mut partition = partition();
             partition.segments[1].phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms };
             partition.segments[2].opened_at_ms = wrong_ms;
-            assert_eq!(too_old(&partition, 9000), Some(Offset(10)), "a correctly dated segment expires on time");
-            assert_eq!(age(&partition, 4000), Age::Unknown);
+            assert_eq!(too_old(&partition, 5000, 9000), Some(Offset(10)), "a correctly dated segment expires on time");
+            assert_eq!(age(&partition, 5000, 4000), Age::Unknown);
             partition.segments[2].opened_at_ms = 4000;
-            assert_eq!((age(&partition, 4001), too_old(&partition, 9001)), (Age::Young, Some(Offset(20))));
+            assert_eq!((age(&partition, 5000, 4001), too_old(&partition, 5000, 9001)), (Age::Young, Some(Offset(20))));
         }
     }
 

@@ -209,7 +209,7 @@ fn reject(closings: &[(Arc<Partition>, Closing)], rejection: &BrokerError) {
 /// Returns true if the local metadata shows the segment as open in this epoch.
 fn is_open(log: &Log, at: SegmentAt) -> bool {
     log.metadata.view(|state| {
-        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, partition)| {
+        state.partition_by_id(at.uid.partition_id).is_some_and(|partition| {
             let last = partition.last();
             last.number == at.uid.number && last.epoch == at.epoch && last.phase == Phase::Open
         })
@@ -251,9 +251,9 @@ pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
 
 fn is_last(log: &Log, at: SegmentAt) -> bool {
     log.metadata.view(|state| {
-        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, partition)| {
-            partition.last().number == at.uid.number && partition.last().epoch == at.epoch
-        })
+        state
+            .partition_by_id(at.uid.partition_id)
+            .is_some_and(|partition| partition.last().number == at.uid.number && partition.last().epoch == at.epoch)
     })
 }
 

@@ -98,7 +98,7 @@ impl Position {
 /// the partition was deleted.
 pub fn in_metadata(metadata: &Metadata, partition_id: PartitionId, group: &str) -> Option<(CursorInfo, bool)> {
     metadata.view(|state| {
-        let (_, info) = state.partition_by_id(partition_id)?;
+        let info = state.partition_by_id(partition_id)?;
         Some((info.cursor(group), !info.cursors.contains_key(group)))
     })
 }
@@ -153,7 +153,7 @@ impl Cursors {
         let groups: Vec<Arc<str>> = self.groups.lock().keys().map(Arc::clone).collect();
         let is_new = |info: &PartitionInfo, group: &str| !info.cursors.contains_key(group);
         let new = metadata.view(|state| {
-            let info = state.partition_by_id(partition_id).map(|(_, info)| info);
+            let info = state.partition_by_id(partition_id);
             groups.into_iter().filter(|group| info.is_some_and(|info| is_new(info, group))).collect::<Vec<_>>()
         });
         new.iter().for_each(|group| self.forget_new(metadata, partition_id, group));

@@ -169,7 +169,7 @@ pub struct Partition {
 
 impl Partition {
     /// Creates a partition from its metadata, without opening any segment.
-    pub fn new(name: &str, info: &PartitionInfo) -> Self {
+    pub fn new(info: &PartitionInfo, config: &TopicConfig) -> Self {
         let first = &info.segments[0];
         let entry = SegmentEntry {
             number: first.number,
@@ -180,9 +180,9 @@ impl Partition {
         };
         Partition {
             id: info.id,
-            name: name.into(),
-            config: RwLock::new(Arc::new(info.config.clone())),
-            partitions: AtomicU32::new(info.config.partitions),
+            name: info.name().into(),
+            config: RwLock::new(Arc::new(config.clone())),
+            partitions: AtomicU32::new(config.partitions),
             cursors: RwLock::new(Arc::new(Cursors::new(&info.cursors))),
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
@@ -350,7 +350,10 @@ pub(crate) mod tests {
 
     /// Returns a partition with id 1 and one open segment, which no node has started to lead.
     pub fn partition_named(name: &str) -> Arc<Partition> {
-        Arc::new(Partition::new(name, &fixtures::partition()))
+        Arc::new(Partition::new(
+            &PartitionInfo { topic: name.into(), ..fixtures::partition() },
+            &fixtures::topic_config(3),
+        ))
     }
 
     #[test]

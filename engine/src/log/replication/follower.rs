@@ -330,7 +330,7 @@ impl ReplicaSession<'_> {
 /// Returns true if the metadata shows the segment as sealed or deleted, so that a leader may no longer open it here. A
 /// replica that is already open still accepts batches below the sealed end, which the store checks.
 fn is_over(state: &State, uid: SegmentUid) -> bool {
-    let Some((_, partition)) = state.partition_by_id(uid.partition_id) else {
+    let Some(partition) = state.partition_by_id(uid.partition_id) else {
         // Ids are command numbers, so a larger id belongs to a partition that this node has not seen yet.
         return state.has_assigned(uid.partition_id);
     };

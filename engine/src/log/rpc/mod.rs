@@ -315,14 +315,14 @@ fn trace_fence(log: &Log, segments: &[(Spec, String)], answers: &[Result<FenceRe
 fn is_closed(state: &State, uid: SegmentUid) -> bool {
     match state.partition_by_id(uid.partition_id) {
         None => state.has_assigned(uid.partition_id),
-        Some((_, partition)) => uid.number < partition.last().number,
+        Some(partition) => uid.number < partition.last().number,
     }
 }
 
 /// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
     let is_sealed = log.metadata.view(|state| {
-        let segments = state.partition_by_id(spec.uid.partition_id).map(|(_, partition)| partition.segments.as_slice());
+        let segments = state.partition_by_id(spec.uid.partition_id).map(|partition| partition.segments.as_slice());
         let segment = segments.unwrap_or_default().iter().find(|segment| segment.number == spec.uid.number);
         segment.is_some_and(|segment| matches!(segment.phase, Phase::Sealed { .. }))
     });

@@ -117,10 +117,7 @@ async fn describe_all(
 ) -> Vec<TopicMetadata> {
     let states = broker.recent_replica_states().await;
     let Some(names) = names else {
-        let all: Vec<String> = broker
-            .log
-            .metadata
-            .view(|state| state.partitions.keys().filter(|name| !name.contains('/')).cloned().collect());
+        let all: Vec<String> = broker.log.metadata.view(|state| state.topics.keys().cloned().collect());
         return all.iter().map(|name| describe(broker, name, unreachable, &states)).collect();
     };
     let mut described = Vec::with_capacity(names.len());
@@ -167,11 +164,11 @@ fn code_of(kind: ErrorKind) -> Code {
 
 fn describe(broker: &Broker, name: &str, unreachable: &BTreeSet<NodeId>, states: &ReplicaStates) -> TopicMetadata {
     let mut partitions: Vec<PartitionMetadata> = broker.log.metadata.view(|state| {
-        let describe = |(_, info): (String, &PartitionInfo)| {
+        let describe = |info: &PartitionInfo| {
             let last = info.last();
             let mut replicas: Vec<NodeId> = last.replicas.iter().map(|replica| replica.node_id).collect();
             // If the segment has too few replicas, pad the list with other nodes, which appear as out of sync.
-            let lacking = state.target_replicas(&info.config).saturating_sub(replicas.len());
+            let lacking = state.target_replicas(&state.topic_of(info).config).saturating_sub(replicas.len());
             let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied();
             let others: Vec<NodeId> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
             replicas.extend(others);

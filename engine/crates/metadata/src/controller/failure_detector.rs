@@ -112,7 +112,7 @@ fn full_leaders(state: &State, live: &LiveNodes, full: &BTreeSet<NodeId>) -> BTr
         // No other node can recover a segment that has no other live replica. Its leader seals it itself.
         let has_live_follower =
             last.replicas.iter().any(|replica| replica.node_id != last.leader && live.contains_key(&replica.node_id));
-        has_live_follower && placement::can_store(state, live, full, partition.config.replicas)
+        has_live_follower && placement::can_store(state, live, full, state.topic_of(partition).config.replicas)
     });
     movable.map(|partition| partition.last().leader).collect()
 }

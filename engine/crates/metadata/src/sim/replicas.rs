@@ -90,17 +90,22 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
 }
 
 fn leader(state: &State, uid: SegmentUid) -> Option<NodeId> {
-    let (_, partition) = state.partition_by_id(uid.partition_id)?;
+    let partition = state.partition_by_id(uid.partition_id)?;
     partition.segments.iter().find(|info| info.number == uid.number).map(|info| info.leader)
 }
 
 fn replica_set_change(state: &State, uid: SegmentUid, from: &[Replica]) -> Option<ReplicaSetChange> {
-    let (_, partition) = state.partition_by_id(uid.partition_id)?;
+    let partition = state.partition_by_id(uid.partition_id)?;
     let info = partition.segments.iter().find(|info| info.number == uid.number)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let new = info.replicas.iter().find(|replica| !from.contains(replica)).map(|replica| replica.node_id);
     let nodes = info.replicas.iter().map(|replica| replica.node_id).collect();
-    Some(ReplicaSetChange { spec: segment_spec(partition.id, &partition.config, info), count, nodes, new })
+    Some(ReplicaSetChange {
+        spec: segment_spec(partition.id, &state.topic_of(partition).config, info),
+        count,
+        nodes,
+        new,
+    })
 }
 
 /// Returns the replica sets of all sealed segments.

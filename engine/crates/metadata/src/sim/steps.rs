@@ -38,7 +38,7 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
 }
 
 fn opened(state: &State, partition_id: PartitionId) {
-    let Some((_, partition)) = state.partition_by_id(partition_id) else { return };
+    let Some(partition) = state.partition_by_id(partition_id) else { return };
     let last = partition.last();
     let holders = last.replicas.iter().map(|replica| Holder { node_id: replica.node_id, disk_id: &replica.disk_id });
     let step = Step::Open {
@@ -47,7 +47,7 @@ fn opened(state: &State, partition_id: PartitionId) {
         base: last.base_offset.0,
         replicas: holders.collect(),
         write_quorum: last.write_quorum,
-        synced: partition.config.durability == Durability::Synced,
+        synced: state.topic_of(partition).config.durability == Durability::Synced,
     };
     segment(last.leader, SegmentUid { partition_id, number: last.number }, step);
 }

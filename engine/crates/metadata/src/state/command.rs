@@ -133,7 +133,7 @@ pub enum Command {
     ConfigureTopic {
         name: String,
         id: PartitionId,
-        /// The expected [`PartitionInfo::configured`](crate::state::PartitionInfo::configured). Absent in entries
+        /// The expected [`TopicInfo::configured`](crate::state::TopicInfo::configured). Absent in entries
         /// written by older versions.
         #[serde(default)]
         configured: Option<u64>,

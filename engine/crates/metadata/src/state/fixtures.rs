@@ -1,6 +1,6 @@
 //! Metadata for the tests of this crate and of the crates above it. A test overrides the fields that it depends on.
 
-use walrus_common::types::{AckPolicy, Durability, Rotation};
+use walrus_common::types::{AckPolicy, Durability, Rotation, split_partition};
 
 use super::{Command, PartitionInfo, Placement, State, TopicConfig};
 
@@ -30,5 +30,14 @@ pub fn create_topic(name: &str, replicas: u32) -> Command {
 pub fn partition() -> PartitionInfo {
     let mut state = State::default();
     state.apply(&create_topic("t", 3));
-    state.partitions.remove("t").expect("the topic was just created")
+    state.named("t").clone()
+}
+
+impl State {
+    /// Returns the partition with a name such as `orders` or `orders/3`. For tests: panics if there is none.
+    #[track_caller]
+    pub fn named(&self, name: &str) -> &PartitionInfo {
+        let (topic, index) = split_partition(name);
+        self.partition(topic, index).expect("the partition exists")
+    }
 }

@@ -34,7 +34,7 @@ pub struct Loss {
 impl TopicConfig {
     /// Returns an upper bound on the record indices that a segment can have assigned. The last append may start just
     /// below `segment_entries` and overshoot it.
-    fn indices_max(&self) -> u64 {
+    pub(super) fn indices_max(&self) -> u64 {
         self.segment_entries.min(SEGMENT_RECORDS_MAX) + APPEND_RECORDS_MAX
     }
 }
@@ -52,14 +52,12 @@ impl PartitionInfo {
         tail.since(position).saturating_sub(missing.sum())
     }
 
-    /// Returns the base offset of the successor of a segment that ends after `count` records. After a `possible_loss`,
-    /// skips every offset that the segment may have assigned and records the gap.
-    pub(crate) fn end_segment(&mut self, base_offset: Offset, count: u64, possible_loss: bool) -> Offset {
+    /// Returns the base offset of the successor of a segment that ends after `count` records. After a possible loss,
+    /// `indices_max` bounds the offsets that the segment may have assigned. They are skipped and recorded as a gap.
+    pub(crate) fn end_segment(&mut self, base_offset: Offset, count: u64, indices_max: Option<u64>) -> Offset {
         let from = base_offset + count;
-        if !possible_loss {
-            return from;
-        }
-        let next = from.max(Offset(base_offset.0.saturating_add(self.config.indices_max())));
+        let Some(indices_max) = indices_max else { return from };
+        let next = from.max(Offset(base_offset.0.saturating_add(indices_max)));
         self.add_gap(Loss { from, next, exact: false });
         next
     }

@@ -1,4 +1,4 @@
-//! The metadata state machine: nodes, partitions with their segment chains, and consumer cursors.
+//! The metadata state machine: nodes, topics, partitions with their segment chains, and consumer cursors.
 //!
 //! The state machine is deterministic: the same commands in the same order produce the same state on every node. It
 //! uses no clock, disk or randomness; commands carry such inputs. Every change is a compare-and-set, so a command based
@@ -21,44 +21,11 @@ mod topics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{AckPolicy, Durability, Epoch, NodeId, Offset, PartitionId, Rotation, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
-
-/// Settings of a topic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicConfig {
-    /// Number of partitions.
-    #[serde(default = "one")]
-    pub partitions: u32,
-    /// How the leader of a partition's next segment is chosen.
-    #[serde(default)]
-    pub rotation: Rotation,
-    /// True for a compacted topic. Compaction is not implemented yet, so all records are kept.
-    #[serde(default)]
-    pub compact: bool,
-    /// Replication factor. It is capped at the number of nodes when a segment is opened.
-    pub replicas: u32,
-    /// Whether records are fsynced before they are acknowledged.
-    #[serde(rename = "tier")]
-    pub durability: Durability,
-    /// How many replicas an acknowledgement waits for.
-    #[serde(default)]
-    pub acks: AckPolicy,
-    /// Number of records at which a segment rolls over.
-    pub segment_entries: u64,
-    /// Size in bytes, including batch headers, at which a segment rolls over.
-    pub segment_bytes: u64,
-    /// The oldest sealed segments are deleted while a partition is larger than this. `None`: no limit.
-    pub retention_bytes: Option<u64>,
-    /// Sealed segments older than this are deleted. `None`: no limit.
-    pub retention_ms: Option<u64>,
-}
-
-fn one() -> u32 {
-    1
-}
+pub use self::topics::{TopicConfig, TopicInfo};
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
@@ -164,15 +131,15 @@ pub struct CursorInfo {
     pub used_ms: u64,
 }
 
-/// A partition: its segment chain, its cursors and the settings of its topic.
+/// A partition: its segment chain and its cursors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionInfo {
     /// Number of the command that created the partition. Never reused.
     pub id: PartitionId,
-    pub config: TopicConfig,
-    /// Version of `config`: the number of the command that last changed it, or 0.
-    #[serde(default)]
-    pub configured: u64,
+    /// Name of its topic.
+    pub topic: String,
+    /// Its position in [`TopicInfo::partitions`].
+    pub index: u32,
     /// The chain, oldest first. The last segment is never sealed.
     pub segments: Vec<SegmentInfo>,
     /// Cursors by group name.
@@ -190,12 +157,17 @@ pub struct PartitionInfo {
     pub lost: Vec<Loss>,
     /// Number of certain or possible data loss events, including those that retention has passed.
     pub losses: u64,
-    /// Number of the command that last changed the chain.
+    /// Number of the command that last changed the chain or the topic's settings.
     #[serde(default)]
     pub changed: u64,
 }
 
 impl PartitionInfo {
+    /// Returns the name by which text clients, logs and the status output refer to the partition.
+    pub fn name(&self) -> String {
+        partition_name(&self.topic, self.index)
+    }
+
     /// Returns the last segment, which is open or being sealed.
     pub fn last(&self) -> &SegmentInfo {
         // The chain is never empty: a partition starts with one segment, and sealing atomically opens the next.
@@ -227,11 +199,10 @@ pub struct State {
     pub declared_dead: BTreeSet<NodeId>,
     /// Latest generation of every node id ever registered, including removed nodes.
     pub(crate) generations: BTreeMap<NodeId, u64>,
-    /// Partitions by name. See [`walrus_common::types::partition_name`].
-    #[serde(rename = "topics")]
-    pub partitions: BTreeMap<String, PartitionInfo>,
-    /// Partition names by partition id.
-    pub(crate) names: BTreeMap<PartitionId, String>,
+    /// Topics by name.
+    pub topics: BTreeMap<String, TopicInfo>,
+    /// The partitions of all topics.
+    pub partitions: BTreeMap<PartitionId, PartitionInfo>,
 }
 
 impl State {
@@ -271,8 +242,7 @@ impl State {
             }
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
             Command::Trim { partition_id, upto, configured } => {
-                let is_meant =
-                    |(_, partition): (_, &PartitionInfo)| configured.is_none_or(|known| known == partition.configured);
+                let is_meant = |partition| configured.is_none_or(|known| self.has_settings(partition, known));
                 if self.partition_by_id(*partition_id).is_some_and(is_meant) {
                     self.trim(*partition_id, *upto)
                 } else {
@@ -297,19 +267,14 @@ impl State {
         self.nodes.get(&replica.node_id).is_some_and(|node| node.disk_id == replica.disk_id)
     }
 
-    /// Returns the name and state of the partition with this id.
-    pub fn partition_by_id(&self, id: PartitionId) -> Option<(&str, &PartitionInfo)> {
-        let name = self.names.get(&id)?;
-        self.partitions.get(name).map(|partition| (name.as_str(), partition))
-    }
-
-    pub(crate) fn partition_by_id_mut(&mut self, id: PartitionId) -> Option<&mut PartitionInfo> {
-        self.partitions.get_mut(self.names.get(&id)?)
+    /// Returns the partition with this id.
+    pub fn partition_by_id(&self, id: PartitionId) -> Option<&PartitionInfo> {
+        self.partitions.get(&id)
     }
 
     /// Returns the partition if `at` names its last segment at the current epoch.
     fn last_at(&mut self, at: SegmentAt) -> Option<&mut PartitionInfo> {
-        let partition = self.partition_by_id_mut(at.uid.partition_id)?;
+        let partition = self.partitions.get_mut(&at.uid.partition_id)?;
         let last = partition.last();
         (last.number == at.uid.number && last.epoch == at.epoch).then_some(partition)
     }
@@ -326,12 +291,14 @@ impl State {
 
     fn seal_and_open(&mut self, closing: &Closing, at_ms: u64) -> bool {
         let changed = self.commands;
+        let Some(partition) = self.partition_by_id(closing.segment.uid.partition_id) else { return false };
+        let gap = closing.possible_loss.then(|| self.topic_of(partition).config.indices_max());
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;
         let Some(mut last) = partition.segments.pop() else { return false };
         // Only the leader knows the cursors; a recoverer does not.
         let by_leader = last.phase == Phase::Open;
-        let tail = partition.end_segment(last.base_offset, closing.count, closing.possible_loss);
+        let tail = partition.end_segment(last.base_offset, closing.count, gap);
         let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, at_ms);
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
@@ -352,7 +319,7 @@ impl State {
     /// Replaces the replica set. If `proposer` is in the new set, its replica is known to be complete.
     fn set_replicas(&mut self, proposer: NodeId, uid: SegmentUid, from: &[Replica], to: &[Replica]) -> Outcome {
         let changed = self.commands;
-        let Some(partition) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
+        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
         let segment = partition.segments.iter_mut().find(|segment| segment.number == uid.number);
         match segment {
             Some(segment) if matches!(segment.phase, Phase::Sealed { .. }) && segment.replicas == from => {
@@ -370,7 +337,7 @@ impl State {
 
     fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
-        let Some(partition) = self.partition_by_id_mut(uid.partition_id) else { return Outcome::Stale };
+        let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
         let meant = partition.segments.iter().position(|segment| {
             let as_known = matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count);
             segment.number == uid.number && as_known && segment.replicas == replicas
@@ -383,7 +350,7 @@ impl State {
 
     pub(crate) fn trim(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
         let changed = self.commands;
-        let Some(partition) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
+        let Some(partition) = self.partitions.get_mut(&partition_id) else { return Outcome::Stale };
         let expired = partition
             .segments
             .iter()

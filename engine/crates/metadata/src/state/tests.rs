@@ -83,7 +83,7 @@ pub(crate) fn run(commands: &[Command]) -> (State, Vec<Outcome>) {
 #[test]
 fn a_chain_grows_and_its_offsets_follow_the_sealed_counts() {
     let (state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 7)]);
-    let partition = &state.partitions["t"];
+    let partition = state.named("t");
     let bases: Vec<_> = partition.segments.iter().map(|s| (s.number, s.base_offset.0, s.epoch.0)).collect();
     assert_eq!(bases, [(1, 0, 1), (2, 10, 2), (3, 17, 3)]);
     assert_eq!(partition.last().phase, Phase::Open);
@@ -101,7 +101,7 @@ fn a_search_by_time_skips_segments_sealed_long_before() {
     let candidates = |second_ms, ahead_ms, time_ms| {
         let seals = [sealed(at(1, 1, 1), 1_000_000, Some(0)), sealed(at(1, 2, 2), second_ms, ahead_ms)];
         let (state, _) = run(&[&[create("t")][..], &seals].concat());
-        let all = Candidate::all(&state.partitions["t"], 10_000_000, time_ms);
+        let all = Candidate::all(state.named("t"), 10_000_000, time_ms);
         all.iter().map(|found| (found.number, found.appended_ms)).collect::<Vec<_>>()
     };
     let (hour, some_seconds) = (3_600_000, 10_000);
@@ -125,21 +125,22 @@ fn partitions_have_distinct_ids_and_are_deleted_with_their_topic() {
     let several =
         Command::CreateTopic { name: "t".into(), config, placement: placement(), others: vec![other], at_ms: 5 };
     let (mut state, _) = run(&[create("a"), several, create("b")]);
-    let found: Vec<_> = state.partitions_of("t").map(|(name, info)| (name, info.id, info.last().leader)).collect();
+    let found: Vec<_> = state.partitions_of("t").map(|info| (info.name(), info.id, info.last().leader)).collect();
     let expected = [("t", 2, 1), ("t/1", 3, 2), ("t/2", 4, 1), ("t/3", 5, 2), ("t/4", 6, 1)];
     assert_eq!(found, expected.map(|(name, id, leader)| (name.to_owned(), PartitionId(id), NodeId(leader))));
-    assert_eq!(state.partitions["b"].id, PartitionId(7), "ids are not reused");
+    assert_eq!(state.named("b").id, PartitionId(7), "ids are not reused");
     let gone = state.apply(&Command::DeleteTopic { name: "t".into(), id: PartitionId(2) });
     assert_eq!(gone, Outcome::Deleted { leaders: BTreeSet::from([NodeId(1), NodeId(2)]) });
-    assert_eq!(state.partitions.keys().collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(state.topics.keys().collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(state.partitions.len(), 2);
 }
 
 #[test]
 fn an_empty_segment_leaves_the_chain_and_its_number_is_not_used_again() {
     let (state, _) = run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 0)]);
-    let numbers: Vec<_> = state.partitions["t"].segments.iter().map(|s| s.number).collect();
+    let numbers: Vec<_> = state.named("t").segments.iter().map(|s| s.number).collect();
     assert_eq!(numbers, [1, 3]);
-    assert_eq!(state.partitions["t"].last().base_offset, Offset(10));
+    assert_eq!(state.named("t").last().base_offset, Offset(10));
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn a_fence_makes_every_older_epoch_stale() {
     let (state, outcomes) = run(&[create("t"), fence, seal(at(1, 1, 1), 10), seal(at(1, 1, 2), 9)]);
     assert_eq!(outcomes[2], Outcome::Applied(vec![false]));
     assert_eq!(outcomes[3], Outcome::Applied(vec![true]));
-    assert_eq!(state.partitions["t"].last().base_offset, Offset(9));
+    assert_eq!(state.named("t").last().base_offset, Offset(9));
 }
 
 #[test]
@@ -163,7 +164,7 @@ fn a_sealed_count_never_changes() {
 fn offsets_are_not_reused_after_a_possible_loss() {
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
     let (state, _) = run(&[create("t"), move_to(at(1, 1, 1), 9, 0), fence, seal_with_loss(at(1, 1, 2), 4)]);
-    let partition = &state.partitions["t"];
+    let partition = state.named("t");
     let next = partition.last().base_offset;
     // Ten records fill a segment, and the last append may overshoot.
     assert!(next >= Offset(9 + (1 << 30)), "{next}");
@@ -177,7 +178,7 @@ fn offsets_are_not_reused_after_a_possible_loss() {
 #[test]
 fn losses_without_a_record_between_them_are_one_gap_and_do_not_move_the_first_offset() {
     let (state, _) = run(&[create("t"), seal_with_loss(at(1, 1, 1), 0), seal_with_loss(at(1, 2, 2), 0)]);
-    let partition = &state.partitions["t"];
+    let partition = state.named("t");
     assert_eq!(partition.lost, [Loss { from: Offset(0), next: partition.last().base_offset, exact: false }]);
     assert_eq!((partition.first_offset(), partition.losses), (Offset(0), 2));
 }
@@ -186,24 +187,24 @@ fn losses_without_a_record_between_them_are_one_gap_and_do_not_move_the_first_of
 fn records_lost_from_a_sealed_segment_become_a_gap_and_shift_no_offsets() {
     let chain = [create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10)];
     let (mut state, _) = run(&chain);
-    let before = state.partitions["t"].last().clone();
+    let before = state.named("t").last().clone();
     assert_eq!(state.apply(&record_loss(1, 9, 5)), Outcome::Stale);
     assert_eq!(state.apply(&record_loss(3, 10, 5)), Outcome::Stale, "segment 3 is open");
     assert_eq!(state.apply(&record_loss(1, 10, 6)), Outcome::Applied(vec![true]));
     assert_eq!(state.apply(&record_loss(2, 10, 0)), Outcome::Applied(vec![true]));
-    let partition = &state.partitions["t"];
+    let partition = state.named("t");
     assert_eq!(partition.lost, [Loss { from: Offset(6), next: Offset(20), exact: true }]);
     assert_eq!(partition.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 3]);
     assert_eq!(partition.last(), &before);
     state.apply(&Command::Trim { partition_id: PartitionId(1), upto: Offset(6), configured: None });
     assert_eq!(
-        (state.partitions["t"].first_offset(), state.partitions["t"].lost.len()),
+        (state.named("t").first_offset(), state.named("t").lost.len()),
         (Offset(6), 1),
         "a consumer may be positioned at the gap"
     );
     state.apply(&seal(at(1, 3, 3), 10));
     state.apply(&Command::Trim { partition_id: PartitionId(1), upto: Offset(30), configured: None });
-    assert_eq!((state.partitions["t"].first_offset(), state.partitions["t"].lost.len()), (Offset(30), 0));
+    assert_eq!((state.named("t").first_offset(), state.named("t").lost.len()), (Offset(30), 0));
 }
 
 #[test]
@@ -214,7 +215,7 @@ fn topic_names_can_be_reused_but_ids_cannot() {
     assert_eq!(outcomes[2], Outcome::Stale);
     assert_eq!(outcomes[4], Outcome::Created(PartitionId(5)));
     assert_eq!(outcomes[5], Outcome::Stale);
-    assert_eq!(state.partition_by_id(PartitionId(5)).map(|(name, _)| name), Some("t"));
+    assert_eq!(state.partition_by_id(PartitionId(5)).map(|info| &*info.topic), Some("t"));
     assert!(state.partition_by_id(PartitionId(1)).is_none());
 }
 
@@ -232,7 +233,7 @@ fn cursors_only_advance_within_a_generation_and_a_seek_begins_a_new_one() {
         move_to(open, 3, 1),
     ]);
     assert_eq!(outcomes[3], Outcome::Stale);
-    assert_eq!(state.partitions["t"].cursors["g"], CursorInfo { offset: Offset(3), generation: 1, used_ms: 0 });
+    assert_eq!(state.named("t").cursors["g"], CursorInfo { offset: Offset(3), generation: 1, used_ms: 0 });
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn cursors_move_only_through_the_open_segment_at_its_epoch() {
     let (state, outcomes) = run(&[create("t"), move_to(at(1, 1, 7), 8, 0), fence, move_to(at(1, 1, 2), 8, 0)]);
     assert_eq!(outcomes[1], Outcome::Applied(vec![false]));
     assert_eq!(outcomes[3], Outcome::Applied(vec![false]));
-    assert!(state.partitions["t"].cursors.is_empty());
+    assert!(state.named("t").cursors.is_empty());
 }
 
 #[test]
@@ -269,8 +270,8 @@ fn a_recoverer_sets_no_cursors() {
     };
     let seal = |epoch| Command::SealAndOpen { closings: vec![closing(epoch)], at_ms: 6 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
-    assert_eq!(run(&[create("t"), seal(1)]).0.partitions["t"].cursors["g"].offset, Offset(3));
-    assert!(run(&[create("t"), fence, seal(2)]).0.partitions["t"].cursors.is_empty());
+    assert_eq!(run(&[create("t"), seal(1)]).0.named("t").cursors["g"].offset, Offset(3));
+    assert!(run(&[create("t"), fence, seal(2)]).0.named("t").cursors.is_empty());
 }
 
 #[test]
@@ -292,7 +293,7 @@ fn late_commits_of_a_deleted_group_do_not_affect_its_successor() {
     assert_eq!(outcomes[2..4], [Outcome::Applied(vec![false]), Outcome::Applied(vec![true])]);
     assert_eq!(outcomes[4..6], [Outcome::Applied(vec![false]), Outcome::Applied(vec![true])]);
     assert_eq!(outcomes[6], Outcome::Applied(vec![false]));
-    assert_eq!(state.partitions["t"].cursors["g"].offset, Offset(2));
+    assert_eq!(state.named("t").cursors["g"].offset, Offset(2));
 }
 
 #[test]
@@ -307,7 +308,7 @@ fn an_unchanged_offset_refreshes_a_group_but_does_not_create_one() {
     };
     let (state, _) = run(&[create("t"), used("g", 4, 10), used("g", 4, 20), used("g", 3, 30), used("new", 0, 40)]);
     let cursors: Vec<_> =
-        state.partitions["t"].cursors.iter().map(|(group, at)| (&**group, at.offset.0, at.used_ms)).collect();
+        state.named("t").cursors.iter().map(|(group, at)| (&**group, at.offset.0, at.used_ms)).collect();
     assert_eq!(cursors, [("g", 4, 20)]);
 }
 
@@ -316,8 +317,8 @@ fn segments_record_the_incarnations_of_leader_and_recoverer() {
     let recoverer = Incarnation { node_id: NodeId(2), incarnation_id: 9 };
     let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: vec![recoverer] };
     let (state, _) = run(&[create("t"), fence]);
-    assert_eq!(state.partitions["t"].last().leader_incarnation, 7);
-    assert_eq!(state.partitions["t"].last().phase, Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: 9 });
+    assert_eq!(state.named("t").last().leader_incarnation, 7);
+    assert_eq!(state.named("t").last().phase, Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: 9 });
 }
 
 #[test]
@@ -342,8 +343,8 @@ fn set_replicas_needs_a_sealed_segment_and_the_current_replica_set() {
     ]);
     let stale = || Outcome::Stale;
     assert_eq!(outcomes[3..], [stale(), stale(), stale(), Outcome::Applied(vec![true]), stale()]);
-    assert_eq!(state.partitions["t"].segments[0].replicas, to);
-    assert_eq!(state.partitions["t"].segments[1].replicas, from);
+    assert_eq!(state.named("t").segments[0].replicas, to);
+    assert_eq!(state.named("t").segments[1].replicas, from);
 }
 
 #[test]
@@ -356,9 +357,9 @@ fn a_replica_is_incomplete_until_its_node_reports_it_complete() {
     let replicas = placement().replicas;
     let incarnation_id = state.nodes[&NodeId(1)].incarnation_id;
     let uid = SegmentUid { partition_id: PartitionId(1), number: 1 };
-    assert_eq!(state.partitions["t"].segments[0].incomplete, [NodeId(1), NodeId(2)]);
+    assert_eq!(state.named("t").segments[0].incomplete, [NodeId(1), NodeId(2)]);
     state.apply(&Command::SetReplicas { incarnation_id, uid, from: replicas.clone(), to: replicas });
-    assert!(state.partitions["t"].segments[0].incomplete.is_empty(), "node 2 is not in the replica set");
+    assert!(state.named("t").segments[0].incomplete.is_empty(), "node 2 is not in the replica set");
 }
 
 #[test]
@@ -368,8 +369,8 @@ fn trimming_removes_whole_sealed_segments_only() {
         run(&[create("t"), seal(at(1, 1, 1), 10), seal(at(1, 2, 2), 10), trim(9), trim(19), trim(999)]);
     assert_eq!(outcomes[3], Outcome::Stale);
     assert_eq!(outcomes[4], Outcome::Applied(vec![true]));
-    assert_eq!(state.partitions["t"].first_offset(), Offset(20));
-    assert_eq!(state.partitions["t"].segments.len(), 1, "the open segment stays");
+    assert_eq!(state.named("t").first_offset(), Offset(20));
+    assert_eq!(state.named("t").segments.len(), 1, "the open segment stays");
 }
 
 /// The stale trim comes from a leader that was isolated and missed the new settings.
@@ -479,6 +480,6 @@ fn a_delayed_settings_change_does_not_undo_a_newer_one() {
     let by_mistake = configure(0, Some(60_000));
     assert_eq!(state.apply(&configure(0, None)), Outcome::Applied(vec![true]));
     assert_eq!(state.apply(&by_mistake), Outcome::Stale);
-    let newest = state.partitions["t"].configured;
+    let newest = state.topics["t"].configured;
     assert_eq!(state.apply(&configure(newest, Some(60_000))), Outcome::Applied(vec![true]));
 }

@@ -1,14 +1,58 @@
-//! The commands that create, configure and delete topics.
-//!
-//! The state has one entry per partition, each with its own id. They are named `orders`, `orders/1`, `orders/2` and so
-//! on.
+//! Topics, and the commands that create, configure and delete them.
 
 use std::collections::BTreeMap;
 use std::iter;
 
-use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, partition_name};
+use serde::{Deserialize, Serialize};
+use walrus_common::types::{AckPolicy, Durability, Epoch, Offset, PartitionId, Rotation};
 
-use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
+use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, open_segment};
+
+/// A topic: its settings and its partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicInfo {
+    /// The id of partition 0. It distinguishes the topic from an earlier one with the same name.
+    pub id: PartitionId,
+    pub config: TopicConfig,
+    /// Version of `config`: the number of the command that last changed it, or 0.
+    pub configured: u64,
+    /// The ids of its partitions, by index. There are `config.partitions` of them.
+    pub partitions: Vec<PartitionId>,
+}
+
+/// Settings of a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicConfig {
+    /// Number of partitions.
+    #[serde(default = "one")]
+    pub partitions: u32,
+    /// How the leader of a partition's next segment is chosen.
+    #[serde(default)]
+    pub rotation: Rotation,
+    /// True for a compacted topic. Compaction is not implemented yet, so all records are kept.
+    #[serde(default)]
+    pub compact: bool,
+    /// Replication factor. It is capped at the number of nodes when a segment is opened.
+    pub replicas: u32,
+    /// Whether records are fsynced before they are acknowledged.
+    #[serde(rename = "tier")]
+    pub durability: Durability,
+    /// How many replicas an acknowledgement waits for.
+    #[serde(default)]
+    pub acks: AckPolicy,
+    /// Number of records at which a segment rolls over.
+    pub segment_entries: u64,
+    /// Size in bytes, including batch headers, at which a segment rolls over.
+    pub segment_bytes: u64,
+    /// The oldest sealed segments are deleted while a partition is larger than this. `None`: no limit.
+    pub retention_bytes: Option<u64>,
+    /// Sealed segments older than this are deleted. `None`: no limit.
+    pub retention_ms: Option<u64>,
+}
+
+fn one() -> u32 {
+    1
+}
 
 impl TopicConfig {
     fn change(&mut self, change: ConfigChange) {
@@ -22,6 +66,33 @@ impl TopicConfig {
 }
 
 impl State {
+    /// Returns the topic of a partition of this state.
+    pub fn topic_of(&self, partition: &PartitionInfo) -> &TopicInfo {
+        self.topics.get(&partition.topic).expect("a partition is deleted with its topic")
+    }
+
+    /// Returns a topic's partition with this index.
+    pub fn partition(&self, topic: &str, index: u32) -> Option<&PartitionInfo> {
+        self.partitions.get(self.topics.get(topic)?.partitions.get(index as usize)?)
+    }
+
+    /// Returns the partitions of a topic in order, or none if the topic does not exist.
+    pub fn partitions_of<'a>(&'a self, topic: &str) -> impl Iterator<Item = &'a PartitionInfo> + use<'a> {
+        let ids = self.topics.get(topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
+        ids.iter().map(|id| &self.partitions[id])
+    }
+
+    /// Returns true if this state includes the command that assigned `id`. If no partition has the id, it was deleted.
+    pub fn has_assigned(&self, id: PartitionId) -> bool {
+        id.0 <= self.commands
+    }
+
+    /// Returns true if the partition's settings have not changed since version `configured`. In old log entries, 0
+    /// stands for the settings with which the partition was created, whatever their version.
+    pub(super) fn has_settings(&self, partition: &PartitionInfo, configured: u64) -> bool {
+        self.topic_of(partition).configured <= configured.max(partition.id.0)
+    }
+
     /// Creates a topic, assigning the placements to its partitions round-robin.
     pub(crate) fn create_topic(
         &mut self,
@@ -31,52 +102,38 @@ impl State {
         others: &[Placement],
         at_ms: u64,
     ) -> Outcome {
-        if let Some(topic) = self.partitions.get(name) {
+        if let Some(topic) = self.topics.get(name) {
             return Outcome::Exists(topic.id);
         }
         let id = PartitionId(self.commands);
-        for (number, placement) in (0..config.partitions).zip(iter::once(first).chain(others).cycle()) {
-            let id = PartitionId(self.commands + u64::from(number));
-            self.create_partition(partition_name(name, number), id, config, placement, at_ms);
-        }
-        self.commands += u64::from(config.partitions.max(1)) - 1;
+        let config = TopicConfig { partitions: config.partitions.max(1), ..config.clone() };
+        self.topics.insert(name.to_owned(), TopicInfo { id, config, configured: 0, partitions: Vec::new() });
+        self.create_partitions(name, iter::once(first).chain(others).cycle(), at_ms);
         Outcome::Created(id)
     }
 
-    fn create_partition(
-        &mut self,
-        name: String,
-        id: PartitionId,
-        config: &TopicConfig,
-        placement: &Placement,
-        at_ms: u64,
-    ) {
-        let partition = PartitionInfo {
-            id,
-            config: config.clone(),
-            segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, at_ms)],
-            cursors: BTreeMap::new(),
-            first_generation: 0,
-            configured: 0,
-            log_start_offset: Offset::default(),
-            lost: Vec::new(),
-            losses: 0,
-            changed: id.0,
-        };
-        self.partitions.insert(name.clone(), partition);
-        self.names.insert(id, name);
-    }
-
-    /// Returns true if this state includes the command that assigned `id`. If no partition has the id, it was deleted.
-    pub fn has_assigned(&self, id: PartitionId) -> bool {
-        id.0 <= self.commands
-    }
-
-    /// Returns the name and state of each partition of a topic, in order.
-    pub fn partitions_of(&self, topic: &str) -> impl Iterator<Item = (String, &PartitionInfo)> {
-        let count = self.partitions.get(topic).map_or(0, |info| info.config.partitions);
-        let names = (0..count).map(move |number| partition_name(topic, number));
-        names.filter_map(|name| self.partitions.get(&name).map(|info| (name, info)))
+    /// Creates the partitions that a topic lacks according to its settings. Each takes a command number as its id.
+    fn create_partitions<'a>(&mut self, name: &str, placements: impl Iterator<Item = &'a Placement>, at_ms: u64) {
+        let topic = self.topics.get_mut(name).expect("the caller found the topic");
+        let indices = topic.partitions.len() as u32..topic.config.partitions;
+        for ((index, placement), number) in indices.zip(placements).zip(self.commands..) {
+            let partition = PartitionInfo {
+                id: PartitionId(number),
+                topic: name.to_owned(),
+                index,
+                segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, at_ms)],
+                cursors: BTreeMap::new(),
+                first_generation: 0,
+                log_start_offset: Offset::default(),
+                lost: Vec::new(),
+                losses: 0,
+                changed: number,
+            };
+            topic.partitions.push(partition.id);
+            self.partitions.insert(partition.id, partition);
+            self.commands = number;
+        }
+        assert_eq!(topic.partitions.len(), topic.config.partitions as usize);
     }
 
     pub(crate) fn add_partitions(
@@ -87,19 +144,12 @@ impl State {
         placements: &[Placement],
         at_ms: u64,
     ) -> Outcome {
-        let Some(topic) = self.partitions.get(name).filter(|topic| topic.id == id) else { return Outcome::Stale };
-        let before = topic.config.partitions;
-        if partitions <= before || placements.is_empty() {
+        let grows = |topic: &TopicInfo| topic.id == id && partitions > topic.config.partitions;
+        if !self.topics.get(name).is_some_and(grows) || placements.is_empty() {
             return Outcome::Stale;
         }
         self.configure(name, |config| config.partitions = partitions);
-        let Some(config) = self.partitions.get(name).map(|topic| topic.config.clone()) else { return Outcome::Stale };
-        let first = self.commands;
-        for (number, placement) in (before..partitions).zip(placements.iter().cycle()) {
-            let id = PartitionId(first + u64::from(number - before));
-            self.create_partition(partition_name(name, number), id, &config, placement, at_ms);
-        }
-        self.commands += u64::from(partitions - before) - 1;
+        self.create_partitions(name, placements.iter().cycle(), at_ms);
         Outcome::Applied(vec![true])
     }
 
@@ -110,46 +160,38 @@ impl State {
         configured: Option<u64>,
         changes: &[ConfigChange],
     ) -> Outcome {
-        let is_meant =
-            |topic: &PartitionInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
-        if !self.partitions.get(name).is_some_and(is_meant) {
+        let is_meant = |topic: &TopicInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
+        if !self.topics.get(name).is_some_and(is_meant) {
             return Outcome::Stale;
         }
         self.configure(name, |config| changes.iter().for_each(|change| config.change(*change)));
         Outcome::Applied(vec![true])
     }
 
-    /// Changes the settings of all partitions of a topic.
-    fn configure(&mut self, name: &str, change: impl Fn(&mut TopicConfig)) {
-        let changed = self.commands;
-        let names: Vec<String> = self.partitions_of(name).map(|(name, _)| name).collect();
-        for name in names {
-            if let Some(partition) = self.partitions.get_mut(&name) {
-                change(&mut partition.config);
-                (partition.configured, partition.changed) = (changed, changed);
-            }
+    /// Changes a topic's settings, and marks its partitions as changed so that the nodes pick the settings up.
+    fn configure(&mut self, name: &str, change: impl FnOnce(&mut TopicConfig)) {
+        let topic = self.topics.get_mut(name).expect("the caller found the topic");
+        change(&mut topic.config);
+        topic.configured = self.commands;
+        for id in &topic.partitions {
+            self.partitions.get_mut(id).expect("a topic's partitions exist").changed = self.commands;
         }
     }
 
     pub(crate) fn delete_records(&mut self, partition_id: PartitionId, upto: Offset) -> Outcome {
-        let changed = self.commands;
-        let Some(partition) = self.partition_by_id_mut(partition_id) else { return Outcome::Stale };
+        let Some(partition) = self.partitions.get_mut(&partition_id) else { return Outcome::Stale };
         partition.log_start_offset = partition.log_start_offset.max(upto);
-        partition.changed = changed;
+        partition.changed = self.commands;
         self.trim(partition_id, upto);
         Outcome::Applied(vec![true])
     }
 
     pub(crate) fn delete_topic(&mut self, name: &str, id: PartitionId) -> Outcome {
-        if self.partitions.get(name).is_none_or(|topic| topic.id != id) {
+        if self.topics.get(name).is_none_or(|topic| topic.id != id) {
             return Outcome::Stale;
         }
-        let gone: Vec<(String, PartitionId, NodeId)> =
-            self.partitions_of(name).map(|(name, info)| (name, info.id, info.last().leader)).collect();
-        for (name, id, _) in &gone {
-            self.partitions.remove(name);
-            self.names.remove(id);
-        }
-        Outcome::Deleted { leaders: gone.into_iter().map(|(_, _, leader)| leader).collect() }
+        let ids = self.topics.remove(name).into_iter().flat_map(|topic| topic.partitions);
+        let deleted = ids.filter_map(|id| self.partitions.remove(&id));
+        Outcome::Deleted { leaders: deleted.map(|partition| partition.last().leader).collect() }
     }
 }

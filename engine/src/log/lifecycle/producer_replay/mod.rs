@@ -198,7 +198,7 @@ fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> 
     let (now, now_ms) = (Instant::now(), now_ms());
     let [start_ms, end_ms] = [start, end].map(|offset| {
         let opened_at_ms = log.metadata.view(|state| {
-            let segments = &state.partition_by_id(partition.id)?.1.segments;
+            let segments = &state.partition_by_id(partition.id)?.segments;
             segments.iter().rfind(|segment| segment.base_offset <= offset).map(|segment| segment.opened_at_ms)
         });
         opened_at_ms.unwrap_or(now_ms)
@@ -218,7 +218,7 @@ fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> 
 /// sealed segment.
 async fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
     let (number, base_offset) = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(partition.id)?;
+        let info = state.partition_by_id(partition.id)?;
         let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(RETRY_WINDOW_MS);
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
         let segment = info.segments.iter().find(|segment| is_recent(&segment.phase))?;

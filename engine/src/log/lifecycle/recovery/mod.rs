@@ -201,7 +201,7 @@ impl State {
 fn is_mine(log: &Log, at: SegmentAt) -> bool {
     let (node_id, incarnation_id) = (log.config.node_id, log.metadata.incarnation_id());
     log.metadata.view(|state| {
-        state.partition_by_id(at.uid.partition_id).is_some_and(|(_, partition)| {
+        state.partition_by_id(at.uid.partition_id).is_some_and(|partition| {
             let last = partition.last();
             let mine = last.phase == Phase::Sealing { recoverer: node_id, recoverer_incarnation: incarnation_id };
             mine && last.number == at.uid.number && last.epoch == at.epoch

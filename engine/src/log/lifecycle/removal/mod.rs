@@ -74,11 +74,11 @@ fn local_replica(log: &Log) -> Replica {
 /// Returns true if the metadata no longer contains the segment.
 fn is_gone(state: &State, uid: SegmentUid) -> bool {
     let partition = state.partition_by_id(uid.partition_id);
-    partition.is_none_or(|(_, partition)| partition.segments.iter().all(|segment| segment.number != uid.number))
+    partition.is_none_or(|partition| partition.segments.iter().all(|segment| segment.number != uid.number))
 }
 
 fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
-    let Some((_, partition)) = state.partition_by_id(uid.partition_id) else {
+    let Some(partition) = state.partition_by_id(uid.partition_id) else {
         return state.has_assigned(uid.partition_id);
     };
     if uid.number >= partition.last().number {

@@ -79,7 +79,7 @@ impl RepairState {
         }
         let exists = |uid: &SegmentUid| {
             let partition = state.partition_by_id(uid.partition_id);
-            partition.is_some_and(|(_, partition)| {
+            partition.is_some_and(|partition| {
                 partition.segments.binary_search_by_key(&uid.number, |info| info.number).is_ok()
             })
         };
@@ -251,7 +251,9 @@ fn plan_partition(
                 continue;
             }
             Kind::Check
-        } else if stays(&surviving) < state.target_replicas(&partition.config) && !state.leaving.contains(&me) {
+        } else if stays(&surviving) < state.target_replicas(&state.topic_of(partition).config)
+            && !state.leaving.contains(&me)
+        {
             healthy = false;
             let since = memory.lacking_since.entry(uid).or_insert_with(Instant::now);
             // A node with a blocked disk adopts no replicas.

@@ -14,7 +14,7 @@ fn deleted_partitions_are_pruned_from_the_repair_state() {
     for number in 0..10_000 {
         let name = format!("t{number}");
         state.apply(&fixtures::create_topic(&name, 1));
-        let id = state.partitions[&name].id;
+        let id = state.named(&name).id;
         memory.verified.insert(SegmentUid { partition_id: id, number: 1 });
         memory.healthy.insert(id, 1);
         memory.forget_gone(&state);
@@ -41,7 +41,7 @@ fn failed_repairs_are_retried_last() {
     }
     let is_sealed = |segment: &&SegmentInfo| matches!(segment.phase, Phase::Sealed { .. });
     let sealed = |state: &State| {
-        let partition = &state.partitions["t"];
+        let partition = state.named("t");
         let uid = |segment: &SegmentInfo| SegmentUid { partition_id: partition.id, number: segment.number };
         partition.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
     };
@@ -62,7 +62,7 @@ fn an_incomplete_replica_counts_again_once_it_is_repaired() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     let mut client = nodes[0].client();
-    let leader = |name: &str| nodes[0].log().metadata.view(|state| state.partitions[name].last().leader);
+    let leader = |name: &str| nodes[0].log().metadata.view(|state| state.named(name).last().leader);
     let name = ["a", "b", "c"].into_iter().find(|name| {
         client.register(name, TopicSettings::default()).expect("is registered");
         leader(name) != NodeId(3)
@@ -73,9 +73,7 @@ fn an_incomplete_replica_counts_again_once_it_is_repaired() {
     // Otherwise the leader expects node 3 to catch up, and only a second rollover within its lease would mark it.
     nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.pause_follower(NodeId(3)));
     let lacks = |node: &Running| {
-        node.log()
-            .metadata
-            .view(|state| state.partitions[name].segments.iter().any(|info| info.incomplete == [NodeId(3)]))
+        node.log().metadata.view(|state| state.named(name).segments.iter().any(|info| info.incomplete == [NodeId(3)]))
     };
     eventually("a segment is sealed without node 3", || {
         (0..RECORDS).for_each(|_| client.put(name, b"a record").expect("two nodes are enough"));
@@ -98,7 +96,7 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
         log.backlog.insert(uid);
         log.backlog.contains(uid).then(|| log.backlog.remove(uid))
     });
-    let open = log.metadata.view(|state| state.partitions["t"].last().clone());
+    let open = log.metadata.view(|state| state.named("t").last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
     let surviving = vec![Replica { node_id: NodeId(2), disk_id: "other".into() }];
     let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check };

@@ -102,7 +102,7 @@ pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) 
     for (uid, index) in found {
         let Some(partition) = log.partitions.by_id(uid.partition_id) else { continue };
         let info = log.metadata.view(|state| {
-            let (_, info) = state.partition_by_id(uid.partition_id)?;
+            let info = state.partition_by_id(uid.partition_id)?;
             info.segments.iter().find(|segment| segment.number == uid.number).cloned()
         });
         let (Some(segment), Some(info)) = (partition.segment(uid.number), info) else { continue };

@@ -240,7 +240,7 @@ fn assess(log: &Log, partition: Arc<Partition>) -> Option<UnderReplicated> {
         return None;
     }
     let (set, nodes, full, leaving) = log.metadata.view(|state| {
-        let (_, info) = state.partition_by_id(partition.id)?;
+        let info = state.partition_by_id(partition.id)?;
         // A replica on a replaced disk does not count, and its node becomes a spare.
         let replicas = info.last().replicas.iter().filter(|replica| state.exists(replica));
         let set: HashSet<NodeId> = replicas.map(|replica| replica.node_id).collect();

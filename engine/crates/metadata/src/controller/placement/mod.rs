@@ -42,7 +42,7 @@ pub(crate) fn fill_in(
             *others = in_turn.map(|leader| place(state, &live, config.replicas, leader)).collect::<Result<_, _>>()?;
         }
         Command::AddPartitions { name, partitions, placements, .. } => {
-            let Some(topic) = state.partitions.get(name) else { return Ok(()) };
+            let Some(topic) = state.topics.get(name) else { return Ok(()) };
             let replicas = topic.config.replicas;
             let (live, leaders) = candidates(state, live, full, replicas);
             if leaders.is_empty() {
@@ -57,11 +57,12 @@ pub(crate) fn fill_in(
             let is_alone = closings.len() == 1;
             for closing in closings {
                 let Some(partition) = partition_of(state, closing.segment)? else { continue };
-                let (live, leaders) = candidates(state, live, full, partition.config.replicas);
+                let config = &state.topic_of(partition).config;
+                let (live, leaders) = candidates(state, live, full, config.replicas);
                 let last = partition.last();
                 // A leader that is stopping, has failed or is stuck must not lead the next segment.
                 let may_stay = !closing.hands_over && last.phase == Phase::Open;
-                let next = match partition.config.rotation {
+                let next = match config.rotation {
                     Rotation::Balance if may_stay => {
                         balanced(led.get_or_insert_with(|| leader_counts(state)), &leaders, last.leader)
                     }
@@ -69,7 +70,7 @@ pub(crate) fn fill_in(
                     // Spread partitions that move together over several nodes.
                     _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), &leaders, last.leader),
                 };
-                closing.next = place(state, &live, partition.config.replicas, next.unwrap_or_default())?;
+                closing.next = place(state, &live, config.replicas, next.unwrap_or_default())?;
             }
         }
         Command::BeginSeal { segments, recoverers } => {
@@ -140,7 +141,7 @@ fn another_leader(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: No
 /// Returns the partition of a segment, or `None` if it was deleted. The command is then stale and needs no placement.
 fn partition_of(state: &State, at: SegmentAt) -> Result<Option<&PartitionInfo>, Rejection> {
     match state.partition_by_id(at.uid.partition_id) {
-        Some((_, partition)) => Ok(Some(partition)),
+        Some(partition) => Ok(Some(partition)),
         // A partition's id is the number of the command that creates it, so that command is not applied here yet.
         None if !state.has_assigned(at.uid.partition_id) => Err(Rejection::NotLeader),
         None => Ok(None),
@@ -216,7 +217,7 @@ fn place(state: &State, live: &LiveNodes, replication_factor: u32, leader: NodeI
 /// Chooses a live replica to recover a segment, preferring a follower. Returns `None` if all replicas are down but one
 /// may return. Returns a placeholder if the partition was deleted, since the command is then stale.
 pub(crate) fn recoverer(state: &State, live: &LiveNodes, at: SegmentAt) -> Option<Incarnation> {
-    let Some((_, partition)) = state.partition_by_id(at.uid.partition_id) else { return Some(Incarnation::default()) };
+    let Some(partition) = state.partition_by_id(at.uid.partition_id) else { return Some(Incarnation::default()) };
     let segment = partition.last();
     let alive = |node_id: NodeId| {
         live.get(&node_id).map(|incarnation_id| Incarnation { node_id, incarnation_id: *incarnation_id })

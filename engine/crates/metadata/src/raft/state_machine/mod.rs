@@ -12,6 +12,7 @@
 
 #[cfg(test)]
 mod golden;
+mod legacy;
 
 use std::cell::Cell;
 use std::fs;
@@ -163,7 +164,7 @@ impl StateMachine {
         }
         let mut applied = Applied::default();
         if let Some((meta, body)) = &current {
-            let content: Content = decode(body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
+            let content = decode_content(body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
             (applied.state, applied.last) = (content.state, meta.last_log_id);
             applied.membership = meta.last_membership.clone();
         }
@@ -287,7 +288,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), StorageError<RaftId>> {
         let body = snapshot.into_inner();
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
-        let read = blocking(move || Ok((decode::<Content>(&body)?, body)));
+        let read = blocking(move || Ok((decode_content(&body)?, body)));
         let (content, body) = read.await.map_err(failed)?;
         self.persist_with_retry(meta, body).await.map_err(failed)?;
         self.view.change(|applied| {
@@ -340,6 +341,13 @@ fn apply_batch(state: &mut State, batch: &Batch, term: u64) -> Vec<Outcome> {
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     Ok(serde_json::from_slice(&unpack(body)?)?)
+}
+
+fn decode_content(body: &[u8]) -> io::Result<Content> {
+    decode(body).or_else(|error| match legacy::convert(decode(body)?) {
+        Some(converted) => Ok(serde_json::from_value(converted)?),
+        None => Err(error),
+    })
 }
 
 /// Reserves disk space for snapshots. On the first start that is two files: the current snapshot and the next.

@@ -1,11 +1,13 @@
 //! Pins the JSON of the Raft log, snapshots, `cluster.json` and metadata RPCs. See [`walrus_common::golden`].
 
-use super::{Content, OnlyMeta};
+use super::{Content, OnlyMeta, decode_content};
 use crate::identity::Identity;
+use crate::raft::compression::pack;
 use crate::raft::types::Entry;
 use crate::rpc::{Reply, Request};
 use crate::state::{Command, Outcome};
 use walrus_common::golden;
+use walrus_common::types::PartitionId;
 
 #[test]
 fn commands() {
@@ -43,6 +45,16 @@ fn rpc_replies() {
 #[test]
 fn snapshot() {
     golden::check::<Content>(include_str!("snapshot.json"));
+}
+
+#[test]
+fn a_snapshot_without_topic_records_is_converted() {
+    let [old]: [serde_json::Value; 1] = serde_json::from_str(include_str!("legacy_snapshot.json")).expect("is JSON");
+    let state = decode_content(&pack(old.to_string().into_bytes())).expect("is converted").state;
+    let topic = &state.topics["orders"];
+    assert_eq!((state.topics.len(), topic.id, topic.configured, topic.config.replicas), (1, PartitionId(100), 47, 17));
+    let found: Vec<_> = state.partitions_of("orders").map(|info| (info.id.0, info.name(), info.losses)).collect();
+    assert_eq!(found, [(100, "orders".to_owned(), 50), (101, "orders/1".to_owned(), 78)]);
 }
 
 #[test]
