@@ -102,7 +102,8 @@ pub(crate) async fn watch_disk(raft_node: Arc<RaftNode>) {
         sleep(CHECK_INTERVAL).await;
         let now = raft_node.clock.now();
         // Poll both without short-circuiting, because each measures from its previous poll.
-        let (records, metadata) = (raft_node.self_check.store.is_stalled(now), raft_node.log.is_stalled(now));
+        let store = &raft_node.self_check.store;
+        let (records, metadata) = (store.is_stalled(now), raft_node.log.is_stalled(now, store.backlog_bytes()));
         let stalled = records || metadata;
         if raft_node.self_check.disk_stalled.swap(stalled, Ordering::AcqRel) != stalled && !raft_node.is_alone() {
             if stalled {

@@ -68,12 +68,17 @@ impl Health {
         }
     }
 
-    /// Returns true if writes are in flight but none has completed for a second, or if writers wait for a stalled
+    /// Returns true if writes are in flight but none completes (see [`StallDetector`]), or if writers wait for a stalled
     /// writeback. Call it several times per second.
     pub fn is_stalled(&self, now: clock::Instant) -> bool {
         // Do not short-circuit: each detector must be polled regularly.
-        let (cached, synced) = (self.cached.is_stalled(now), self.synced.is_stalled(now));
+        let [cached, synced] = [&self.cached, &self.synced].map(|writes| writes.is_stalled(now, self.backlog_bytes()));
         self.backlog.is_stalled(now) || cached || synced
+    }
+
+    /// Returns the page-cache data that has not reached the device, in bytes.
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlog.bytes()
     }
 
     /// Returns the reason that writes are blocked, such as a full disk. Takes no lock while the disk is healthy.

@@ -9,7 +9,8 @@
 //! slot 0   ├a┤   ├── b ──────────────────────────────────▶     b has been in flight at least since check 2
 //! slot 1                   ├c┤  ├d┤                            slot 0 is not empty, so the slots do not switch
 //! ```
-//! A slow disk is not stalled: any completed operation counts as progress.
+//! A slow disk is not stalled: any completed operation counts as progress. Neither is a busy one. The kernel may submit
+//! the whole writeback backlog at once, and an fsync then waits behind it, so the timeout grows with the backlog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,6 +21,10 @@ use walrus_common::platform::clock::Instant;
 
 /// A disk is stalled if operations are in flight but none has completed for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(1000);
+/// The timeout also includes the time to write the backlog at this speed, in bytes per millisecond. It is far below
+/// that of a typical device, which other processes may share.
+const BACKLOG_BYTES_PER_MS: u64 = 64 << 10;
+const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Tracks one kind of operation on one disk.
 #[derive(Debug, Default)]
@@ -37,6 +42,8 @@ struct Seen {
     /// When a check last switched slots or found that an operation had completed.
     moved: Instant,
     ended: u64,
+    /// The writeback backlog at that time. Later writes cannot be ahead of the operations in flight.
+    backlog_bytes: u64,
 }
 
 /// Counts an operation as in flight until it is dropped.
@@ -54,10 +61,17 @@ impl StallDetector {
         IoGuard { stall_detector: Arc::clone(self), slot }
     }
 
-    /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`] and none has completed in that time. Call
-    /// it several times per timeout, because the polling interval limits its precision.
-    pub fn is_stalled(&self, now: Instant) -> bool {
-        self.time_without_progress(now) >= STALL_TIMEOUT
+    /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`], plus an allowance for the disk's
+    /// `backlog_bytes`, and none has completed in that time. Call it several times per second, because the polling
+    /// interval limits its precision.
+    pub fn is_stalled(&self, now: Instant, backlog_bytes: u64) -> bool {
+        let waited = self.time_without_progress(now);
+        let mut seen = self.seen.lock();
+        if waited.is_zero() {
+            seen.backlog_bytes = backlog_bytes;
+        }
+        let timeout = STALL_TIMEOUT + Duration::from_millis(seen.backlog_bytes / BACKLOG_BYTES_PER_MS);
+        waited >= timeout.min(STALL_TIMEOUT_MAX)
     }
 
     /// Returns for how long operations have been in flight without any of them completing.
@@ -71,7 +85,7 @@ impl StallDetector {
             self.slot.store(other, Ordering::Relaxed);
         }
         if is_empty || ended[0] + ended[1] != seen.ended {
-            *seen = Seen { moved: now, ended: ended[current] + ended[other] };
+            (seen.moved, seen.ended) = (now, ended[current] + ended[other]);
         }
         now.since(seen.moved)
     }
@@ -95,7 +109,7 @@ mod tests {
 
     /// Polls during `from..to`, in milliseconds, and returns the last result.
     fn poll(stall_detector: &StallDetector, from: u64, to: u64) -> bool {
-        (from..to).step_by(POLL_MS as usize).fold(false, |_, ms| stall_detector.is_stalled(at(ms)))
+        (from..to).step_by(POLL_MS as usize).fold(false, |_, ms| stall_detector.is_stalled(at(ms), 0))
     }
 
     #[test]
@@ -108,7 +122,7 @@ mod tests {
         let behind = stall_detector.begin();
         assert!(poll(&stall_detector, 6200, 9000));
         drop(hanging);
-        assert!(!stall_detector.is_stalled(at(9000)));
+        assert!(!stall_detector.is_stalled(at(9000), 0));
         drop(behind);
         assert!(!poll(&stall_detector, 9100, 20_000));
     }
@@ -126,6 +140,19 @@ mod tests {
     }
 
     #[test]
+    fn an_operation_may_wait_for_the_backlog_that_was_ahead_of_it() {
+        let stalled_after_ms = |ahead: u64, later: u64| {
+            let stall_detector = Arc::new(StallDetector::default());
+            let _waiting = stall_detector.begin();
+            let mut polls = (0..60_000).step_by(POLL_MS as usize);
+            polls.find(|ms| stall_detector.is_stalled(at(*ms), if *ms == 0 { ahead } else { later }))
+        };
+        assert_eq!(stalled_after_ms(0, 1 << 30), Some(1_000));
+        assert_eq!(stalled_after_ms(125 << 20, 0), Some(3_000));
+        assert_eq!(stalled_after_ms(8 << 30, 8 << 30), Some(10_000));
+    }
+
+    #[test]
     fn a_continuously_busy_disk_is_not_stalled() {
         let stall_detector = Arc::new(StallDetector::default());
         let mut in_flight_writes = stall_detector.begin();
@@ -133,7 +160,7 @@ mod tests {
             // There is never a moment without an operation.
             in_flight_writes = std::mem::replace(&mut in_flight_writes, stall_detector.begin());
             drop(std::mem::replace(&mut in_flight_writes, stall_detector.begin()));
-            assert!(!stall_detector.is_stalled(at(ms)));
+            assert!(!stall_detector.is_stalled(at(ms), 0));
         }
     }
 }

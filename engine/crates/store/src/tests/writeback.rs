@@ -264,6 +264,20 @@ async fn only_heavy_writers_wait_at_the_limit_and_they_get_equal_shares() {
     assert_eq!(fixture.mark(&quiet).index, 0, "only large backlogs are urgent");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_large_append_at_the_limit_is_paid_off_before_the_next_one() {
+    let fixture = Fixture::new(32 * MIB);
+    let segment = fixture.segment(1, 0);
+    fill(&segment, 32 * PER_MIB);
+    assert!(!segment.is_throttled(Role::Leader));
+    fill(&segment, PER_MIB / 2);
+    let began = Instant::now();
+    while segment.is_throttled(Role::Leader) {
+        fixture.store.wait_for_writeback().await;
+    }
+    assert_eq!(began.elapsed().as_millis(), 4 * 50, "the append used four allowances");
+}
+
 #[test]
 fn stalled_writeback_is_a_stalled_disk_only_once_writers_wait_for_it() {
     let fixture = Fixture::new(MIB);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::{clock, page_cache};
 
@@ -23,7 +24,8 @@ pub(crate) const ALLOWANCE_BYTES: u64 = if cfg!(feature = "sim") { 256 } else { 
 /// A follower's allowance is this many times larger. Its leader is already throttled, and a delay also holds up the
 /// other partitions of the replication stream.
 const FOLLOWER_FACTOR: u64 = 8;
-/// Allowances are also renewed after this long, so that a pause of the device slows writers but does not stop them.
+/// A segment also earns one allowance per this period, so that a pause of the device slows writers but does not stop
+/// them. An append that exceeded its allowance must be paid off first, or large appends would outrun the device.
 /// This ends when the backlog exceeds the configured limit by a sixteenth, which is below the kernel's threshold.
 const RENEWAL: Duration = Duration::from_millis(50);
 /// The disk counts as stalled if the backlog is at its limit and writeback has made no progress for this long.
@@ -35,6 +37,9 @@ const DEFAULT_BYTES_MAX: u64 = 8 << 30;
 const DEFAULT_BYTES_UNKNOWN: u64 = 1 << 30;
 /// Sustained load and the dirty data of other processes lower the default limit to at most this fraction.
 const SHARE_MIN: u64 = 16;
+/// A lowered limit is restored once the backlog has been small for this long. When the kernel has written all dirty
+/// data at once, the backlog is briefly empty although the load continues.
+const RESTORE_AFTER: Duration = Duration::from_secs(3);
 
 /// The role in which this node writes to a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,8 +57,10 @@ pub(crate) struct Backlog {
     limit_max: u64,
     /// The dirty data that the whole machine should stay below. `None` if the limit is fixed.
     machine_bytes_max: Option<u64>,
-    /// Bytes that have left the backlog since it was last nearly empty.
+    /// Bytes that have left the backlog since the limit was last adjusted.
     released: AtomicU64,
+    /// When the limit was last adjusted to a backlog that was not small.
+    last_large: Mutex<Option<Instant>>,
     /// Counts the times that writeback found the backlog within the limit.
     renewals: AtomicU64,
     waiters: Waiters,
@@ -120,16 +127,18 @@ impl Backlog {
     /// Adapts the default limit to the load and to other processes, such as other nodes on this machine.
     pub(crate) fn adjust_limit(&self) {
         let Some(machine_bytes_max) = self.machine_bytes_max else { return };
-        let own = self.bytes();
+        let (own, released, now) = (self.bytes(), self.released.swap(0, Ordering::Relaxed), Instant::now());
+        let (floor, mut last_large) = (self.limit_max / SHARE_MIN, self.last_large.lock());
         // A small backlog is within any limit, which saves the system calls at everyday rates.
-        let limit = if own < self.limit_max / SHARE_MIN / 4 {
-            self.released.store(0, Ordering::Relaxed);
-            self.limit_max
-        } else {
+        if own >= floor / 4 {
+            *last_large = Some(now);
             let others = page_cache::dirty_bytes().map_or(0, |dirty| dirty.saturating_sub(own));
-            lowered(self.limit_max, machine_bytes_max.saturating_sub(others), self.released.load(Ordering::Relaxed))
-        };
-        self.limit.store(limit, Ordering::Relaxed);
+            let limit =
+                lowered(self.limit.load(Ordering::Relaxed), own, machine_bytes_max.saturating_sub(others), released);
+            self.limit.store(limit.max(floor), Ordering::Relaxed);
+        } else if last_large.take_if(|last| now >= *last + RESTORE_AFTER).is_some() {
+            self.limit.store(self.limit_max, Ordering::Relaxed);
+        }
     }
 
     /// Returns true if the segment has used up its allowance. Takes no lock while the backlog is within its limit.
@@ -139,13 +148,18 @@ impl Backlog {
         }
         let (renewal, now) = (self.renewals.load(Ordering::Relaxed), Instant::now());
         let expires = self.bytes().saturating_sub(self.limit_max) <= self.limit_max / 16;
-        let is_current = |it: &Allowance| it.renewal == renewal && !(expires && now >= it.granted + RENEWAL);
+        let bytes = if role == Role::Follower { FOLLOWER_FACTOR * ALLOWANCE_BYTES } else { ALLOWANCE_BYTES };
         let mut state = segment.state.lock();
         let position = state.file_end();
-        let allowance = state.allowance.filter(is_current).unwrap_or(Allowance { renewal, granted: now, position });
+        let current = state.allowance.filter(|allowance| allowance.renewal == renewal);
+        let mut allowance = current.unwrap_or(Allowance { renewal, granted: now, position });
+        let periods = (now.duration_since(allowance.granted).as_nanos() / RENEWAL.as_nanos()) as u64;
+        if expires && periods > 0 {
+            allowance =
+                Allowance { renewal, granted: now, position: position.min(allowance.position + periods * bytes) };
+        }
         state.allowance = Some(allowance);
-        let factor = if role == Role::Follower { FOLLOWER_FACTOR } else { 1 };
-        position.saturating_sub(allowance.position) >= factor * ALLOWANCE_BYTES
+        position.saturating_sub(allowance.position) >= bytes
     }
 
     /// Waits until allowances may have been renewed.
@@ -168,13 +182,15 @@ impl Backlog {
     }
 }
 
-/// Returns the limit when other processes leave `available` bytes of the kernel's threshold, and writeback has
-/// `released` that many without catching up.
+/// Returns the next `limit` for a backlog of `own` bytes, when other processes leave `available` bytes of the kernel's
+/// threshold and writeback has `released` that many since the previous call.
 ///
 /// A large backlog helps only bursts. Under sustained load it is a hazard, because the kernel also writes all dirty
 /// data when it reclaims memory. The limit therefore falls at half the speed of writeback, and writers get the rest.
-fn lowered(limit_max: u64, available: u64, released: u64) -> u64 {
-    available.min(limit_max).saturating_sub(released / 2).max(limit_max / SHARE_MIN)
+/// Other processes stop the backlog from growing, but do not make it shrink faster. The limit does not rise when they
+/// have less dirty data, because nodes on one machine would take over each other's share.
+fn lowered(limit: u64, own: u64, available: u64, released: u64) -> u64 {
+    limit.min(available.max(own + released)).saturating_sub(released / 2)
 }
 
 #[cfg(test)]
@@ -183,7 +199,18 @@ mod tests {
 
     #[test]
     fn the_default_limit_falls_under_sustained_load_and_beside_other_writers() {
-        assert_eq!([0, 200, 2_000, 9_000].map(|released| lowered(1_600, 5_000, released)), [1_600, 1_500, 600, 100]);
-        assert_eq!([1_000, 0].map(|available| lowered(1_600, available, 0)), [1_000, 100]);
+        assert_eq!([0, 200].map(|released| lowered(1_600, 300, 5_000, released)), [1_600, 1_500]);
+        assert_eq!([1_000, 0].map(|available| lowered(1_600, 300, available, 0)), [1_000, 300]);
+    }
+
+    #[test]
+    fn nodes_that_share_a_machine_shrink_their_backlogs_at_half_the_speed_of_writeback() {
+        let (mut limits, mut backlogs) = ([2_100; 3], [700; 3]);
+        for node in (0..3).cycle().take(3 * 100) {
+            let others = backlogs.iter().sum::<u64>() - backlogs[node];
+            limits[node] = lowered(limits[node], backlogs[node] - 10, 2_100 - others, 10);
+            backlogs[node] = limits[node];
+        }
+        assert!(backlogs.iter().all(|backlog| (200..=220).contains(backlog)), "{backlogs:?}");
     }
 }

@@ -125,10 +125,9 @@ impl RaftLog {
         self.shared.appended_batch.load(Ordering::Acquire) >= batch
     }
 
-    /// Returns true if a write has been in progress for a second with none completing. Must be polled several times per
-    /// second.
-    pub(crate) fn is_stalled(&self, now: Instant) -> bool {
-        self.shared.writes.is_stalled(now)
+    /// Returns true if a write is in progress and none completes. See [`StallDetector::is_stalled`].
+    pub(crate) fn is_stalled(&self, now: Instant, backlog_bytes: u64) -> bool {
+        self.shared.writes.is_stalled(now, backlog_bytes)
     }
 
     /// Returns the index of the last entry, or 0.
