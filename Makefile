@@ -83,7 +83,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
-  power-cuts power-cuts-control soak needs-root raft-entries rollover-pause
+  power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved
 
 help: ## Show this list
 	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
@@ -167,6 +167,9 @@ needs-root:
 
 cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 topics
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_thousand_idle_topics
+
+cluster-starved: build ## Measure the writes that five nodes acknowledge next to busy loops, for STARVED_SECONDS=120
+	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_starved_cluster
 
 raft-entries: build ## Count the Raft entries per million records
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_million_records

@@ -4,9 +4,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Parser;
 use walrus_common::types::{Durability, NodeId, PARTITIONS_MAX};
+use walrus_metadata::Timeouts;
 use walrus_store::StoreConfig;
 
 /// Upper limit for `--max-frame-bytes`.
@@ -78,6 +80,14 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
     #[arg(default_value_t = Config::default().repair_bytes_per_second)]
     pub repair_bytes_per_second: u64,
+    /// How long this node may be silent before other nodes take over its partitions. It grows up to 16-fold while the
+    /// cluster is overloaded.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().lease_timeout_ms, help_heading = CLUSTER)]
+    pub lease_timeout_ms: u64,
+    /// How long the Raft leader may be silent before this node starts an election. It grows up to 16-fold while the
+    /// cluster is overloaded.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().election_timeout_ms, help_heading = CLUSTER)]
+    pub election_timeout_ms: u64,
 
     /// Address to listen on for the admin port. There is no authentication.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().admin_host, help_heading = ADMIN)]
@@ -202,6 +212,8 @@ impl Default for Config {
             raft_port: 6000,
             raft_advertise_host: None,
             repair_bytes_per_second: 50_000_000,
+            lease_timeout_ms: Timeouts::default().lease.as_millis() as u64,
+            election_timeout_ms: Timeouts::default().election.as_millis() as u64,
             admin_host: "127.0.0.1".into(),
             admin_port: None,
             auto_create: false,
@@ -268,6 +280,12 @@ impl Config {
         require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
         require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
         require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
+        require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
+        require(
+            (self.election_timeout_ms..=60_000).contains(&self.lease_timeout_ms),
+            "--lease-timeout-ms",
+            "must be at most 60,000 and at least --election-timeout-ms, or every election would interrupt all writes",
+        )?;
         require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
         require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
         require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;
@@ -306,6 +324,12 @@ impl Config {
         require(is_host(client_host), "--client-advertise-host", only_host)?;
         require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
         require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
+    }
+
+    /// Returns the timeouts that detect failed nodes.
+    pub fn timeouts(&self) -> Timeouts {
+        let [lease, election] = [self.lease_timeout_ms, self.election_timeout_ms].map(Duration::from_millis);
+        Timeouts { lease, election }
     }
 
     /// Returns the store's part of the configuration.

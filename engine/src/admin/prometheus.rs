@@ -113,6 +113,7 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
         broker.data_loss_events,
     );
     out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", broker.lease_remaining_ms);
+    out.gauge("walrus_timeout_factor", "Factor by which overload has extended the timeouts", broker.timeout_factor);
     out.gauge("walrus_raft_term", "Raft term", raft.current_term);
     out.gauge("walrus_raft_last_log_index", "Last index of the Raft log", raft.last_log_index);
     out.gauge("walrus_raft_last_applied_index", "Last applied Raft log index", raft.last_applied.map(|id| id.index));

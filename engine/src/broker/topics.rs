@@ -200,7 +200,7 @@ async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) {
     if node_id == broker.log.config.node_id {
         return;
     }
-    let lease_expired = tokio::time::sleep(lease::WAITED);
+    let lease_expired = tokio::time::sleep(lease::waited(broker.log.metadata.view(State::lease_limit)));
     let index = *broker.log.metadata.applied().borrow();
     let applied = async {
         let response = call(&broker.log, node_id, ReplicaRequest::Follow { index }, &Bytes::new()).await;

@@ -48,7 +48,8 @@ async fn ping_all(log: &Arc<Log>) -> BTreeSet<NodeId> {
     for node_id in others.into_iter().filter(|node_id| *node_id != log.config.node_id) {
         let log = Arc::clone(log);
         requests.spawn(async move {
-            let response = timeout(PING_TIMEOUT, call(&log, node_id, ReplicaRequest::Ping, &Bytes::new())).await;
+            let response =
+                timeout(log.scaled(PING_TIMEOUT), call(&log, node_id, ReplicaRequest::Ping, &Bytes::new())).await;
             // A node that responds with an error (full disk, no lease) is still reachable.
             (!matches!(response, Ok(Ok(_)))).then_some(node_id)
         });

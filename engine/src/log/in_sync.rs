@@ -43,8 +43,11 @@ impl ReplicaStates {
         for node_id in nodes.into_iter().filter(|node_id| *node_id != me && !skipped.contains(node_id)) {
             let log = Arc::clone(log);
             requests.spawn(async move {
-                match tokio::time::timeout(REPORT_TIMEOUT, call(&log, node_id, ReplicaRequest::Report, &Bytes::new()))
-                    .await
+                match tokio::time::timeout(
+                    log.scaled(REPORT_TIMEOUT),
+                    call(&log, node_id, ReplicaRequest::Report, &Bytes::new()),
+                )
+                .await
                 {
                     Ok(Ok((ReplicaResponse::Report(report), _))) => Some((node_id, report)),
                     _ => None,

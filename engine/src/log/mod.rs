@@ -23,6 +23,7 @@ pub mod state_log;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -127,6 +128,11 @@ impl Log {
     /// Returns the data directory's disk id in hexadecimal.
     pub fn disk_id(&self) -> String {
         self.replicas.me.disk_id.clone()
+    }
+
+    /// Returns a timeout for other nodes, extended by the current [backoff](walrus_peer::backoff).
+    pub fn scaled(&self, timeout: Duration) -> Duration {
+        self.peers.backoff().scale(timeout)
     }
 
     /// Waits until the partitions reflect all metadata that this node has applied so far.

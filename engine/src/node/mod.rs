@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use walrus_common::platform::net::{DetachedListener, TcpListener};
 use walrus_common::platform::{Platform, exec, fd_limit, net};
-use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
+use walrus_metadata::{Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_store::{Store, StoreError};
 
@@ -325,7 +325,7 @@ async fn open(
         address_is_known: config.raft_port != 0,
         stamp: store.stamp(),
         member: store.member(),
-        election_ms: ELECTION_MS,
+        timeouts: config.timeouts(),
     };
     let (metadata, data_connections) = Metadata::open(setup).await?;
     let (begun, member) = (store.clone(), metadata.member());

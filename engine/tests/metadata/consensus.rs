@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
-use walrus_metadata::Metadata;
 use walrus_metadata::state::{Closing, Command, Outcome, Placement, SegmentAt};
+use walrus_metadata::{Metadata, Timeouts};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{MetadataCluster, create, propose, voters};
@@ -27,11 +27,12 @@ fn a_topic_created_on_any_node_is_the_same_on_all() {
     }
 }
 
-/// With these timeouts a normal election starts after 6 s: 3 s of leader stickiness plus the 3 s election timeout. A
-/// voter that knows that the leader's process has died starts one after the first 3 s.
+/// With these timeouts a normal election starts after 6 to 8 s. A voter that knows that the leader's process has died
+/// starts one after the 4 s of leader stickiness.
 #[test]
 fn a_voter_skips_the_election_timeout_when_the_leader_process_has_died() {
-    let mut cluster = MetadataCluster::start_with_timeouts(3, 3000..3001);
+    let timeouts = Timeouts { election: Duration::from_secs(8), ..Timeouts::default() };
+    let mut cluster = MetadataCluster::start_with_timeouts(3, timeouts);
     let lost = cluster.leader();
     let before = Instant::now();
     cluster.stop_node(lost);

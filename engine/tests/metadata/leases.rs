@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
-use walrus_metadata::Metadata;
-use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo};
+use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo, State};
+use walrus_metadata::{Metadata, Timeouts};
 use walrus_testkit::eventually;
 
-use crate::support::{MetadataCluster, create, propose};
+use crate::support::{MetadataCluster, create, propose, voters};
 
 /// Waits until `node` has applied the topic's creation and returns its last segment.
 fn last(node: &Metadata, topic: &str) -> SegmentInfo {
@@ -66,6 +66,21 @@ fn the_segments_of_a_failed_raft_leader_are_recovered_after_its_lease_expires() 
     let lost = cluster.leader();
     let took = stop_and_wait_for_recovery(&mut cluster, lost);
     println!("the Raft leader failed: its segment was reassigned after {took:?}");
+}
+
+/// Only node 1 has the longer setting, so its successor as Raft leader can know it only from the metadata.
+#[test]
+fn a_new_raft_leader_outwaits_a_longer_lease_than_its_own_and_then_lowers_the_limit() {
+    let long = Duration::from_millis(3_100);
+    let mut cluster = MetadataCluster::start_with_timeouts(1, Timeouts { lease: long, ..Timeouts::default() });
+    cluster.timeouts = Timeouts::default();
+    for node_id in [2, 3].map(NodeId) {
+        cluster.start_node(node_id, &[NodeId(1)]);
+    }
+    eventually("all nodes vote", || cluster.nodes.values().all(|node| voters(node).len() == 3));
+    eventually("the lease is long", || cluster.nodes[&NodeId(1)].lease().remaining_ms() > 2_500);
+    stop_and_wait_for_recovery(&mut cluster, NodeId(1));
+    eventually("the limit falls", || cluster.nodes[&NodeId(2)].view(State::lease_limit) < long);
 }
 
 #[test]

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Instant;
 
 use tempfile::TempDir;
 use walrus_common::types::{DirectoryStamp, NodeId};
 use walrus_metadata::state::{Command, Outcome, State, fixtures};
-use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
+use walrus_metadata::{Metadata, MetadataError, Setup, Timeouts};
 use walrus_peer::PeerListener;
 use walrus_testkit::serial::{self, SerialGuard};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
@@ -23,8 +22,8 @@ pub struct MetadataCluster {
     pub listeners: BTreeMap<NodeId, PeerListener>,
     /// How often each node was wiped. Part of its disk id.
     disks: BTreeMap<NodeId, u64>,
-    /// The election timeout range for nodes started from now on.
-    election_ms: Range<u64>,
+    /// The timeouts of nodes started from now on.
+    pub timeouts: Timeouts,
     // Declared last, so that it is released after everything else has been dropped.
     _serial_guard: SerialGuard,
 }
@@ -32,11 +31,11 @@ pub struct MetadataCluster {
 impl MetadataCluster {
     /// Starts nodes 1 to `count`. Node 1 founds the cluster.
     pub fn start(count: u64) -> Self {
-        Self::start_with_timeouts(count, ELECTION_MS)
+        Self::start_with_timeouts(count, Timeouts::default())
     }
 
-    /// Like [`Self::start`], with custom election timeouts.
-    pub fn start_with_timeouts(count: u64, election_ms: Range<u64>) -> Self {
+    /// Like [`Self::start`], with custom timeouts.
+    pub fn start_with_timeouts(count: u64, timeouts: Timeouts) -> Self {
         let serial_guard = serial::lock();
         let mut cluster = MetadataCluster {
             root: tempfile::tempdir().expect("temp dir"),
@@ -44,7 +43,7 @@ impl MetadataCluster {
             nodes: BTreeMap::new(),
             listeners: BTreeMap::new(),
             disks: BTreeMap::new(),
-            election_ms,
+            timeouts,
             _serial_guard: serial_guard,
         };
         cluster.start_node(NodeId(1), &[]);
@@ -79,7 +78,7 @@ impl MetadataCluster {
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,
-            election_ms: self.election_ms.clone(),
+            timeouts: self.timeouts,
         }
     }
 

@@ -33,27 +33,48 @@ use walrus_store::Health;
 use crate::controller::{decommission, failure_detector, membership};
 use crate::identity::{Identity, Origin};
 use crate::lease::self_check::SelfCheck;
-use crate::lease::{Granter, Lease, self_check};
+use crate::lease::{DEFAULT_LENGTH, Granter, Lease, self_check};
 use crate::raft::log::{RaftLog, file};
 use crate::raft::network::RaftConnections;
 use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
-use crate::raft::{RaftNode, fast_election, read_index};
+use crate::raft::{RaftNode, fast_election, overload, read_index};
 use crate::state::NodeInfo;
 use crate::{MetadataError, controller, identity};
 
 /// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
-/// Range of the election timeout in milliseconds. A follower starts an election after hearing no heartbeat for the
-/// upper bound plus a random value from this range. That time plus the lease length must stay below two seconds.
-pub const ELECTION_MS: std::ops::Range<u64> = 150..300;
 /// Timeout for sending one snapshot chunk.
 const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 2000;
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
+
+/// The timeouts that detect failed nodes, before any [backoff](walrus_peer::backoff). Nodes may use different ones.
+#[derive(Debug, Clone, Copy)]
+pub struct Timeouts {
+    /// The length of the leases that this node asks for.
+    pub lease: Duration,
+    /// A follower starts an election after hearing no heartbeat for a random time between three quarters of this and
+    /// all of it. Must exceed four heartbeat intervals.
+    pub election: Duration,
+}
+
+impl Default for Timeouts {
+    /// Together, the defaults keep the failover of a Raft leader below two seconds.
+    fn default() -> Self {
+        Timeouts { lease: DEFAULT_LENGTH, election: Duration::from_millis(600) }
+    }
+}
+
+impl Timeouts {
+    /// Returns how long voters reject candidates after hearing from a leader.
+    pub(crate) fn leader_stickiness(self) -> Duration {
+        self.election / 2
+    }
+}
 
 /// The parameters of [`Metadata::open`](crate::Metadata::open).
 pub struct Setup {
@@ -81,8 +102,7 @@ pub struct Setup {
     pub stamp: DirectoryStamp,
     /// The last cluster membership of the data directory, as recorded by the store.
     pub member: Option<Member>,
-    /// Range of the election timeout in milliseconds: [`ELECTION_MS`] except in tests.
-    pub election_ms: std::ops::Range<u64>,
+    pub timeouts: Timeouts,
 }
 
 /// What the Raft thread hands to [`crate::Metadata`] once it is running.
@@ -272,7 +292,7 @@ async fn start_raft(
     let (view, inherited) = (files.machine.view(), files.log.last_index());
     let stopped = |error: &dyn std::fmt::Display| MetadataError::Raft(error.to_string().into());
     let raft =
-        Raft::new(raft_id, Arc::new(raft_config(&setup.election_ms)), nodes.clone(), files.log.clone(), files.machine)
+        Raft::new(raft_id, Arc::new(raft_config(setup.timeouts)), nodes.clone(), files.log.clone(), files.machine)
             .await
             .map_err(|error| stopped(&error))?;
     if identity.origin == Origin::Founding {
@@ -284,7 +304,7 @@ async fn start_raft(
         }
         identity.clone().with_origin(Origin::Founder).write(&files.identity_path)?;
     }
-    files.log.election_timer().pace(raft.clone());
+    files.log.election_timer().pace(raft.clone(), setup.timeouts.election, Arc::clone(peers.backoff()));
     let clock = Arc::clone(&setup.clock);
     let (queue, queued) = mpsc::channel(controller::QUEUED_MAX);
     let raft_node = RaftNode {
@@ -298,16 +318,19 @@ async fn start_raft(
         view,
         peers,
         nodes,
-        lease: Lease::new(Arc::clone(&clock)),
+        lease: Lease::new(Arc::clone(&clock), setup.timeouts.lease),
         leased: Notify::new(),
         reconciled: OnceLock::new(),
         was_leased: AtomicBool::new(false),
         clock,
         granter: Mutex::new(Granter::default()),
+        granted: Notify::new(),
         resigned: AtomicBool::new(false),
         stopping: AtomicBool::new(false),
         self_check: SelfCheck::new(Arc::clone(&setup.health)),
-        leader_stickiness: Duration::from_millis(setup.election_ms.end),
+        timeouts: setup.timeouts,
+        is_starved: AtomicBool::new(false),
+        term_heard: AtomicU64::new(0),
         read_index_batcher: ReadIndexBatcher::default(),
         queue,
         batches: AtomicU64::new(0),
@@ -317,12 +340,14 @@ async fn start_raft(
     Ok((Arc::new(raft_node), queued))
 }
 
-fn raft_config(election_ms: &std::ops::Range<u64>) -> openraft::Config {
+fn raft_config(timeouts: Timeouts) -> openraft::Config {
+    // openraft waits for the upper bound, which is the leader stickiness, plus a random time between the bounds.
+    let stickiness_ms = timeouts.leader_stickiness().as_millis() as u64;
     openraft::Config {
         cluster_name: "walrus".into(),
         heartbeat_interval: HEARTBEAT_MS,
-        election_timeout_min: election_ms.start,
-        election_timeout_max: election_ms.end,
+        election_timeout_min: stickiness_ms / 2,
+        election_timeout_max: stickiness_ms,
         install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         // Snapshots and purges are triggered by log size instead; see `membership::compact`.
@@ -341,6 +366,8 @@ fn spawn_tasks(
     tokio::spawn(controller::watch_leadership(Arc::clone(raft_node)));
     tokio::spawn(read_index::run(Arc::clone(raft_node)));
     tokio::spawn(controller::run_queue(Arc::clone(raft_node), queue));
+    tokio::spawn(controller::adjust_lease_limit(Arc::clone(raft_node)));
+    tokio::spawn(overload::watch_pauses(Arc::clone(raft_node)));
     tokio::spawn(failure_detector::run(Arc::clone(raft_node)));
     tokio::spawn(decommission::run(Arc::clone(raft_node)));
     tokio::spawn(Arc::clone(raft_node).serve(incoming));
@@ -349,7 +376,7 @@ fn spawn_tasks(
     tokio::spawn(self_check::watch_disk(Arc::clone(raft_node)));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(membership::reconcile(Arc::clone(raft_node)));
-    tokio::spawn(membership::watch_elections(Arc::clone(raft_node), 2 * raft_node.leader_stickiness));
+    tokio::spawn(membership::watch_elections(Arc::clone(raft_node), raft_node.timeouts.election));
     tokio::spawn(fast_election::run(Arc::clone(raft_node)));
     tokio::spawn(membership::compact(Arc::clone(raft_node)));
     tokio::spawn(membership::introduce(Arc::clone(raft_node), join));

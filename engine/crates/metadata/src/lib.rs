@@ -40,7 +40,7 @@ use walrus_peer::handshake::Hello;
 use walrus_peer::{PeerListener, Peers};
 
 use self::bootstrap::Started;
-pub use self::bootstrap::{ELECTION_MS, Setup};
+pub use self::bootstrap::{Setup, Timeouts};
 pub use self::error::MetadataError;
 use self::lease::Lease;
 use self::raft::RaftNode;

@@ -36,6 +36,8 @@ pub(crate) enum Request {
         incarnation_id: u64,
         #[serde(default)]
         full: bool,
+        /// The length that the sender asks for.
+        length_ms: u32,
     },
     /// Asks a follower to start an election, as part of a leadership transfer.
     Elect { target: RaftId },
@@ -52,12 +54,19 @@ pub(crate) enum Reply {
     /// The log index of the entry and the outcome of the command.
     Propose(Result<(u64, Outcome), Rejection>),
     ReadIndex(Result<u64, Rejection>),
-    /// The lease takes effect once this index is applied.
-    Lease(Result<u64, Rejection>),
+    Lease(Result<Grant, Rejection>),
     Join(Result<Joined, Rejection>),
     Elect,
     /// The request was malformed, misaddressed or timed out.
     Bad(String),
+}
+
+/// A granted lease.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    /// The lease takes effect once this index is applied.
+    pub(crate) index: u64,
+    pub(crate) length_ms: u32,
 }
 
 /// The reply to a successful join.

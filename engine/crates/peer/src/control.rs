@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use walrus_common::platform::net::{OwnedReadHalf, TcpStream};
 use walrus_common::types::NodeId;
 
+use crate::backoff::Backoff;
 use crate::handshake::{Hello, Purpose};
 use crate::{PeerError, Peers};
 
@@ -87,7 +88,7 @@ async fn run(peers: Peers, node_id: NodeId, mut calls: mpsc::UnboundedReceiver<C
         match peers.connect(node_id, Purpose::Control).await {
             Ok(connected) => {
                 let is_current = || peers.generation(node_id) <= connected.generation;
-                run_connection(connected.stream, call, &mut calls, is_current).await;
+                run_connection(connected.stream, call, &mut calls, peers.backoff(), is_current).await;
                 ends.send_modify(|ended| *ended += 1);
             }
             Err(error) => {
@@ -112,6 +113,7 @@ async fn run_connection(
     stream: TcpStream,
     first: Call,
     calls: &mut mpsc::UnboundedReceiver<Call>,
+    backoff: &Backoff,
     is_current: impl Fn() -> bool,
 ) {
     let (read, mut write) = stream.into_split();
@@ -124,6 +126,7 @@ async fn run_connection(
             if let Some(call) = next.take() {
                 break Some(call);
             }
+            let idle_at = last_received + backoff.scale(IDLE_TIMEOUT);
             tokio::select! {
                 call = calls.recv() => break call,
                 reply = replies.recv() => {
@@ -135,14 +138,14 @@ async fn run_connection(
                 }
                 // Abandoned requests count as pending too. Raft times out its requests much sooner, so a dead
                 // connection would otherwise never be detected.
-                () = tokio::time::sleep_until(last_received + IDLE_TIMEOUT), if !pending.is_empty() => break None,
+                () = tokio::time::sleep_until(idle_at), if !pending.is_empty() => break None,
             }
         };
         let Some(call) = call.filter(|_| is_current()) else { break };
         if pending.is_empty() {
             last_received = Instant::now();
         }
-        let sent = tokio::time::timeout(IDLE_TIMEOUT, write.write_all(&frame(id, &call.body))).await;
+        let sent = tokio::time::timeout(backoff.scale(IDLE_TIMEOUT), write.write_all(&frame(id, &call.body))).await;
         pending.insert(id, call.reply);
         if !matches!(sent, Ok(Ok(()))) {
             break;
@@ -242,6 +245,7 @@ mod tests {
         let (_silent, _) = listener.accept().await.expect("accepts");
         let (calls, mut queue) = mpsc::unbounded_channel();
         let abandoned = || Call { body: vec![1], reply: oneshot::channel().0 };
+        let backoff = Backoff::default();
         let callers = async {
             loop {
                 let _ = calls.send(abandoned());
@@ -249,7 +253,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = run_connection(stream, abandoned(), &mut queue, || true) => {}
+            () = run_connection(stream, abandoned(), &mut queue, &backoff, || true) => {}
             () = callers => {}
             () = tokio::time::sleep(2 * IDLE_TIMEOUT) => panic!("the idle connection was not closed"),
         }

@@ -20,6 +20,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_common::platform::net::TcpStream;
 use walrus_common::types::NodeId;
 
+use crate::backoff::Backoff;
+
 const MAGIC: &[u8; 8] = b"WALRPEER";
 /// Version of the peer protocol. It also covers the meaning of metadata commands, which all nodes must apply
 /// identically.
@@ -174,16 +176,16 @@ fn timed_out<T>(_: T) -> io::Error {
 }
 
 /// Sends the hello on a new connection and waits for the reply.
-pub(crate) async fn greet(stream: &mut TcpStream, hello: &Hello) -> io::Result<HelloReply> {
+pub(crate) async fn greet(stream: &mut TcpStream, hello: &Hello, backoff: &Backoff) -> io::Result<HelloReply> {
     stream.set_nodelay(true)?;
     stream.write_all(&hello.encode()).await?;
-    tokio::time::timeout(HELLO_TIMEOUT, HelloReply::read(stream)).await.map_err(timed_out)?
+    tokio::time::timeout(backoff.scale(HELLO_TIMEOUT), HelloReply::read(stream)).await.map_err(timed_out)?
 }
 
 /// Waits for the hello on an accepted connection.
-pub(crate) async fn receive(stream: &mut TcpStream) -> io::Result<Hello> {
+pub(crate) async fn receive(stream: &mut TcpStream, backoff: &Backoff) -> io::Result<Hello> {
     stream.set_nodelay(true)?;
-    tokio::time::timeout(HELLO_TIMEOUT, Hello::read(stream)).await.map_err(timed_out)?
+    tokio::time::timeout(backoff.scale(HELLO_TIMEOUT), Hello::read(stream)).await.map_err(timed_out)?
 }
 
 /// Sends the reply to a hello.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
 
+pub mod backoff;
 pub mod control;
 pub mod frame;
 pub mod handshake;
@@ -21,6 +22,7 @@ use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 use walrus_common::types::NodeId;
 
+use self::backoff::Backoff;
 use self::control::Incoming;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 
@@ -125,11 +127,17 @@ pub struct Peers {
     /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
     /// repeatedly.
     replaced: Arc<AtomicBool>,
+    backoff: Arc<Backoff>,
 }
 
 impl Peers {
     pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>) -> Self {
-        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default() }
+        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default(), backoff: Arc::default() }
+    }
+
+    /// Returns the factor for every timeout that waits for another node.
+    pub fn backoff(&self) -> &Arc<Backoff> {
+        &self.backoff
     }
 
     /// Returns the current generation of a node id. A peer that presents an older one has been replaced.
@@ -226,7 +234,7 @@ impl Peers {
         purpose: Purpose,
     ) -> Result<(TcpStream, HelloReply), PeerError> {
         let unreachable = |reason: String| PeerError::Unreachable { node_id, address: address.to_owned(), reason };
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, net::connect(address)).await;
+        let connected = tokio::time::timeout(self.backoff.scale(CONNECT_TIMEOUT), net::connect(address)).await;
         let mut stream = connected
             .map_err(|_| unreachable("connection timed out".into()))?
             .map_err(|error| unreachable(error.to_string()))?;
@@ -238,7 +246,9 @@ impl Peers {
             to: node_id,
             address: self.local.address.clone(),
         };
-        let answer = handshake::greet(&mut stream, &hello).await.map_err(|error| unreachable(error.to_string()))?;
+        let answer = handshake::greet(&mut stream, &hello, &self.backoff)
+            .await
+            .map_err(|error| unreachable(error.to_string()))?;
         Ok((stream, answer))
     }
 
@@ -293,7 +303,7 @@ impl Acceptor {
     }
 
     async fn handle_connection(&self, mut stream: TcpStream) -> std::io::Result<()> {
-        let hello = handshake::receive(&mut stream).await?;
+        let hello = handshake::receive(&mut stream, &self.peers.backoff).await?;
         let local = &self.peers.local;
         let membership = local.membership();
         let verdict = match verdict(&hello, local.node_id, membership.cluster_id) {

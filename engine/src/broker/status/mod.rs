@@ -255,6 +255,7 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         disk_write_blocked: broker.log.store.health().write_error().is_some(),
         ready: not_ready(broker).is_none(),
         lease_remaining_ms: lease_remaining_ms(broker),
+        timeout_factor: broker.log.peers.backoff().factor().into(),
         leader_partitions: leader_partitions(broker) as u64,
         uptime_ms: counters.started.elapsed().as_millis() as u64,
         topics: totals.topics as u64,

@@ -96,6 +96,9 @@ pub struct BrokerMetrics {
     /// `None` if the lease does not expire, as in a single-node cluster.
     #[serde(rename = "lease_left_ms")]
     pub lease_remaining_ms: Option<u64>,
+    /// The factor by which overload has extended the timeouts between nodes.
+    #[serde(default)]
+    pub timeout_factor: u64,
     #[serde(rename = "topics_led")]
     pub leader_partitions: u64,
     pub uptime_ms: u64,

@@ -127,7 +127,8 @@ fn stop_assigning(log: &Log, partition: &Partition, segment: &Segment, failure: 
 async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
     let led = log.led.get(segment.spec().uid);
     // Hand over leadership after a stall, because the same disk would probably stall the next segment too.
-    let is_stuck = led.as_ref().is_some_and(|(_, leading)| leading.waiting(segment) >= Some(watchdog::STUCK_AFTER));
+    let is_stuck =
+        led.as_ref().is_some_and(|(_, leading)| leading.waiting(segment) >= Some(log.scaled(watchdog::STUCK_AFTER)));
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
@@ -159,7 +160,7 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
         let _ = segment.wait_local_end(assigned).await;
         return Some(segment.local_end());
     }
-    let drained = tokio::time::timeout(DRAIN_TIMEOUT, segment.wait_committed(assigned)).await;
+    let drained = tokio::time::timeout(log.scaled(DRAIN_TIMEOUT), segment.wait_committed(assigned)).await;
     if let Some((_, leading)) = log.led.get(segment.spec().uid) {
         leading.hurry();
     }

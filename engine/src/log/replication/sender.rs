@@ -123,7 +123,8 @@ impl Sender {
                 heard_at = Instant::now();
                 pinged = false;
             }
-            if heard_at.elapsed() >= IDLE_TIMEOUT {
+            let idle_timeout = self.peers.backoff().scale(IDLE_TIMEOUT);
+            if heard_at.elapsed() >= idle_timeout {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             let due = self.queue.due();
@@ -134,7 +135,7 @@ impl Sender {
                 () = tokio::time::sleep_until(due.unwrap_or(heard_at)), if due.is_some() && sent_all => {}
                 () = tokio::time::sleep_until(commits_due.unwrap_or(heard_at)), if commits_due.is_some() => {}
                 () = tokio::time::sleep_until(asking_due.unwrap_or(heard_at)), if asking_due.is_some() => {}
-                () = tokio::time::sleep_until(heard_at + if pinged { IDLE_TIMEOUT } else { PING_AFTER }) => {
+                () = tokio::time::sleep_until(heard_at + if pinged { idle_timeout } else { PING_AFTER }) => {
                     if !std::mem::replace(&mut pinged, true) {
                         self.queue.push_message(&Message::Ping);
                     }

@@ -57,7 +57,7 @@ pub async fn call(
         return Ok(answer(log, call, batches).await);
     }
     let timeout = if matches!(call, ReplicaRequest::Records { .. }) { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
-    let asked = tokio::time::timeout(timeout, ask(log, node_id, &call, batches)).await;
+    let asked = tokio::time::timeout(log.scaled(timeout), ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     log.liveness.record(node_id, answer.is_ok());
     answer

@@ -1,5 +1,6 @@
-//! Measurements of idle cost, Raft entries and the rollover pause.
+//! Measurements of idle cost, Raft entries, the rollover pause and overload.
 
 mod idle;
 mod raft_entries;
 mod rollover_pause;
+mod starved;

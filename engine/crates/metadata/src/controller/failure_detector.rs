@@ -15,14 +15,13 @@ use walrus_common::types::{NodeId, SegmentUid};
 use super::placement::LiveNodes;
 use super::{placement, write};
 use crate::raft::RaftNode;
+use crate::raft::overload::PAUSE_THRESHOLD;
 use crate::state::{Command, Incarnation, Phase, SegmentAt, State};
 
 /// How often a follower checks whether it leads, in the absence of a notification.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the leader checks for expired leases.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// A check that is this late means that this process was paused, so expired leases prove nothing about other nodes.
-const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
 /// Maximum number of segments in one `BeginSeal`.
 const SEALS_MAX: usize = 1000;
 
@@ -44,10 +43,11 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             continue;
         }
         ticks.tick().await;
-        let late = last_check.elapsed() > CHECK_INTERVAL + PAUSE_THRESHOLD;
-        last_check = Instant::now();
-        if late {
-            continue;
+        let (pause, backoff) = (last_check.elapsed().saturating_sub(CHECK_INTERVAL), raft_node.peers.backoff());
+        if pause > backoff.scale(PAUSE_THRESHOLD) {
+            // This process granted nothing during its pause, so expired leases prove nothing about the other nodes.
+            let grace = pause.min(backoff.scale(raft_node.timeouts.lease));
+            raft_node.granter().postpone_expiry(raft_node.clock.now().plus(grace));
         }
         seen = check(&raft_node, seen).await;
         last_check = Instant::now();

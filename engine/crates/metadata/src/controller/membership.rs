@@ -261,7 +261,8 @@ pub(crate) async fn watch_elections(raft_node: Arc<RaftNode>, leaderless_timeout
         if found.is_err() {
             let pause = random_u64().unwrap_or(0) % 300;
             sleep(Duration::from_millis(pause)).await;
-            if leaderless(&raft_node) {
+            // During a backoff, the election timer is random anyway.
+            if leaderless(&raft_node) && raft_node.peers.backoff().factor() == 1 {
                 // Fails only if Raft has stopped.
                 let _ = raft_node.raft.trigger().elect().await;
             }

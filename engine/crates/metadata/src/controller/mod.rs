@@ -20,10 +20,11 @@ use tokio::time::timeout;
 use walrus_common::types::NodeId;
 
 use self::placement::LeaderCounts;
+use crate::lease;
 use crate::raft::RaftNode;
 use crate::raft::types::{Batch, RaftId, TypeConfig};
-use crate::rpc::Rejection;
-use crate::state::{Command, Outcome};
+use crate::rpc::{Grant, Rejection};
+use crate::state::{Command, Outcome, State};
 
 /// Maximum number of commands in one Raft entry.
 const ENTRY_COMMANDS_MAX: usize = 256;
@@ -217,22 +218,42 @@ pub(crate) async fn watch_leadership(raft_node: Arc<RaftNode>) {
     }
 }
 
+/// Keeps the committed [lease limit](crate::lease) equal to the longest lease in use. Only this task changes the limit,
+/// and it has one proposal in flight at a time.
+pub(crate) async fn adjust_lease_limit(raft_node: Arc<RaftNode>) {
+    loop {
+        raft_node.granted.notified().await;
+        let committed = raft_node.view.read(State::lease_limit);
+        let next = raft_node.granter().next_limit(committed, raft_node.clock.now());
+        let Some((term, limit)) = next.filter(|_| !raft_node.log.is_full()) else { continue };
+        let written = write(&raft_node, Some(term), vec![Command::SetLeaseLimit { ms: lease::to_ms(limit) }]).await;
+        if written.is_ok_and(|(_, outcomes)| matches!(outcomes[..], [Outcome::Applied(_)])) {
+            raft_node.granter().limit_committed(term, limit);
+        }
+    }
+}
+
 impl RaftNode {
-    /// Grants a lease to an incarnation and records whether its disk is `full`. Returns the index that the node must
-    /// apply before the lease takes effect.
-    pub(crate) async fn grant(&self, node_id: NodeId, incarnation_id: u64, full: bool) -> Result<u64, Rejection> {
+    /// Grants a lease of at most `length_ms` to an incarnation, and records whether its disk is `full`.
+    pub(crate) async fn grant(
+        &self,
+        node_id: NodeId,
+        incarnation_id: u64,
+        full: bool,
+        length_ms: u32,
+    ) -> Result<Grant, Rejection> {
         if self.view.read(|state| state.nodes.get(&node_id).is_none_or(|node| node.incarnation_id != incarnation_id)) {
             return Err(Rejection::NotRegistered);
         }
         self.read_index_batcher.confirm().await?;
         let mut granter = self.granter();
         granter.record_disk_state(node_id, full);
-        if !granter.grant(node_id, incarnation_id, self.clock.now()) {
-            return Err(Rejection::NotLeader);
-        }
+        let length = granter.grant(node_id, incarnation_id, lease::from_ms(length_ms), self.clock.now());
         drop(granter);
+        let length_ms = lease::to_ms(length.ok_or(Rejection::NotLeader)?);
+        self.granted.notify_one();
         // Read the index after granting. Any earlier `BeginSeal` for this node is in the log by now, or the grant would
         // have been rejected.
-        Ok(self.log.last_index())
+        Ok(Grant { index: self.log.last_index(), length_ms })
     }
 }

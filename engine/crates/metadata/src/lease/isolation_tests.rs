@@ -4,6 +4,8 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 
+const HELD: Duration = Duration::from_millis(990);
+
 struct TokioClock(tokio::time::Instant);
 
 impl Clock for TokioClock {
@@ -13,11 +15,11 @@ impl Clock for TokioClock {
 }
 
 fn new_lease() -> Lease {
-    Lease::new(Arc::new(TokioClock(tokio::time::Instant::now())))
+    Lease::new(Arc::new(TokioClock(tokio::time::Instant::now())), DEFAULT_LENGTH)
 }
 
 fn renew(lease: &Lease) {
-    lease.extend(valid_until(lease.clock.now()));
+    lease.extend(lease.clock.now(), DEFAULT_LENGTH);
 }
 
 async fn duration_of(future: impl Future<Output = ()>) -> Duration {
@@ -63,4 +65,11 @@ async fn the_only_member_is_isolated_once_another_joins_or_its_lease_is_revoked(
     lease.set_sole_member(true);
     lease.revoke();
     assert!(lease.is_isolated());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_longer_leases_is_isolated_later() {
+    let lease = new_lease();
+    lease.extend(lease.clock.now(), 4 * DEFAULT_LENGTH);
+    assert_eq!(duration_of(lease.isolated()).await, 4 * (HELD + ISOLATION_TIMEOUT));
 }

@@ -8,12 +8,19 @@
 //!          │  once that index is applied: valid     │ reassigns the node's segments only
 //!          ▼  while now < t_send + L(1−ρ)           ▼ when now ≥ t_grant + L(1+ρ)
 //! ```
-//! L is [`LENGTH`], and ρ is the tolerated clock drift of 1 %. Both sides, [`valid_until`] and [`Granter`], take the
-//! time as a parameter, so that tests can try any combination of clock rates.
+//! L is the length that the grant names, and ρ is the tolerated clock drift of 1 %. Both sides, [`valid_until`] and
+//! [`Granter`], take the time as a parameter, so that tests can try any combination of clock rates.
+//!
+//! Each node asks for its own length: its setting, multiplied by its [backoff](walrus_peer::backoff). A new Raft leader
+//! knows neither, but must outwait the leases of its predecessors. The metadata therefore holds a *lease limit*.
+//!
+//! **Invariant:** no valid lease is longer than the committed limit (`tla/LeaseLimit.tla`). The Raft leader grants
+//! longer leases only after it has committed a higher limit. It proposes a lower limit only after it has stopped
+//! granting longer leases and all of them have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use walrus_common::injected_bugs;
@@ -23,27 +30,35 @@ use walrus_common::types::NodeId;
 
 use crate::controller::placement::LiveNodes;
 
-/// L: the nominal length of a lease.
-pub const LENGTH: Duration = Duration::from_millis(1000);
-/// Interval between renewal requests.
-pub(crate) const RENEWAL: Duration = Duration::from_millis(250);
-/// L(1−ρ): how long the holder relies on a lease.
-const HELD: Duration = Duration::from_millis(990);
-/// L(1+ρ): how long the granter waits before it treats a lease as expired.
-pub const WAITED: Duration = Duration::from_millis(1010);
-// Each margin covers the drift of two clocks.
-const _: () = assert!(HELD.as_millis() < LENGTH.as_millis() && LENGTH.as_millis() < WAITED.as_millis());
+/// The default length of a lease, and the lease limit of a new cluster.
+pub const DEFAULT_LENGTH: Duration = Duration::from_millis(1000);
 
-/// A node that has had no lease for this long is *isolated*, and rejects its clients so that they move to another
-/// node. Well above the gap that an election causes, and short enough for clients to fail over within 10 s.
+/// A node that has had no lease for three lease lengths, and at least for this long, is *isolated*. It rejects its
+/// clients so that they move to another node. Well above the gap that an election causes, and short enough for clients
+/// to fail over within 10 s.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time within which a newly admitted node gets its first lease, even with a slow disk.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the exclusive end, by the holder's clock, of a lease that was requested at `sent`.
-pub(crate) fn valid_until(sent: Instant) -> Instant {
-    sent.plus(HELD)
+/// Returns the exclusive end, by the holder's clock, of a lease that was requested at `sent`: L(1−ρ) later.
+pub(crate) fn valid_until(sent: Instant, length: Duration) -> Instant {
+    sent.plus(length * 99 / 100)
+}
+
+/// Returns L(1+ρ): how long another node must wait before it treats a lease of this length as expired.
+pub fn waited(length: Duration) -> Duration {
+    length * 101 / 100
+}
+
+/// Converts a lease length to the unit of messages and of the metadata.
+pub(crate) fn to_ms(length: Duration) -> u32 {
+    u32::try_from(length.as_millis()).unwrap_or(u32::MAX)
+}
+
+/// Reverses [`to_ms`].
+pub(crate) fn from_ms(length_ms: u32) -> Duration {
+    Duration::from_millis(length_ms.into())
 }
 
 /// The Raft leader's side of the protocol. Tracks the granted leases and decides when they have expired.
@@ -56,10 +71,15 @@ pub(crate) struct Granter {
 #[derive(Debug)]
 struct Leading {
     term: u64,
-    /// Until this time, any node may hold a lease from an earlier leader.
+    /// When this leadership began.
+    entered: Instant,
+    /// No lease counts as expired before this time. Any node may hold one from an earlier leader.
     floor: Instant,
-    /// True once a quorum has confirmed this leader, which implies that an entry of its term is committed.
-    confirmed: bool,
+    /// The longest lease that this leader may grant. `None` until a quorum has confirmed it, which implies that an
+    /// entry of its term is committed.
+    limit: Option<Duration>,
+    /// By requested or inherited length: when the last lease of that length expires.
+    lengths: BTreeMap<Duration, Instant>,
     nodes: BTreeMap<NodeId, Granted>,
     /// Nodes that last reported a full disk.
     full: BTreeSet<NodeId>,
@@ -79,12 +99,11 @@ struct Granted {
 }
 
 impl Granter {
-    /// Starts a leadership, after an election or after restarting as leader. Assumes that every node has just been
-    /// granted a lease.
+    /// Starts a leadership, after an election or after restarting as leader.
     pub(crate) fn enter(&mut self, term: u64, now: Instant) {
-        let floor = if injected_bugs::is_on(Bug::LeasesForgotten) { now } else { now.plus(WAITED) };
-        let (nodes, full, withheld, admitted) = Default::default();
-        self.leading = Some(Leading { term, floor, confirmed: false, nodes, full, withheld, admitted });
+        let (lengths, nodes, full, withheld, admitted) = Default::default();
+        self.leading =
+            Some(Leading { term, entered: now, floor: now, limit: None, lengths, nodes, full, withheld, admitted });
     }
 
     /// Ends the leadership and forgets its grants.
@@ -97,28 +116,68 @@ impl Granter {
         self.leading.as_ref().map(|leading| leading.term)
     }
 
-    /// Records that a quorum confirmed this leader in a round that began in `term`.
-    pub(crate) fn confirm(&mut self, term: u64) {
-        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            leading.confirmed = true;
+    /// Records that a quorum confirmed this leader in a round that began in `term`. `limit` is the lease limit after
+    /// applying every entry that this leader inherited. Assumes that every node was granted a lease of that length just
+    /// before this leadership began.
+    pub(crate) fn confirm(&mut self, term: u64, limit: Duration) {
+        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term && leading.limit.is_none()) {
+            let inherited = if injected_bugs::is_on(Bug::LeasesForgotten) { Duration::ZERO } else { waited(limit) };
+            leading.floor = leading.floor.max(leading.entered.plus(inherited));
+            leading.lengths.insert(limit, leading.floor);
+            leading.limit = Some(limit);
         }
     }
 
-    /// Grants a lease, or returns false. Call it only after a `ReadIndex` round that began after the request arrived,
-    /// and read the last log index *afterwards*.
-    pub(crate) fn grant(&mut self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.confirmed) else { return false };
+    /// Grants a lease and returns its length, which may be less than `wanted`. Call it only after a `ReadIndex` round
+    /// that began after the request arrived, and read the last log index *afterwards*.
+    pub(crate) fn grant(
+        &mut self,
+        node_id: NodeId,
+        incarnation_id: u64,
+        wanted: Duration,
+        now: Instant,
+    ) -> Option<Duration> {
+        let leading = self.leading.as_mut()?;
+        let limit = leading.limit?;
         let granted = leading.nodes.entry(node_id).or_default();
         if granted.reassigning || leading.withheld.contains(&node_id) {
-            return false;
+            return None;
         }
-        *granted = Granted { incarnation_id, not_before: granted.not_before.max(now.plus(WAITED)), reassigning: false };
-        true
+        // Waiting longer than the lease lasts is safe, and spares a slow node a failover while the limit is raised.
+        let expires = now.plus(waited(wanted));
+        *granted = Granted { incarnation_id, not_before: granted.not_before.max(expires), reassigning: false };
+        leading.lengths.entry(wanted).and_modify(|until| *until = expires.max(*until)).or_insert(expires);
+        Some(wanted.min(limit))
+    }
+
+    /// Returns the term and the lease limit to propose, if the `committed` one is not the longest length in use. A
+    /// lower limit applies at once, and a higher one only after [`Granter::limit_committed`].
+    pub(crate) fn next_limit(&mut self, committed: Duration, now: Instant) -> Option<(u64, Duration)> {
+        let leading = self.leading.as_mut()?;
+        let limit = leading.limit.as_mut()?;
+        leading.lengths.retain(|_, until| now < *until);
+        let needed = *leading.lengths.last_key_value()?.0;
+        *limit = needed.min(*limit);
+        (needed != committed || needed != *limit).then_some((leading.term, needed))
+    }
+
+    /// Records that the last result of [`Granter::next_limit`] was committed in its term.
+    pub(crate) fn limit_committed(&mut self, term: u64, limit: Duration) {
+        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
+            leading.limit = leading.limit.and(Some(limit));
+        }
+    }
+
+    /// Keeps every lease from counting as expired before `until`.
+    pub(crate) fn postpone_expiry(&mut self, until: Instant) {
+        if let Some(leading) = &mut self.leading {
+            leading.floor = leading.floor.max(until);
+        }
     }
 
     /// Returns true if the node's lease has certainly expired, so that its segments may be reassigned.
     pub(crate) fn is_expired(&self, node_id: NodeId, now: Instant) -> bool {
-        let Some(leading) = self.leading.as_ref().filter(|leading| leading.confirmed) else { return false };
+        let Some(leading) = self.leading.as_ref().filter(|leading| leading.limit.is_some()) else { return false };
         let granted = leading.nodes.get(&node_id).copied().unwrap_or_default();
         now >= leading.floor.max(granted.not_before)
     }
@@ -201,6 +260,8 @@ pub struct Lease {
 struct Shared {
     /// Exclusive end of the lease, in nanoseconds of the clock.
     valid_until: AtomicU64,
+    /// Length of the last lease that was granted, in milliseconds.
+    length_ms: AtomicU32,
     /// If set, the lease is never valid again in this process.
     revoked: AtomicBool,
     /// When this process began to wait for its first lease.
@@ -210,17 +271,17 @@ struct Shared {
 }
 
 impl Lease {
-    /// Creates a lease that is not valid yet.
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        let shared = Arc::new(Shared { created: clock.now(), ..Shared::default() });
+    /// Creates a lease that is not valid yet, and whose grants are expected to have this `length`.
+    pub(crate) fn new(clock: Arc<dyn Clock>, length: Duration) -> Self {
+        let shared = Arc::new(Shared { created: clock.now(), length_ms: to_ms(length).into(), ..Shared::default() });
         Lease { clock, shared }
     }
 
     /// Creates a lease that never expires, for tests.
     #[doc(hidden)]
     pub fn endless() -> Self {
-        let lease = Lease::new(walrus_common::platform::clock::BootClock::shared());
-        lease.extend(Instant(u64::MAX));
+        let lease = Lease::new(walrus_common::platform::clock::BootClock::shared(), DEFAULT_LENGTH);
+        lease.extend(Instant(u64::MAX), DEFAULT_LENGTH);
         lease
     }
 
@@ -249,7 +310,7 @@ impl Lease {
 
     /// Completes like [`Lease::isolated`], but gives work that starts on an isolated node the full timeout as well.
     pub async fn isolation_deadline(&self) {
-        tokio::time::sleep(ISOLATION_TIMEOUT).await;
+        tokio::time::sleep(self.isolation_timeout()).await;
         self.isolated().await;
     }
 
@@ -259,18 +320,28 @@ impl Lease {
         self.shared.sole_member.store(sole_member, Ordering::Release);
     }
 
+    /// Returns the length of the last lease that was granted.
+    fn length(&self) -> Duration {
+        from_ms(self.shared.length_ms.load(Ordering::Relaxed))
+    }
+
+    fn isolation_timeout(&self) -> Duration {
+        ISOLATION_TIMEOUT.max(3 * self.length())
+    }
+
     fn time_to_isolation(&self) -> Duration {
         if self.shared.sole_member.load(Ordering::Acquire) && !self.shared.revoked.load(Ordering::Acquire) {
             return ISOLATION_TIMEOUT;
         }
         // The clock is read first, so that a pause of this thread cannot make a renewed lease look expired.
         let now = self.clock.now();
-        self.end().max(self.shared.created).plus(ISOLATION_TIMEOUT).since(now)
+        self.end().max(self.shared.created).plus(self.isolation_timeout()).since(now)
     }
 
-    /// Extends the lease to `until`. A late, older grant never shortens it.
-    pub(crate) fn extend(&self, until: Instant) {
-        self.shared.valid_until.fetch_max(until.0, Ordering::AcqRel);
+    /// Extends the lease by a grant whose request was `sent` at that time. A late, older grant never shortens it.
+    pub(crate) fn extend(&self, sent: Instant, length: Duration) {
+        self.shared.length_ms.store(to_ms(length), Ordering::Relaxed);
+        self.shared.valid_until.fetch_max(valid_until(sent, length).0, Ordering::AcqRel);
     }
 
     /// Invalidates the lease for the rest of this process's life.

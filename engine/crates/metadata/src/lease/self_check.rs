@@ -5,6 +5,9 @@
 //! that its segments are reassigned as if it had died. A Raft leader with a stalled disk also transfers leadership. The
 //! node resumes automatically when it recovers. A single node keeps renewing, because no other node could take over.
 //!
+//! A write also makes no progress while its thread waits for a processor. The disk is therefore timed by a clock that
+//! advances only when the check runs, and that slows down with the backoff while this process is starved.
+//!
 //! A Raft leader that cannot write snapshots also transfers leadership, before its log fills up and it has to reject
 //! every proposal. It does so only if a majority of the voters has space, since no other leader could do better
 //! otherwise.
@@ -20,7 +23,6 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::Instant;
 use walrus_store::Health;
 
-use crate::lease;
 use crate::raft::RaftNode;
 
 /// How often the disk is checked.
@@ -54,17 +56,18 @@ impl SelfCheck {
         *self.pending.lock() = None;
     }
 
-    /// Returns true if an index named by a grant has stayed unapplied for a full lease length.
-    fn is_behind(&self, applied: u64, now: Instant) -> bool {
+    /// Returns true if an index named by a grant has stayed unapplied for a full `lease` length.
+    fn is_behind(&self, applied: u64, lease: Duration, now: Instant) -> bool {
         let pending = *self.pending.lock();
-        pending.is_some_and(|(index, since)| index > applied && now.since(since) >= lease::LENGTH)
+        pending.is_some_and(|(index, since)| index > applied && now.since(since) >= lease)
     }
 }
 
 impl RaftNode {
     /// Returns true if this node may request a lease.
     pub(crate) fn is_healthy(&self) -> bool {
-        let behind = self.self_check.is_behind(self.reached(), self.clock.now());
+        let lease = self.peers.backoff().scale(self.timeouts.lease);
+        let behind = self.self_check.is_behind(self.reached(), lease, self.clock.now());
         let stopped = self.raft.metrics().borrow().running_state.is_err();
         self.is_alone() || !(self.self_check.disk_stalled.load(Ordering::Acquire) || behind || stopped)
     }
@@ -98,9 +101,11 @@ impl RaftNode {
 
 /// Checks the disk, and steps down as the Raft leader while it is stalled or has no space for a snapshot.
 pub(crate) async fn watch_disk(raft_node: Arc<RaftNode>) {
+    let mut now = Instant::default();
     loop {
         sleep(CHECK_INTERVAL).await;
-        let now = raft_node.clock.now();
+        let is_starved = raft_node.is_starved.load(Ordering::Relaxed);
+        now = now.plus(if is_starved { CHECK_INTERVAL / raft_node.peers.backoff().factor() } else { CHECK_INTERVAL });
         // Poll both without short-circuiting, because each measures from its previous poll.
         let store = &raft_node.self_check.store;
         let (records, metadata) = (store.is_stalled(now), raft_node.log.is_stalled(now, store.backlog_bytes()));
@@ -127,6 +132,7 @@ pub(crate) async fn watch_disk(raft_node: Arc<RaftNode>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lease::DEFAULT_LENGTH;
 
     fn at(ms: u64) -> Instant {
         Instant(ms * 1_000_000)
@@ -137,14 +143,14 @@ mod tests {
         let self_check = SelfCheck::new(Arc::default());
         self_check.record_pending(10, 9, at(0));
         self_check.record_pending(20, 9, at(900));
-        assert!(!self_check.is_behind(9, at(999)));
-        assert!(self_check.is_behind(9, at(1000)), "the first grant has expired");
-        assert!(!self_check.is_behind(10, at(1000)));
+        assert!(!self_check.is_behind(9, DEFAULT_LENGTH, at(999)));
+        assert!(self_check.is_behind(9, DEFAULT_LENGTH, at(1000)), "the first grant has expired");
+        assert!(!self_check.is_behind(10, DEFAULT_LENGTH, at(1000)));
         // A constant small lag does not accumulate.
         self_check.record_pending(30, 10, at(1000));
         self_check.record_pending(40, 30, at(1900));
-        assert!(!self_check.is_behind(30, at(2800)));
-        assert!(self_check.is_behind(30, at(2900)));
+        assert!(!self_check.is_behind(30, DEFAULT_LENGTH, at(2800)));
+        assert!(self_check.is_behind(30, DEFAULT_LENGTH, at(2900)));
     }
 
     /// The old leader had not replicated its last entries, so the new leader does not have them.
@@ -153,9 +159,9 @@ mod tests {
         let self_check = SelfCheck::new(Arc::default());
         self_check.record_pending(100, 96, at(0));
         self_check.record_pending(97, 96, at(500));
-        assert!(!self_check.is_behind(97, at(5000)));
+        assert!(!self_check.is_behind(97, DEFAULT_LENGTH, at(5000)));
         self_check.record_pending(200, 97, at(5000));
         self_check.clear_pending();
-        assert!(!self_check.is_behind(97, at(9000)));
+        assert!(!self_check.is_behind(97, DEFAULT_LENGTH, at(9000)));
     }
 }

@@ -10,8 +10,44 @@ fn at(ms: u64) -> Instant {
 fn leading() -> Granter {
     let mut granter = Granter::default();
     granter.enter(1, at(0));
-    granter.confirm(1);
+    granter.confirm(1, DEFAULT_LENGTH);
     granter
+}
+
+impl Granter {
+    /// Grants a lease of the default length, or returns false.
+    fn renew(&mut self, node_id: NodeId, incarnation_id: u64, now: Instant) -> bool {
+        self.grant(node_id, incarnation_id, DEFAULT_LENGTH, now).is_some()
+    }
+}
+
+#[test]
+fn a_longer_lease_is_granted_only_under_a_committed_limit_which_falls_only_after_it_has_expired() {
+    let (mut granter, short, long) = (leading(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
+    assert_eq!(granter.next_limit(short, at(0)), None);
+    assert_eq!(granter.grant(NodeId(7), 70, long, at(0)), Some(short));
+    assert_eq!(granter.next_limit(short, at(0)), Some((1, long)));
+    assert_eq!(granter.grant(NodeId(7), 70, long, at(500)), Some(short), "the limit is only proposed");
+    granter.limit_committed(1, long);
+    assert_eq!(granter.grant(NodeId(7), 70, long, at(1000)), Some(long));
+    assert_eq!(granter.grant(NodeId(8), 80, short, at(1000)), Some(short));
+    assert!(granter.is_expired(NodeId(8), at(2010)), "one slow node does not delay the failover of another");
+    assert_eq!(granter.grant(NodeId(7), 70, short, at(5000)), Some(short));
+    assert_eq!(granter.next_limit(long, at(5039)), None);
+    assert_eq!(granter.next_limit(long, at(5040)), Some((1, short)));
+    assert_eq!(granter.grant(NodeId(7), 70, long, at(5040)), Some(short), "the lower limit may be committed");
+}
+
+#[test]
+fn a_new_leader_outwaits_the_committed_limit_before_it_lowers_it() {
+    let (mut granter, short, long) = (Granter::default(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
+    granter.enter(2, at(0));
+    granter.confirm(2, long);
+    granter.limit_committed(1, 2 * long);
+    assert_eq!(granter.grant(NodeId(8), 80, short, at(4000)), Some(short));
+    assert!(!granter.is_expired(NodeId(7), at(4039)) && granter.is_expired(NodeId(7), at(4040)));
+    assert_eq!(granter.next_limit(long, at(4039)), None);
+    assert_eq!(granter.next_limit(long, at(4040)), Some((2, short)));
 }
 
 #[test]
@@ -24,7 +60,7 @@ fn a_new_leader_waits_as_if_everyone_held_a_lease() {
 #[test]
 fn a_grant_postpones_expiry() {
     let mut granter = leading();
-    assert!(granter.grant(NodeId(7), 70, at(500)));
+    assert!(granter.renew(NodeId(7), 70, at(500)));
     assert_eq!(granter.live(at(600)), LiveNodes::from([(NodeId(7), 70)]));
     assert!(!granter.is_expired(NodeId(7), at(1509)) && granter.is_expired(NodeId(8), at(1509)));
     assert!(granter.is_expired(NodeId(7), at(1510)) && granter.live(at(1510)).is_empty());
@@ -33,22 +69,22 @@ fn a_grant_postpones_expiry() {
 #[test]
 fn an_unconfirmed_leader_neither_grants_nor_expires_leases() {
     let mut granter = Granter::default();
-    assert!(!granter.grant(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
+    assert!(!granter.renew(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
     granter.enter(2, at(0));
-    granter.confirm(1);
-    assert!(!granter.grant(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
-    granter.confirm(2);
-    assert!(granter.grant(NodeId(7), 70, at(0)));
+    granter.confirm(1, DEFAULT_LENGTH);
+    assert!(!granter.renew(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
+    granter.confirm(2, DEFAULT_LENGTH);
+    assert!(granter.renew(NodeId(7), 70, at(0)));
     granter.leave();
-    assert!(!granter.grant(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
+    assert!(!granter.renew(NodeId(7), 70, at(0)) && !granter.is_expired(NodeId(7), at(9999)));
 }
 
 #[test]
 fn entering_again_forgets_every_grant_and_waits_again() {
     let mut granter = leading();
-    granter.grant(NodeId(7), 70, at(0));
+    granter.renew(NodeId(7), 70, at(0));
     granter.enter(1, at(2000));
-    granter.confirm(1);
+    granter.confirm(1, DEFAULT_LENGTH);
     assert!(
         granter.live(at(2000)).is_empty()
             && !granter.is_expired(NodeId(7), at(3009))
@@ -60,20 +96,20 @@ fn entering_again_forgets_every_grant_and_waits_again() {
 fn a_node_whose_segments_are_being_reassigned_gets_no_lease() {
     let mut granter = leading();
     granter.begin_reassignment(&[NodeId(7)]);
-    assert!(!granter.grant(NodeId(7), 70, at(1500)) && granter.grant(NodeId(8), 80, at(1500)));
+    assert!(!granter.renew(NodeId(7), 70, at(1500)) && granter.renew(NodeId(8), 80, at(1500)));
     granter.end_reassignment(&[NodeId(7)]);
-    assert!(granter.grant(NodeId(7), 70, at(1500)));
+    assert!(granter.renew(NodeId(7), 70, at(1500)));
 }
 
 #[test]
 fn a_withheld_lease_expires_on_time_and_not_earlier() {
     let mut granter = leading();
-    assert!(granter.grant(NodeId(7), 70, at(1000)));
+    assert!(granter.renew(NodeId(7), 70, at(1000)));
     granter.withhold(BTreeSet::from([NodeId(7)]));
-    assert!(!granter.grant(NodeId(7), 70, at(1500)) && granter.grant(NodeId(8), 80, at(1500)));
+    assert!(!granter.renew(NodeId(7), 70, at(1500)) && granter.renew(NodeId(8), 80, at(1500)));
     assert!(!granter.is_expired(NodeId(7), at(2009)) && granter.is_expired(NodeId(7), at(2010)));
     granter.withhold(BTreeSet::new());
-    assert!(granter.grant(NodeId(7), 70, at(2010)));
+    assert!(granter.renew(NodeId(7), 70, at(2010)));
 }
 
 #[test]
@@ -84,15 +120,15 @@ fn a_lease_is_valid_until_it_expires_or_is_revoked() {
             self.0
         }
     }
-    let lease = Lease::new(Arc::new(Fixed(at(990))));
-    lease.extend(valid_until(at(0)));
+    let lease = Lease::new(Arc::new(Fixed(at(990))), DEFAULT_LENGTH);
+    lease.extend(at(0), DEFAULT_LENGTH);
     assert!(!lease.is_valid(), "valid while now is *below* the end");
-    lease.extend(valid_until(at(1)));
-    lease.extend(valid_until(at(0)));
+    lease.extend(at(1), DEFAULT_LENGTH);
+    lease.extend(at(0), DEFAULT_LENGTH);
     assert!(lease.is_valid());
     assert_eq!(lease.remaining_ms(), 1);
     lease.revoke();
-    lease.extend(valid_until(at(500)));
+    lease.extend(at(500), DEFAULT_LENGTH);
     assert!(!lease.is_valid());
 }
 
@@ -105,6 +141,10 @@ enum Step {
     Pass { ms: u64, rates: [u64; 3] },
     /// Broker 0 or 1 sends a request.
     Ask(usize),
+    /// From now on, the broker wants leases of this many seconds.
+    Want(usize, u64),
+    /// The Raft leader proposes a lease limit, or learns that its proposal is committed.
+    Adjust,
     /// The broker's oldest request in flight reaches the Raft leader and completes its quorum round.
     Arrive(usize),
     /// A grant reaches the broker.
@@ -129,6 +169,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         5 => broker.clone().prop_map(Step::Deliver),
         5 => broker.prop_map(Step::Apply),
         5 => Just(Step::Check),
+        2 => (0..2usize, 1..4u64).prop_map(|(broker, seconds)| Step::Want(broker, seconds)),
+        4 => Just(Step::Adjust),
         1 => Just(Step::Elect),
     ]
 }
@@ -144,14 +186,19 @@ struct World {
     log: Vec<usize>,
     applied: [usize; 2],
     sent: [Vec<Instant>; 2],
+    /// The end of each granted lease, and the index that its grant names.
     granted: [Vec<(Instant, usize)>; 2],
     waiting: [Vec<(Instant, usize)>; 2],
+    wanted: [Duration; 2],
+    /// The committed lease limit, and whether the Raft leader has yet to learn that it is committed.
+    limit: Duration,
+    is_proposed: bool,
     until: [Instant; 2],
 }
 
 impl World {
     fn new() -> Self {
-        let mut world = World { log: vec![0], ..World::default() };
+        let mut world = World { log: vec![0], wanted: [DEFAULT_LENGTH; 2], limit: DEFAULT_LENGTH, ..World::default() };
         world.elect();
         world
     }
@@ -164,7 +211,8 @@ impl World {
         self.term += 1;
         self.granter = Granter::default();
         self.granter.enter(self.term, self.now(2));
-        self.granter.confirm(self.term);
+        self.granter.confirm(self.term, self.limit);
+        self.is_proposed = false;
     }
 
     fn step(&mut self, step: &Step) {
@@ -177,9 +225,12 @@ impl World {
             }
             Step::Ask(broker) => self.sent[*broker].push(self.now(*broker)),
             Step::Arrive(broker) => {
-                if !self.sent[*broker].is_empty() && self.granter.grant(NodeId(*broker as u64), 1, self.now(2)) {
+                if !self.sent[*broker].is_empty()
+                    && let Some(length) =
+                        self.granter.grant(NodeId(*broker as u64), 1, self.wanted[*broker], self.now(2))
+                {
                     let sent = self.sent[*broker].remove(0);
-                    self.granted[*broker].push((sent, self.log.len()));
+                    self.granted[*broker].push((valid_until(sent, length), self.log.len()));
                 }
             }
             Step::Deliver(broker) => {
@@ -194,15 +245,23 @@ impl World {
                     self.log.push(1 - owner);
                 }
             }
+            Step::Want(broker, seconds) => self.wanted[*broker] = Duration::from_secs(*seconds),
+            Step::Adjust => {
+                if std::mem::take(&mut self.is_proposed) {
+                    self.granter.limit_committed(self.term, self.limit);
+                } else if let Some((_, limit)) = self.granter.next_limit(self.limit, self.now(2)) {
+                    (self.limit, self.is_proposed) = (limit, true);
+                }
+            }
             Step::Elect => self.elect(),
         }
         for broker in 0..2 {
             let applied = self.applied[broker];
-            for (sent, index) in std::mem::take(&mut self.waiting[broker]) {
+            for (until, index) in std::mem::take(&mut self.waiting[broker]) {
                 if index <= applied {
-                    self.until[broker] = self.until[broker].max(valid_until(sent));
+                    self.until[broker] = self.until[broker].max(until);
                 } else {
-                    self.waiting[broker].push((sent, index));
+                    self.waiting[broker].push((until, index));
                 }
             }
         }

@@ -1,15 +1,21 @@
-//! Extends the election timeout on slow disks.
+//! Extends the election timeout, which openraft fixes at start-up, by suspending its election timer.
 //!
-//! openraft starts another election 150 to 300 ms after a vote is written. An election takes four sequential fsyncs:
-//! the candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an fsync takes 100 ms,
-//! the next candidate always interrupts the election and no leader is ever chosen. A node therefore suspends its
-//! election timer after each vote, for a time derived from its own fsync latency.
+//! - **Slow disks.** openraft starts another election 150 to 300 ms after a vote is written. An election takes four
+//!   sequential fsyncs: the candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an
+//!   fsync takes 100 ms, the next candidate always interrupts the election and no leader is ever chosen. The timer is
+//!   therefore suspended after each vote, for a time derived from this node's fsync latency.
+//! - **Overload.** During a [backoff](walrus_peer::backoff), each vote and each message from the leader suspends the
+//!   timer for the scaled election timeout. So does a pause of this process, during which it could hear nothing.
+//! - **Snapshots.** While it installs one, a node processes so few heartbeats that it would keep starting elections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use walrus_common::platform::random::random_u64;
+use walrus_peer::backoff::Backoff;
 
 use super::types::Raft;
 
@@ -23,18 +29,46 @@ const TIME_MAX: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct ElectionTimer {
     /// Set once Raft is running.
-    raft: OnceLock<Raft>,
-    /// Counts changes to the timer, so that a delayed [`Self::allow`] can tell that it is outdated.
-    decisions: AtomicU64,
+    paced: OnceLock<Paced>,
+    suspension: watch::Sender<Suspension>,
     /// Duration of the last vote write, in microseconds.
     vote_us: AtomicU64,
 }
 
+struct Paced {
+    raft: Raft,
+    /// The configured election timeout.
+    timeout: Duration,
+    backoff: Arc<Backoff>,
+}
+
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+struct Suspension {
+    /// Number of votes and snapshots that are being written.
+    writes: usize,
+    until: Option<Instant>,
+}
+
 impl ElectionTimer {
     /// Starts controlling the election timer of `raft`.
-    pub(crate) fn pace(&self, raft: Raft) {
-        // Only the first call takes effect; a node has one Raft instance.
-        let _ = self.raft.set(raft);
+    pub(crate) fn pace(&self, raft: Raft, timeout: Duration, backoff: Arc<Backoff>) {
+        let is_first = self.paced.set(Paced { raft: raft.clone(), timeout, backoff }).is_ok();
+        assert!(is_first, "a node has one Raft instance");
+        let mut changes = self.suspension.subscribe();
+        tokio::spawn(async move {
+            loop {
+                let Suspension { writes, until } = *changes.borrow_and_update();
+                let until = until.filter(|until| *until > Instant::now());
+                raft.runtime_config().elect(writes == 0 && until.is_none());
+                let changed = match until {
+                    Some(until) => timeout_at(until, changes.changed()).await.unwrap_or(Ok(())),
+                    None => changes.changed().await,
+                };
+                if changed.is_err() {
+                    return;
+                }
+            }
+        });
     }
 
     /// Returns the time that an election needs for disk writes, estimated from the last vote.
@@ -43,42 +77,63 @@ impl ElectionTimer {
         (FSYNCS * fsync).min(TIME_MAX)
     }
 
-    /// Awaits and times the write of a vote. Suspends the election timer, unless `is_elected` says that the vote is for
-    /// an established leader.
-    pub(crate) async fn vote<R>(self: &Arc<Self>, is_elected: bool, written: impl Future<Output = R>) -> R {
-        let (decision, began) = (self.decide(is_elected), Instant::now());
+    /// Awaits and times the write of a vote. `is_elected` says that the vote is for an established leader, so that no
+    /// further writes are needed.
+    pub(crate) async fn vote<R>(&self, is_elected: bool, written: impl Future<Output = R>) -> R {
+        let began = Instant::now();
+        self.change(|suspension| suspension.writes += 1);
         let result = written.await;
         self.vote_us.store(began.elapsed().as_micros() as u64, Ordering::Release);
-        if !is_elected {
-            tokio::spawn(Arc::clone(self).allow(decision, self.time()));
-        }
+        self.end_write(if is_elected { Duration::ZERO } else { self.time() });
         result
     }
 
     /// Suspends the election timer until a snapshot from the leader is `durable`, and permanently if that yields false.
-    /// While it installs a snapshot, the node processes so few heartbeats that it would keep starting elections.
     pub(crate) fn await_snapshot(self: &Arc<Self>, durable: impl Future<Output = bool> + Send + 'static) {
-        let (this, decision) = (Arc::clone(self), self.decide(false));
+        self.change(|suspension| suspension.writes += 1);
+        let this = Arc::clone(self);
         tokio::spawn(async move {
             if durable.await {
                 // Leave time to receive another heartbeat.
-                this.allow(decision, TIME_MAX).await;
+                this.end_write(TIME_MAX);
             }
         });
     }
 
-    fn decide(&self, may_stand: bool) -> u64 {
-        if let Some(raft) = self.raft.get() {
-            raft.runtime_config().elect(may_stand);
-        }
-        self.decisions.fetch_add(1, Ordering::AcqRel) + 1
+    /// Restarts the timeout, because the leader has sent a message.
+    pub(crate) fn heard(&self) {
+        self.suspend(self.backed_off());
     }
 
-    /// Resumes the election timer after `wait`, unless a newer decision was made.
-    async fn allow(self: Arc<Self>, decision: u64, wait: Duration) {
-        sleep(wait).await;
-        if let Some(raft) = self.raft.get().filter(|_| self.decisions.load(Ordering::Acquire) == decision) {
-            raft.runtime_config().elect(true);
+    /// Restarts the timeout, because this process was paused.
+    pub(crate) fn paused(&self) {
+        if let Some(paced) = self.paced.get() {
+            self.suspend(paced.backoff.scale(paced.timeout));
         }
+    }
+
+    fn end_write(&self, wait: Duration) {
+        self.suspend(wait + self.backed_off());
+        self.change(|suspension| suspension.writes -= 1);
+    }
+
+    /// Returns a random time between three quarters of the scaled timeout and all of it. Without a backoff it returns
+    /// zero, which leaves the timeout to openraft.
+    fn backed_off(&self) -> Duration {
+        let Some(paced) = self.paced.get().filter(|paced| paced.backoff.factor() > 1) else { return Duration::ZERO };
+        let permille = 750 + (random_u64().unwrap_or(0) % 250) as u32;
+        paced.backoff.scale(paced.timeout) * permille / 1000
+    }
+
+    fn suspend(&self, wait: Duration) {
+        self.change(|suspension| suspension.until = (!wait.is_zero()).then(|| Instant::now() + wait));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Suspension)) {
+        self.suspension.send_if_modified(|suspension| {
+            let before = *suspension;
+            change(suspension);
+            *suspension != before
+        });
     }
 }

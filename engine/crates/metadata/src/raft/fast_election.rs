@@ -43,7 +43,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         let Some((leader, turn)) = leader.and_then(|leader| Some((leader, turn(&raft_node, leader)?))) else {
             continue;
         };
-        sleep(raft_node.leader_stickiness + MARGIN + STAGGER * turn).await;
+        sleep(raft_node.timeouts.leader_stickiness() + MARGIN + STAGGER * turn).await;
         let is_still_leader = raft_node.raft.server_metrics().borrow().current_leader == Some(leader);
         if is_still_leader && raft_node.peers.is_gone(node_of(leader)).await {
             tracing::info!(leader = %node_of(leader), "the Raft leader's process is gone; starting an election");

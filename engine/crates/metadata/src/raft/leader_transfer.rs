@@ -1,9 +1,9 @@
 //! Raft leadership transfer. A leader that is shutting down or has a failing disk gets a successor elected first, to
 //! minimize the interruption of leases and proposals.
 //!
-//! Followers reject candidates for the longest election timeout after they last heard from a leader (leader
+//! Followers reject candidates for half the election timeout after they last heard from a leader (leader
 //! stickiness). The leader therefore stops its heartbeats, waits for that period, and then asks the best follower to
-//! start an election. A lease lasts three times as long as that wait.
+//! start an election. A lease lasts at least twice as long as that wait.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl RaftNode {
             // From now on this node accepts no proposals and grants no leases. Callers retry with the successor.
             self.resigned.store(true, Ordering::Release);
             self.raft.runtime_config().heartbeat(false);
-            sleep(self.leader_stickiness + MARGIN).await;
+            sleep(self.timeouts.leader_stickiness() + MARGIN).await;
         }
         successors
     }

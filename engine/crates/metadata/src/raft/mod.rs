@@ -8,6 +8,7 @@ mod flow_control;
 mod leader_transfer;
 pub(crate) mod log;
 pub(crate) mod network;
+pub(crate) mod overload;
 pub(crate) mod read_index;
 mod runtime;
 pub(crate) mod state_machine;
@@ -37,10 +38,10 @@ use self::types::{Raft, RaftId, node_of};
 use crate::controller::Proposal;
 use crate::lease::renewal::{Event, Renewal};
 use crate::lease::self_check::SelfCheck;
-use crate::lease::{Granter, Lease};
+use crate::lease::{self, Granter, Lease};
 use crate::rpc::{Joined, Rejection, Reply, Request};
 use crate::state::{Command, NodeInfo, Outcome};
-use crate::{MetadataError, rpc};
+use crate::{MetadataError, Timeouts, rpc};
 
 /// Overall timeout of `propose`.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,13 +82,18 @@ pub(crate) struct RaftNode {
     /// True once this incarnation has had a lease.
     pub(crate) was_leased: AtomicBool,
     pub(crate) granter: Mutex<Granter>,
+    /// Notified when this node grants a lease.
+    pub(crate) granted: Notify,
     /// True if this node has stopped acting as leader, even if Raft still reports it as one.
     pub(crate) resigned: AtomicBool,
     /// True during shutdown, which makes `resigned` permanent.
     pub(crate) stopping: AtomicBool,
     pub(crate) self_check: SelfCheck,
-    /// How long voters reject candidates after hearing from a leader. Equals the longest election timeout.
-    pub(crate) leader_stickiness: Duration,
+    pub(crate) timeouts: Timeouts,
+    /// True if this process has been paused during the current backoff.
+    pub(crate) is_starved: AtomicBool,
+    /// The highest term in which another node has sent a Raft request.
+    pub(crate) term_heard: AtomicU64,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     /// The controller's proposal queue, used while this node is the Raft leader.
     pub(crate) queue: mpsc::Sender<Proposal>,
@@ -129,7 +135,8 @@ impl RaftNode {
     /// Proposes a command through the Raft leader, with retries, and waits until it is applied locally.
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, MetadataError> {
         let start = Instant::now();
-        let deadline = start + PROPOSE_TIMEOUT;
+        let propose_timeout = self.peers.backoff().scale(PROPOSE_TIMEOUT);
+        let deadline = start + propose_timeout;
         loop {
             let rejection = match self.propose_once(&command, deadline).await {
                 Ok((index, outcome)) => {
@@ -139,8 +146,8 @@ impl RaftNode {
                 Err(rejection) => rejection,
             };
             let retry_for = match rejection {
-                Rejection::NotLeader => PROPOSE_TIMEOUT,
-                Rejection::TooFewNodes { .. } | Rejection::Full => TOO_FEW_NODES_TIMEOUT,
+                Rejection::NotLeader => propose_timeout,
+                Rejection::TooFewNodes { .. } | Rejection::Full => self.peers.backoff().scale(TOO_FEW_NODES_TIMEOUT),
                 _ => Duration::ZERO,
             };
             if start.elapsed() + RETRY > retry_for {
@@ -229,7 +236,8 @@ impl RaftNode {
                 let index = self.read_index().await;
                 self.wait_applied(index).await;
             };
-            let result = timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(|_| MetadataError::NoLeader);
+            let limit = self.peers.backoff().scale(CATCH_UP_TIMEOUT);
+            let result = timeout(limit, caught_up).await.map_err(|_| MetadataError::NoLeader);
             for sender in waiting {
                 // The caller may have stopped waiting.
                 let _ = sender.send(result.clone());
@@ -266,7 +274,8 @@ impl RaftNode {
     pub(crate) async fn hold_lease(self: Arc<Self>) {
         let mut metrics = self.raft.server_metrics();
         let mut applied = self.view.index();
-        let mut renewal = Renewal::new(Arc::clone(&self.clock), self.lease.clone());
+        let (clock, backoff) = (Arc::clone(&self.clock), Arc::clone(self.peers.backoff()));
+        let mut renewal = Renewal::new(clock, self.lease.clone(), self.timeouts.lease, backoff);
         let mut rejected = false;
         loop {
             self.lease.set_sole_member(self.view.read(|state| state.nodes.keys().eq([&self.node_id])));
@@ -281,8 +290,8 @@ impl RaftNode {
                     Event::Due => {
                         applied.borrow_and_update();
                         rejected = false;
-                        let raft_node = Arc::clone(&self);
-                        renewal.send(async move { raft_node.request_lease().await });
+                        let (raft_node, wanted) = (Arc::clone(&self), renewal.wanted());
+                        renewal.send(async move { raft_node.request_lease(wanted).await });
                     }
                     Event::Granted => {
                         self.was_leased.store(true, Ordering::Release);
@@ -302,13 +311,15 @@ impl RaftNode {
         }
     }
 
-    /// Requests a lease once, and waits until this node has applied the index that the grant names.
-    async fn request_lease(&self) -> Result<(), Rejection> {
+    /// Requests a lease once, and waits until this node has applied the index that the grant names. Returns the
+    /// length that was granted.
+    async fn request_lease(&self, wanted: Duration) -> Result<Duration, Rejection> {
+        let (node_id, incarnation_id, length_ms) = (self.node_id, self.info.incarnation_id, lease::to_ms(wanted));
         let full = self.self_check.store.write_error().is_some() || self.view.snapshot_failed();
-        let index = match self.leader() {
-            Some(leader) if leader == self.node_id => self.grant(self.node_id, self.info.incarnation_id, full).await,
+        let grant = match self.leader() {
+            Some(leader) if leader == node_id => self.grant(node_id, incarnation_id, full, length_ms).await,
             Some(leader) => {
-                let request = Request::Lease { node_id: self.node_id, incarnation_id: self.info.incarnation_id, full };
+                let request = Request::Lease { node_id, incarnation_id, full, length_ms };
                 match rpc::call(&self.nodes.control(leader), request).await {
                     Ok(Reply::Lease(result)) => result,
                     _ => Err(Rejection::NotLeader),
@@ -316,8 +327,8 @@ impl RaftNode {
             }
             None => Err(Rejection::NotLeader),
         }?;
-        self.catch_up_with_grant(index).await;
-        Ok(())
+        self.catch_up_with_grant(grant.index).await;
+        Ok(lease::from_ms(grant.length_ms))
     }
 
     /// Serves requests from other nodes, each in its own task.
@@ -326,9 +337,11 @@ impl RaftNode {
             let this = Arc::clone(&self);
             tokio::spawn(async move {
                 let response = match Request::decode(&body) {
-                    Ok(request) => timeout(REQUEST_TIMEOUT, this.handle_request(&from, request))
-                        .await
-                        .unwrap_or_else(|_| Reply::Bad("the request timed out".into())),
+                    Ok(request) => {
+                        timeout(this.peers.backoff().scale(REQUEST_TIMEOUT), this.handle_request(&from, request))
+                            .await
+                            .unwrap_or_else(|_| Reply::Bad("the request timed out".into()))
+                    }
                     Err(error) => Reply::Bad(error),
                 };
                 // The connection may have closed.
@@ -344,9 +357,14 @@ impl RaftNode {
         let meant = |target: RaftId| target == self.raft_id;
         match request {
             Request::Append { target, request } if meant(target) => {
+                self.record_term(request.vote.leader_id.term);
+                self.log.election_timer().heard();
                 Reply::Append(flow_control::append(&self.raft, &self.log, request).await)
             }
-            Request::Vote { target, request } if meant(target) => Reply::Vote(self.raft.vote(request).await),
+            Request::Vote { target, request } if meant(target) => {
+                self.record_term(request.vote.leader_id.term);
+                Reply::Vote(self.raft.vote(request).await)
+            }
             Request::Snapshot { target, piece } if meant(target) => {
                 Reply::Snapshot(self.raft.install_snapshot(piece).await)
             }
@@ -357,8 +375,8 @@ impl RaftNode {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
             }
             Request::ReadIndex => Reply::ReadIndex(self.read_index_batcher.confirm().await),
-            Request::Lease { node_id, incarnation_id, full } => {
-                Reply::Lease(self.grant(node_id, incarnation_id, full).await)
+            Request::Lease { node_id, incarnation_id, full, length_ms } => {
+                Reply::Lease(self.grant(node_id, incarnation_id, full, length_ms).await)
             }
             Request::Elect { target } if meant(target) => {
                 // Fails only if Raft has stopped.

@@ -24,6 +24,10 @@ use crate::rpc::{Reply, Request};
 /// Delay before retrying an unreachable node. It is short, so that a restarted node hears from the cluster quickly.
 const BACKOFF: Duration = Duration::from_millis(100);
 
+/// Minimum timeout for a reply. A lost connection fails a request immediately, so this matters only for slow nodes. A
+/// vote is fsynced before it is sent, which may take almost a second before the disk counts as stalled.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// This node's control connections, one per peer.
 #[derive(Clone)]
 pub(crate) struct RaftConnections {
@@ -47,7 +51,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftConnections {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: RaftId, _node: &BasicNode) -> RaftClient {
-        RaftClient { target, control: self.control(node_of(target)) }
+        RaftClient { target, control: self.control(node_of(target)), peers: self.peers.clone() }
     }
 }
 
@@ -55,18 +59,24 @@ impl RaftNetworkFactory<TypeConfig> for RaftConnections {
 pub(crate) struct RaftClient {
     target: RaftId,
     control: Control,
+    peers: Peers,
 }
 
 type Failed<E> = RPCError<RaftId, BasicNode, RaftError<RaftId, E>>;
 
 impl RaftClient {
-    /// Sends a request and waits for the reply. openraft applies the timeout.
+    /// Sends a request and waits for the reply.
     async fn ask<T, E: std::error::Error>(
         &self,
         request: Request,
+        option: RPCOption,
         unpack: impl FnOnce(Reply) -> Option<Result<T, RaftError<RaftId, E>>>,
     ) -> Result<T, Failed<E>> {
-        let reply = match rpc::call(&self.control, request).await {
+        let timeout = self.peers.backoff().scale(option.hard_ttl().max(REPLY_TIMEOUT));
+        let Ok(reply) = tokio::time::timeout(timeout, rpc::call(&self.control, request)).await else {
+            return Err(NetworkError::new(&AnyError::error("the request timed out")).into());
+        };
+        let reply = match reply {
             Err(error @ CallError::NotSent(_)) => return Err(Unreachable::new(&error).into()),
             Err(error @ CallError::Lost) => return Err(NetworkError::new(&error).into()),
             Ok(reply) => reply,
@@ -84,12 +94,12 @@ impl RaftNetwork<TypeConfig> for RaftClient {
     fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> impl Future<Output = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, BasicNode, RaftError<RaftId>>>> + Send
     {
         let (target, prev_log_id) = (self.target, request.prev_log_id);
         async move {
-            let response = self.ask(Request::Append { target, request }, |reply| match reply {
+            let response = self.ask(Request::Append { target, request }, option, |reply| match reply {
                 Reply::Append(result) => Some(result),
                 _ => None,
             });
@@ -106,7 +116,7 @@ impl RaftNetwork<TypeConfig> for RaftClient {
     fn install_snapshot(
         &mut self,
         piece: InstallSnapshotRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> impl Future<
         Output = Result<
             InstallSnapshotResponse<RaftId>,
@@ -115,7 +125,7 @@ impl RaftNetwork<TypeConfig> for RaftClient {
     > + Send {
         let target = self.target;
         async move {
-            self.ask(Request::Snapshot { target, piece }, |reply| match reply {
+            self.ask(Request::Snapshot { target, piece }, option, |reply| match reply {
                 Reply::Snapshot(result) => Some(result),
                 _ => None,
             })
@@ -126,11 +136,11 @@ impl RaftNetwork<TypeConfig> for RaftClient {
     fn vote(
         &mut self,
         request: VoteRequest<RaftId>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> impl Future<Output = Result<VoteResponse<RaftId>, RPCError<RaftId, BasicNode, RaftError<RaftId>>>> + Send {
         let target = self.target;
         async move {
-            self.ask(Request::Vote { target, request }, |reply| match reply {
+            self.ask(Request::Vote { target, request }, option, |reply| match reply {
                 Reply::Vote(result) => Some(result),
                 _ => None,
             })

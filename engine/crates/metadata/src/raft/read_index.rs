@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::RaftNode;
 use crate::rpc::Rejection;
+use crate::state::State;
 
 /// Timeout for a quorum to respond.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
@@ -53,15 +54,20 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         // log was committed. The read index must therefore cover all inherited entries.
         let held = raft_node.log.last_index().min(raft_node.inherited);
         let result = if raft_node.leads() {
-            let round = timeout(ROUND_TIMEOUT, raft_node.raft.ensure_linearizable()).await;
+            let round =
+                timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), raft_node.raft.ensure_linearizable()).await;
             let index = round.ok().and_then(Result::ok).ok_or(Rejection::NotLeader);
             index.map(|index| index.index().unwrap_or(0).max(held))
         } else {
             // A round acts as a heartbeat, which would delay a leadership transfer.
             Err(Rejection::NotLeader)
         };
-        if let (Some(term), Ok(_)) = (term, &result) {
-            raft_node.granter().confirm(term);
+        // The lease limit is known only once the inherited entries are applied.
+        if let (Some(term), Ok(index)) = (term, &result)
+            && *raft_node.view.index().borrow() >= *index
+        {
+            let limit = raft_node.view.read(State::lease_limit);
+            raft_node.granter().confirm(term, limit);
         }
         for sender in waiting {
             // The caller may have stopped waiting.

@@ -9,18 +9,17 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 
-/// Minimum timeout for a reply. A lost connection fails a request immediately, so this matters only for slow nodes. A
-/// vote is fsynced before it is sent, which may take almost a second before the disk counts as stalled.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// A tick that is this late indicates that the process was paused.
-const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
+use super::overload::PAUSE_THRESHOLD;
+
+/// Replaces openraft's timeouts. It is never reached, because [`super::network`] applies shorter ones.
+const BACKSTOP: Duration = Duration::from_mins(1);
 /// Delay of a tick after a pause. Pending heartbeats are processed first, so that a healthy leader is not presumed
 /// dead.
 const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(50);
 
 type Tokio = TokioRuntime;
 
-/// Tokio, except that no [`AsyncRuntime::timeout`] is shorter than [`REPLY_TIMEOUT`].
+/// Tokio, except that no [`AsyncRuntime::timeout`] is shorter than [`BACKSTOP`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TolerantRuntime;
 
@@ -37,7 +36,7 @@ impl AsyncRuntime for TolerantRuntime {
     type OneshotReceiver<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotReceiver<T>;
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        Tokio::timeout(duration.max(REPLY_TIMEOUT), future)
+        Tokio::timeout(duration.max(BACKSTOP), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

@@ -211,6 +211,8 @@ pub enum Command {
         generation: u64,
         offset: Offset,
     },
+    /// Sets [`State::lease_limit`](crate::state::State::lease_limit). Proposed only by the Raft leader, for its term.
+    SetLeaseLimit { ms: u32 },
 }
 
 /// The result of applying a command.

@@ -19,6 +19,7 @@ pub mod segment_spec;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
@@ -26,6 +27,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
 pub use self::topics::{TopicConfig, TopicInfo};
+use crate::lease;
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
@@ -203,6 +205,9 @@ pub struct State {
     pub topics: BTreeMap<String, TopicInfo>,
     /// The partitions of all topics.
     pub partitions: BTreeMap<PartitionId, PartitionInfo>,
+    /// See [`State::lease_limit`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) lease_limit_ms: Option<u32>,
 }
 
 impl State {
@@ -254,7 +259,16 @@ impl State {
             }
             Command::DeleteGroups { segment, groups } => self.delete_groups(*segment, groups),
             Command::Seek { segment, group, generation, offset } => self.seek(*segment, group, *generation, *offset),
+            Command::SetLeaseLimit { ms } => {
+                self.lease_limit_ms = Some(*ms);
+                Outcome::Applied(vec![true])
+            }
         }
+    }
+
+    /// Returns the length of the longest [lease](crate::lease) that any node may hold.
+    pub fn lease_limit(&self) -> Duration {
+        self.lease_limit_ms.map_or(lease::DEFAULT_LENGTH, lease::from_ms)
     }
 
     /// Returns the target number of replicas: the replication factor, capped at the number of members.

@@ -89,7 +89,7 @@ fn check_commits(log: &Arc<Log>) {
             segment.fail_waiters();
         }
         if lease
-            && waiting >= STUCK_AFTER
+            && waiting >= log.scaled(STUCK_AFTER)
             && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
             rollover::start(log, &partition, &segment, None);

@@ -1,14 +1,14 @@
 //! Schedules the requests that renew a node's lease.
 //!
 //! ```text
-//!   t_send 1     2     3                     a request every [`RENEWAL`], whether or not the last one
+//!   t_send 1     2     3                     four requests per lease, whether or not the last one
 //!     ├──────┬─────┬──────┬───▶ time         was answered
 //!     └───────────▶ grant 1                  counts from t_send 1, however late it comes
 //!            └───────────▶ grant 2
 //! ```
 //! A slow request is not cancelled when the next one is sent, because its grant is still good for the remainder of its
 //! lease. Otherwise a node whose grants take longer than the renewal interval would never get a lease. No grant ever
-//! shortens the lease.
+//! shortens the lease. If grants keep taking more than half of the lease, the node backs off and asks for longer ones.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,15 +21,20 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock;
 use walrus_common::platform::clock::Clock;
+use walrus_peer::backoff::Backoff;
 
-use super::{Lease, RENEWAL};
-use crate::lease;
+use super::Lease;
 use crate::rpc::Rejection;
 
 /// Delay before retrying a rejected request.
 const RETRY: Duration = Duration::from_millis(20);
-/// Maximum number of requests in flight; beyond it the oldest is cancelled. Normally there are at most four per lease
-/// length, plus one for each change of Raft leader.
+/// Number of requests per lease length.
+const RENEWALS: u32 = 4;
+/// A request is abandoned after this many lease lengths. Its grant is useless after one, but still shows that the
+/// leases are too short.
+const LENGTHS_AWAITED: u32 = 8;
+/// Maximum number of requests in flight. Normally there are at most [`RENEWALS`], plus one for each change of Raft
+/// leader.
 const IN_FLIGHT_MAX: usize = 8;
 
 /// The result of [`Renewal::next`].
@@ -47,6 +52,9 @@ pub(crate) enum Event {
 pub(crate) struct Renewal {
     clock: Arc<dyn Clock>,
     lease: Lease,
+    /// The configured lease length.
+    length: Duration,
+    backoff: Arc<Backoff>,
     requests: JoinSet<RenewalResult>,
     /// Handles of `requests`, oldest first.
     handles: VecDeque<AbortHandle>,
@@ -61,33 +69,40 @@ struct RenewalResult {
     number: u64,
     /// Clock reading taken before the request was sent.
     sent: clock::Instant,
-    granted: bool,
+    /// The length that was granted.
+    granted: Option<Duration>,
 }
 
 impl Renewal {
     /// Creates a schedule whose first request is due immediately.
-    pub(crate) fn new(clock: Arc<dyn Clock>, lease: Lease) -> Self {
-        let now = Instant::now();
-        Renewal { clock, lease, requests: JoinSet::new(), handles: VecDeque::new(), newest: 0, asked: now, due: now }
+    pub(crate) fn new(clock: Arc<dyn Clock>, lease: Lease, length: Duration, backoff: Arc<Backoff>) -> Self {
+        let (now, requests, handles) = (Instant::now(), JoinSet::new(), VecDeque::new());
+        Renewal { clock, lease, length, backoff, requests, handles, newest: 0, asked: now, due: now }
     }
 
-    /// Sends a request. `ask` must send nothing until it is polled, and complete only when the grant may take effect.
-    pub(crate) fn send(&mut self, ask: impl Future<Output = Result<(), Rejection>> + Send + 'static) {
+    /// Returns the lease length to ask for.
+    pub(crate) fn wanted(&self) -> Duration {
+        self.backoff.scale(self.length)
+    }
+
+    /// Sends a request. `ask` must send nothing until it is polled, and yield the granted length only when the grant
+    /// may take effect.
+    pub(crate) fn send(&mut self, ask: impl Future<Output = Result<Duration, Rejection>> + Send + 'static) {
         self.handles.retain(|request| !request.is_finished());
+        // Spare the oldest request. If grants are very slow, no other one lives long enough to show that.
         if self.handles.len() >= IN_FLIGHT_MAX
-            && let Some(oldest) = self.handles.pop_front()
+            && let Some(old) = self.handles.remove(1)
         {
-            oldest.abort();
+            old.abort();
         }
         self.newest += 1;
-        let (number, sent) = (self.newest, self.clock.now());
+        let (number, sent, awaited) = (self.newest, self.clock.now(), LENGTHS_AWAITED * self.wanted());
         self.handles.push_back(self.requests.spawn(async move {
-            // A grant that arrives after its lease would have ended is useless.
-            let granted = matches!(timeout(lease::LENGTH, ask).await, Ok(Ok(())));
+            let granted = timeout(awaited, ask).await.ok().and_then(Result::ok);
             RenewalResult { number, sent, granted }
         }));
         self.asked = Instant::now();
-        self.due = self.asked + RENEWAL;
+        self.due = self.asked + self.lease.length().min(self.wanted()) / RENEWALS;
     }
 
     /// Postpones the next request briefly.
@@ -109,9 +124,12 @@ impl Renewal {
             };
             // An error means that the request was cancelled.
             let Ok(RenewalResult { number, sent, granted }) = result else { continue };
-            if granted {
+            if let Some(length) = granted {
+                self.backoff.record_delay(self.clock.now().since(sent), self.length / 2);
                 let sent = if injected_bugs::is_on(Bug::LeaseFromReply) { self.clock.now() } else { sent };
-                self.lease.extend(lease::valid_until(sent));
+                self.lease.extend(sent, length);
+                // The lease may be shorter than the previous one, on which the schedule was based.
+                self.due = self.due.min(self.asked + length / RENEWALS);
                 return Event::Granted;
             }
             if number == self.newest {

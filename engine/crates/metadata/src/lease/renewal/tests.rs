@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use tokio::time::{advance, sleep};
 
 use super::*;
+use crate::lease::DEFAULT_LENGTH;
 
 /// Follows tokio's time.
 struct TestClock(Instant);
@@ -16,13 +17,13 @@ impl Clock for TestClock {
 
 fn start() -> (Renewal, Lease) {
     let clock: Arc<dyn Clock> = Arc::new(TestClock(Instant::now()));
-    let lease = Lease::new(Arc::clone(&clock));
-    (Renewal::new(clock, lease.clone()), lease)
+    let lease = Lease::new(Arc::clone(&clock), DEFAULT_LENGTH);
+    (Renewal::new(clock, lease.clone(), DEFAULT_LENGTH, Arc::default()), lease)
 }
 
-async fn granted_after(delay: Duration) -> Result<(), Rejection> {
+async fn granted_after(delay: Duration) -> Result<Duration, Rejection> {
     sleep(delay).await;
-    Ok(())
+    Ok(DEFAULT_LENGTH)
 }
 
 /// Renews a lease indefinitely, with requests that take `delay(number)`.
@@ -81,6 +82,28 @@ async fn a_grant_that_takes_longer_than_the_lease_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_asks_for_longer_leases_until_slow_grants_leave_no_gaps() {
+    for (delay_ms, factor) in [(400, 1), (900, 2), (3_000, 8), (7_000, 16)] {
+        let (mut renewal, lease) = start();
+        let backoff = Arc::clone(&renewal.backoff);
+        let keeper = tokio::spawn(async move {
+            loop {
+                while renewal.next().await != Event::Due {}
+                let wanted = renewal.wanted();
+                renewal.send(async move { granted_after(Duration::from_millis(delay_ms)).await.map(|_| wanted) });
+            }
+        });
+        sleep(Duration::from_millis(30 * delay_ms)).await;
+        for _ in 0..100 {
+            assert!(lease.is_valid(), "a grant took {delay_ms} ms");
+            sleep(Duration::from_millis(97)).await;
+        }
+        assert_eq!(backoff.factor(), factor);
+        keeper.abort();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rejected_request_is_retried_unless_a_newer_one_is_in_flight() {
     let (mut renewal, _) = start();
     let began = Instant::now();
@@ -89,7 +112,7 @@ async fn a_rejected_request_is_retried_unless_a_newer_one_is_in_flight() {
     assert_eq!(renewal.next().await, Event::Due);
     assert_eq!(began.elapsed().as_millis(), RETRY.as_millis());
     renewal.send(async {
-        sleep(RENEWAL + CHECK_INTERVAL).await;
+        sleep(DEFAULT_LENGTH / RENEWALS + CHECK_INTERVAL).await;
         Err(Rejection::NotLeader)
     });
     assert_eq!(renewal.next().await, Event::Due);
@@ -109,7 +132,7 @@ async fn requests_in_flight_are_limited() {
         renewal.send(async move {
             std::future::pending::<()>().await;
             drop(held);
-            Ok(())
+            Ok(DEFAULT_LENGTH)
         });
         advance(Duration::from_millis(1)).await;
         most = most.max(Arc::strong_count(&in_flight) - 1);

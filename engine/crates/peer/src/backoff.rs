@@ -1,0 +1,161 @@
+//! Stretches the timeouts between nodes while this node or its peers are overloaded.
+//!
+//! A timeout cannot tell a slow node from a dead one. If it is too short, each false alarm starts an election or a
+//! recovery, whose work makes the overload worse. All such timeouts of a node are therefore multiplied by one factor:
+//!
+//! | observation | effect |
+//! |---|---|
+//! | two long delays, or three elections, in close succession | the factor doubles, up to [`FACTOR_MAX`] |
+//! | for [`CALM`], nothing that would be a long delay at half the factor, and no election | the factor halves |
+//!
+//! Only something that *completes* late counts as a delay. A crash or a network partition produces none, and only one
+//! or two elections, so it is detected with the configured timeouts. Safety never depends on the factor.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The largest factor.
+pub const FACTOR_MAX: u32 = 16;
+/// Time without symptoms after which the factor halves.
+const CALM: Duration = Duration::from_secs(10);
+/// Symptoms that are further apart than this, times the factor, are unrelated.
+const SUCCESSION: Duration = Duration::from_secs(3);
+/// The weights of the symptoms, and the total at which the factor doubles.
+const DELAY_WEIGHT: u32 = 3;
+const ELECTION_WEIGHT: u32 = 2;
+const WEIGHT_LIMIT: u32 = 6;
+
+/// The factor by which a node multiplies its timeouts.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    /// The binary logarithm of the factor. Changed only while `symptoms` is locked.
+    doublings: AtomicU32,
+    symptoms: Mutex<Symptoms>,
+}
+
+#[derive(Debug, Default)]
+struct Symptoms {
+    /// Total weight of the current succession of symptoms.
+    weight: u32,
+    /// When the last of them ended.
+    last: Option<Instant>,
+    /// When the current factor was last needed.
+    needed: Option<Instant>,
+}
+
+impl Backoff {
+    /// Returns the current factor, which is 1 on a calm cluster.
+    pub fn factor(&self) -> u32 {
+        1 << self.doublings.load(Ordering::Relaxed)
+    }
+
+    /// Returns `timeout` multiplied by the current factor.
+    pub fn scale(&self, timeout: Duration) -> Duration {
+        timeout.saturating_mul(self.factor())
+    }
+
+    /// Records a delay that has just ended. Returns true if it was long: above `tolerated` times the factor.
+    pub fn record_delay(&self, delay: Duration, tolerated: Duration) -> bool {
+        let (mut symptoms, tolerated) = (self.symptoms.lock(), self.scale(tolerated));
+        if delay > tolerated / 2 {
+            symptoms.needed = Some(Instant::now());
+        }
+        if delay > tolerated {
+            self.add(&mut symptoms, delay, DELAY_WEIGHT);
+        }
+        delay > tolerated
+    }
+
+    /// Records that another node has taken part in a new Raft term.
+    pub fn record_election(&self) {
+        let mut symptoms = self.symptoms.lock();
+        symptoms.needed = Some(Instant::now());
+        self.add(&mut symptoms, Duration::ZERO, ELECTION_WEIGHT);
+    }
+
+    fn add(&self, symptoms: &mut Symptoms, length: Duration, weight: u32) {
+        let since_last = symptoms.last.map_or(Duration::MAX, |last| last.elapsed());
+        // One stall delays everything that is in flight, and must count only once.
+        let Some(gap) = since_last.checked_sub(length) else { return };
+        symptoms.weight = weight + if gap <= self.scale(SUCCESSION) { symptoms.weight } else { 0 };
+        symptoms.last = Some(Instant::now());
+        if symptoms.weight >= WEIGHT_LIMIT {
+            symptoms.weight = 0;
+            if self.factor() < FACTOR_MAX {
+                self.doublings.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!(factor = self.factor(), "the cluster responds slowly; extending the timeouts");
+            }
+        }
+    }
+
+    /// Halves the factor if it has not been needed for a while. Call this periodically.
+    pub fn relax(&self) {
+        let mut symptoms = self.symptoms.lock();
+        if self.factor() > 1 && symptoms.needed.is_none_or(|needed| needed.elapsed() >= CALM) {
+            (symptoms.weight, symptoms.needed) = (0, Some(Instant::now()));
+            self.doublings.fetch_sub(1, Ordering::Relaxed);
+            tracing::info!(factor = self.factor(), "the cluster responds faster again; shortening the timeouts");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const TOLERATED: Duration = Duration::from_millis(150);
+
+    async fn stall(backoff: &Backoff, ms: u64) {
+        advance(Duration::from_millis(ms)).await;
+        backoff.record_delay(Duration::from_millis(ms), TOLERATED);
+        backoff.relax();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_stall_or_one_failover_changes_nothing() {
+        let backoff = Backoff::default();
+        for _ in 0..10 {
+            stall(&backoff, 60_000).await;
+            // The requests that were in flight during the stall.
+            (1..5).for_each(|seconds| assert!(backoff.record_delay(Duration::from_secs(seconds), TOLERATED)));
+            advance(2 * SUCCESSION).await;
+            // The first election ends in a split vote.
+            (0..2).for_each(|_| backoff.record_election());
+            advance(2 * SUCCESSION).await;
+            assert_eq!(backoff.factor(), 1);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_elections_raise_the_factor_up_to_its_limit() {
+        let backoff = Backoff::default();
+        let mut factors = Vec::new();
+        for _ in 0..6 {
+            for _ in 0..3 {
+                advance(backoff.scale(Duration::from_secs(1))).await;
+                backoff.record_election();
+            }
+            factors.push(backoff.factor());
+        }
+        assert_eq!(factors, [2, 4, 8, 16, 16, 16]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_factor_settles_where_it_covers_the_stalls_and_falls_when_they_end() {
+        let backoff = Backoff::default();
+        for stalls in 1..200 {
+            stall(&backoff, 500).await;
+            assert!(stalls < 4 || backoff.factor() == 4, "{} after {stalls} stalls", backoff.factor());
+        }
+        for factor in [2, 1, 1] {
+            advance(CALM).await;
+            stall(&backoff, 1).await;
+            assert_eq!(backoff.factor(), factor);
+        }
+    }
+}
