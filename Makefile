@@ -83,7 +83,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
-  power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved
+  power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
 
 help: ## Show this list
 	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
@@ -167,6 +167,9 @@ needs-root:
 
 cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 topics
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_thousand_idle_topics
+
+cluster-segments: build ## Measure rollovers, idle cost and restarts with SEGMENTS=100000 in TOPICS=1
+	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture many_segments_cost_little
 
 cluster-starved: build ## Measure the writes that five nodes acknowledge next to busy loops, for STARVED_SECONDS=120
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_starved_cluster

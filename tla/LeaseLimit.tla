@@ -94,8 +94,8 @@ Learn(t) ==
   /\ prop' = [prop EXCEPT ![t] = NoProp]
   /\ UNCHANGED <<term, age, limit, inUse, msg, lease>>
 
-\* The broker asks for length l, and a quorum round confirms the leader. A request that spends time before the round only
-\* yields a shorter lease.
+\* The broker asks for length l, and a quorum round confirms the leader. A request that spends time before the round
+\* only yields a shorter lease.
 Ask(l) ==
   /\ cap[term] > 0
   /\ msg' = [st |-> "confirmed", to |-> term, age |-> 0, len |-> l]

@@ -167,7 +167,7 @@ fn node_row(
     let segments: usize = state
         .partitions
         .values()
-        .map(|partition| partition.segments.iter().filter(|segment| stores(&segment.replicas)).count())
+        .map(|partition| partition.segments.count_by_replicas(|segment| stores(&segment.replicas)))
         .sum();
     let (raft, broker) = response.map(|response| (&response.raft, &response.broker)).unzip();
     json!({

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
     use crate::node::test_nodes::{Running, eventually};
 
-    /// Clients retry Metadata requests most often during an outage, and each collection scans all segments.
+    /// Clients retry Metadata requests most often during an outage, and each collection asks all nodes.
     #[test]
     fn reports_are_cached_without_a_lease_too() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));

@@ -70,8 +70,8 @@ impl ReplicaStates {
                 let complete = info.replicas.iter().filter(|replica| !info.incomplete.contains(&replica.node_id));
                 complete.filter(|replica| states.is_healthy(state, partition, replica)).count()
             };
-            let (_, sealed) = partition.segments.split_last()?;
-            Some((partition.id, sealed.iter().map(healthy).min()?))
+            let sealed = partition.segments.replica_sets().map(|(example, _)| example).filter(|info| info.is_sealed());
+            Some((partition.id, sealed.map(healthy).min()?))
         };
         states.weakest = state.partitions.values().filter_map(weakest).collect();
         states

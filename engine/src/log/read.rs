@@ -54,9 +54,7 @@ pub async fn offset_after_corruption(
         let (entry, offset) = chain.locate(offset)?;
         (entry.number, entry.segment.clone()?, entry.base_offset, offset)
     };
-    let find = |state: &State| {
-        state.partition_by_id(partition.id)?.segments.iter().find(|info| info.number == number).cloned()
-    };
+    let find = |state: &State| state.segment(SegmentUid { partition_id: partition.id, number }).cloned();
     let info = log.metadata.view(find)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let index = offset - base_offset;
@@ -218,7 +216,7 @@ pub async fn read_elsewhere(
     // Repair finds missing records by itself, so only corruption is reported.
     if read.is_some()
         && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
-        && let Some(entry) = partition.chain().segments.iter().find(|entry| entry.number == number)
+        && let Some(entry) = partition.chain().entry(number)
         && entry.segment.is_some()
     {
         let index = limits.offset.since(entry.base_offset);
@@ -237,8 +235,7 @@ async fn read_sealed(
     // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
     let replicas: Vec<Replica> = log.metadata.view(|state| {
-        let segments = state.partition_by_id(partition.id).map(|info| info.segments.as_slice()).unwrap_or_default();
-        let segment = segments.iter().find(|segment| segment.number == number);
+        let segment = state.segment(SegmentUid { partition_id: partition.id, number });
         segment.map(|segment| segment.replicas.clone()).unwrap_or_default()
     });
     let index = *log.metadata.applied().borrow();

@@ -170,11 +170,11 @@ impl Totals {
 fn under_replicated_segments(state: &State, info: &PartitionInfo) -> usize {
     let wanted = state.target_replicas(&state.topic_of(info).config);
     let stays = |replica: &&Replica| state.exists(replica) && !state.leaving.contains(&replica.node_id);
-    let has_too_few = |segment: &&SegmentInfo| {
+    let has_too_few = |segment: &SegmentInfo| {
         let complete = segment.replicas.iter().filter(|replica| !segment.incomplete.contains(&replica.node_id));
         complete.filter(stays).count() < wanted
     };
-    info.segments.iter().filter(has_too_few).count()
+    info.segments.count_by_replicas(has_too_few)
 }
 
 /// Returns the reason why the node is not ready for requests, or `None` if it is ready.

@@ -16,21 +16,21 @@
 //! node falls behind again if repair finds one of its replicas incomplete, or if it has missed a segment of a topic
 //! that needs a replica on every node.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentAt, SegmentInfo, State};
 
-/// Segments that this node may have to hold and is not known to hold completely. `None` until the node has current
-/// metadata. Lock order: the metadata first.
+/// The numbers, by partition, of the segments that this node may have to hold and is not known to hold completely.
+/// `None` until the node has current metadata. Lock order: the metadata first.
 #[derive(Debug, Default)]
-pub struct Backlog(Mutex<Option<HashSet<SegmentUid>>>);
+pub struct Backlog(Mutex<Option<BTreeMap<PartitionId, BTreeSet<u64>>>>);
 
 impl Backlog {
     /// Fills the backlog. Must be called once, after the node has caught up with the metadata and before any repair.
     pub fn initialize(&self, state: &State, me: &Replica, incarnation_id: u64) {
-        let mut segments = HashSet::new();
+        let mut segments = BTreeMap::new();
         for partition in state.partitions.values() {
             let led_by_this_process =
                 |info: &SegmentInfo| (info.leader, info.leader_incarnation) == (me.node_id, incarnation_id);
@@ -38,7 +38,7 @@ impl Backlog {
                 .segments
                 .iter()
                 .filter(|info| !led_by_this_process(info) && concerns(state, partition, info, me));
-            segments.extend(due.map(|info| uid(partition, info)));
+            segments.insert(partition.id, due.map(|info| info.number).collect());
         }
         let previous = self.0.lock().replace(segments);
         assert!(previous.is_none(), "the backlog is initialized once");
@@ -47,20 +47,22 @@ impl Backlog {
     /// Records that the local replica of a segment is incomplete.
     pub fn insert(&self, uid: SegmentUid) {
         if let Some(segments) = &mut *self.0.lock() {
-            segments.insert(uid);
+            segments.entry(uid.partition_id).or_default().insert(uid.number);
         }
     }
 
     /// Records that nothing is left to fetch for a segment.
     pub fn remove(&self, uid: SegmentUid) {
-        if let Some(segments) = &mut *self.0.lock() {
-            segments.remove(&uid);
+        if let Some(numbers) = self.0.lock().as_mut().and_then(|segments| segments.get_mut(&uid.partition_id)) {
+            numbers.remove(&uid.number);
         }
     }
 
     /// Returns whether a segment is in the backlog.
     pub fn contains(&self, uid: SegmentUid) -> bool {
-        self.0.lock().as_ref().is_some_and(|segments| segments.contains(&uid))
+        let backlog = self.0.lock();
+        let numbers = backlog.as_ref().and_then(|segments| segments.get(&uid.partition_id));
+        numbers.is_some_and(|numbers| numbers.contains(&uid.number))
     }
 
     /// Returns the ids of the partitions in which this node lacks data.
@@ -70,47 +72,46 @@ impl Backlog {
             return BTreeSet::new();
         }
         let backlog = self.0.lock();
-        let lacks = |partition: &PartitionInfo, info: &SegmentInfo| {
-            if backlog.as_ref().is_none_or(|segments| segments.contains(&uid(partition, info))) {
-                concerns(state, partition, info, me)
-            } else if info.replicas.contains(me) {
-                info.incomplete.contains(&me.node_id)
-            } else {
-                is_required(state, partition, info, me)
-            }
+        let lags = |partition: &&PartitionInfo| {
+            let mut sets = partition.segments.replica_sets().map(|(example, _)| example);
+            let Some(segments) = &*backlog else { return sets.any(|info| concerns(state, partition, info, me)) };
+            let has_missed = |info: &SegmentInfo| {
+                if info.replicas.contains(me) {
+                    info.incomplete.contains(&me.node_id)
+                } else {
+                    is_required(state, partition, info, me)
+                }
+            };
+            let mut numbers = segments.get(&partition.id).into_iter().flatten();
+            numbers.any(|number| is_due(state, partition, *number, me)) || sets.any(has_missed)
         };
-        let lagging =
-            state.partitions.values().filter(|partition| partition.segments.iter().any(|info| lacks(partition, info)));
-        lagging.map(|partition| partition.id).collect()
+        state.partitions.values().filter(lags).map(|partition| partition.id).collect()
     }
 
-    /// Drops the segments that are gone or no longer concern this node. Returns the open segments that remain, or
-    /// `None` if the backlog is empty.
+    /// Drops, up to the first one that is still due in each partition, the segments that are gone or no longer concern
+    /// this node. Returns the open segments that remain, or `None` if the backlog is empty.
     pub(super) fn prune(&self, state: &State, me: &Replica) -> Option<Vec<SegmentAt>> {
         let mut backlog = self.0.lock();
         let mut open = Vec::new();
         let Some(segments) = &mut *backlog else { return Some(open) };
-        segments.retain(|uid| {
-            let Some(partition) = state.partition_by_id(uid.partition_id) else { return false };
-            let Ok(index) = partition.segments.binary_search_by_key(&uid.number, |info| info.number) else {
-                return false;
-            };
-            let info = &partition.segments[index];
-            if info.phase == Phase::Open && info.replicas.contains(me) {
-                open.push(SegmentAt { uid: *uid, epoch: info.epoch });
+        segments.retain(|id, numbers| {
+            let Some(partition) = state.partition_by_id(*id) else { return false };
+            while numbers.first().is_some_and(|number| !is_due(state, partition, *number, me)) {
+                numbers.pop_first();
             }
-            concerns(state, partition, info, me)
+            let last = partition.last();
+            if numbers.contains(&last.number) && last.phase == Phase::Open && last.replicas.contains(me) {
+                open.push(SegmentAt { uid: SegmentUid { partition_id: *id, number: last.number }, epoch: last.epoch });
+            }
+            !numbers.is_empty()
         });
-        if segments.is_empty() {
-            segments.shrink_to_fit();
-            return None;
-        }
-        Some(open)
+        (!segments.is_empty()).then_some(open)
     }
 }
 
-fn uid(partition: &PartitionInfo, info: &SegmentInfo) -> SegmentUid {
-    SegmentUid { partition_id: partition.id, number: info.number }
+/// Returns whether a segment in the backlog still exists and concerns this node.
+fn is_due(state: &State, partition: &PartitionInfo, number: u64, me: &Replica) -> bool {
+    partition.segments.by_number(number).is_some_and(|info| concerns(state, partition, info, me))
 }
 
 /// Returns whether this node is a replica of the segment, or could become one because the segment has too few.

@@ -1,6 +1,6 @@
 //! Tests of which partitions count as lagging, based on metadata alone.
 
-use walrus_metadata::state::{Command, NodeInfo, Placement, fixtures};
+use walrus_metadata::state::{Command, NodeInfo, Placement, Segments, fixtures};
 
 use super::*;
 
@@ -29,12 +29,12 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
     state.apply(&Command::CreateTopic { name: "t".into(), config, placement, others: Vec::new(), at_ms: 1 });
     let segments = segments(&mut state);
     segments.push(SegmentInfo { number: 2, ..segments[0].clone() });
-    segments[0].phase = Phase::Sealed { count: 1, bytes: 1, at_ms: 1 };
-    segments[0].replicas = sealed.iter().copied().map(replica).collect();
+    segments.edit(0, |first| first.phase = Phase::Sealed { count: 1, bytes: 1, at_ms: 1 });
+    segments.edit(0, |first| first.replicas = sealed.iter().copied().map(replica).collect());
     state
 }
 
-fn segments(state: &mut State) -> &mut Vec<SegmentInfo> {
+fn segments(state: &mut State) -> &mut Segments {
     &mut state.partitions.get_mut(&state.topics["t"].id).expect("exists").segments
 }
 
@@ -64,11 +64,11 @@ fn a_restarted_node_lags_until_each_of_its_replicas_is_confirmed() {
 fn a_new_disk_lags_until_any_node_has_restored_the_missing_replica() {
     let mut state = cluster(5, &[1, 2, 3], &[2, 3, 4]);
     let bystander = started(&state, 5);
-    segments(&mut state)[0].replicas[0].disk_id = "replaced".into();
+    segments(&mut state).edit(0, |first| first.replicas[0].disk_id = "replaced".into());
     let replaced = started(&state, 1);
     assert!(lags(&replaced, &state, 1));
     assert!(!lags(&bystander, &state, 5), "one replacement must not make the whole cluster unready");
-    segments(&mut state)[0].replicas[0] = replica(5);
+    segments(&mut state).edit(0, |first| first.replicas[0] = replica(5));
     assert!(!lags(&replaced, &state, 1));
     assert_eq!(replaced.prune(&state, &replica(1)), None);
 }
@@ -76,18 +76,19 @@ fn a_new_disk_lags_until_any_node_has_restored_the_missing_replica() {
 #[test]
 fn a_segment_in_recovery_keeps_a_new_disk_lagging() {
     let mut state = cluster(5, &[2, 3, 4], &[1, 2, 3]);
-    let last = &mut segments(&mut state)[1];
-    last.replicas[0].disk_id = "replaced".into();
-    last.phase = Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: INCARNATION_ID };
+    segments(&mut state).edit(1, |last| {
+        last.replicas[0].disk_id = "replaced".into();
+        last.phase = Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: INCARNATION_ID };
+    });
     assert!(lags(&started(&state, 1), &state, 1));
 }
 
 #[test]
 fn a_running_node_lags_when_it_has_missed_a_segment() {
-    let empty = || Backlog(Mutex::new(Some(HashSet::new())));
+    let empty = || Backlog(Mutex::new(Some(BTreeMap::new())));
     assert!(lags(&empty(), &cluster(3, &[1, 2], &[1, 2, 3]), 3));
     let mut state = cluster(5, &[1, 2, 3], &[1, 2, 4]);
-    segments(&mut state)[0].incomplete = vec![NodeId(3)];
+    segments(&mut state).edit(0, |first| first.incomplete = vec![NodeId(3)]);
     assert!(lags(&empty(), &state, 3));
     let mut state = cluster(4, &[1, 2, 4], &[1, 2, 3]);
     state.leaving.insert(NodeId(4));

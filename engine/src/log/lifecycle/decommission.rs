@@ -55,9 +55,11 @@ fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>) -> Vec<Departu
     if state.leaving.is_empty() {
         return Vec::new();
     }
-    let segments =
-        state.partitions.values().flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)));
-    segments
+    let is_left = |info: &SegmentInfo| info.replicas.iter().any(|replica| state.leaving.contains(&replica.node_id));
+    let partitions = state.partitions.values().filter(|partition| partition.segments.count_by_replicas(is_left) > 0);
+    partitions
+        .flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)))
+        .filter(|(_, info)| is_left(info))
         .filter_map(|(partition, info)| departure(log, state, partition, info, complete))
         .take(SEGMENTS_MAX)
         .collect()
@@ -77,10 +79,7 @@ fn departure(
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
     let config = &state.topic_of(partition).config;
     let spec = segment_spec(partition.id, config, info);
-    let due = info.replicas.iter().any(leaves)
-        && to.len() >= state.target_replicas(config)
-        && asks
-        && complete.contains(&spec.uid);
+    let due = to.len() >= state.target_replicas(config) && asks && complete.contains(&spec.uid);
     due.then(|| Departure { spec, count, from: info.replicas.clone(), to })
 }
 

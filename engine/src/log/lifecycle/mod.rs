@@ -8,6 +8,7 @@
 //!        └─▶ retention ──▶ removal
 //! ```
 
+mod chain;
 pub mod data_loss;
 pub mod decommission;
 pub mod disk_full;

@@ -23,21 +23,17 @@ use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State, TopicConfig};
+use walrus_metadata::state::{ChainVersion, PartitionInfo, Phase, SegmentAt, SegmentInfo, State, TopicConfig};
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
-use super::{disk_full, recovery, removal, retention, rollover};
+use super::{chain, disk_full, recovery, removal, retention, rollover};
 use crate::log::Log;
-use crate::log::partition::{AppendState, Chain, Partition, SegmentEntry};
+use crate::log::partition::{AppendState, Chain, Partition};
 use crate::log::replication::leader::LedSegment;
 use crate::log::replication::queue::ReplicaQueue;
 use crate::log::replication::sender::Sender;
 
-/// How long the leader keeps replicating a sealed segment to lagging followers.
-const LINGER: Duration = Duration::from_secs(5);
-/// Interval between checks of whether those followers have caught up.
-const LINGER_CHECK: Duration = Duration::from_millis(50);
 /// Maximum number of threads that open replicas in one pass.
 const OPENERS: usize = 8;
 /// Delay before this node requests recovery of a segment that it cannot lead.
@@ -45,8 +41,16 @@ const DECLINE_PAUSE: Duration = Duration::from_millis(500);
 
 /// What changed since the last pass.
 struct Changes {
-    partitions: Vec<(PartitionInfo, TopicConfig)>,
+    partitions: Vec<Changed>,
     gone: Vec<PartitionId>,
+}
+
+/// A partition that has changed.
+struct Changed {
+    /// Has only an excerpt of the segments. See [`walrus_metadata::state::Segments::changed_since`].
+    info: PartitionInfo,
+    complete_from: u64,
+    config: TopicConfig,
 }
 
 /// The actions that one pass has collected across all partitions.
@@ -92,6 +96,8 @@ pub async fn run(log: Arc<Log>) {
             });
             if pass.await.is_err() {
                 tracing::error!("failed to apply a metadata change");
+                // The next change of each partition must not build on this pass.
+                seen.values_mut().for_each(|version| *version = ChainVersion::default());
             }
         }
         log.applied_here.send_replace(index);
@@ -104,14 +110,16 @@ pub async fn run(log: Arc<Log>) {
 
 /// Returns the partitions that changed or disappeared since the last pass. Updates `seen`, the version of each
 /// partition, and `seen_commands`, the number of applied commands.
-fn changes(state: &State, seen: &mut HashMap<PartitionId, u64>, seen_commands: &mut u64) -> Changes {
+fn changes(state: &State, seen: &mut HashMap<PartitionId, ChainVersion>, seen_commands: &mut u64) -> Changes {
     let before = std::mem::replace(seen_commands, state.commands);
     let mut partitions = Vec::new();
     for info in state.partitions.values() {
         // `changed` is the number of the last command that changed the partition. Most commands change none.
-        let may_be_new = before == 0 || info.changed > before;
-        if may_be_new && seen.insert(info.id, info.changed) != Some(info.changed) {
-            partitions.push((info.clone(), state.topic_of(info).config.clone()));
+        if before == 0 || info.changed > before {
+            let version = seen.insert(info.id, info.segments.version()).unwrap_or_default();
+            let (segments, complete_from) = info.segments.changed_since(version);
+            let config = state.topic_of(info).config.clone();
+            partitions.push(Changed { info: info.with_segments(segments), complete_from, config });
         }
     }
     let mut gone = Vec::new();
@@ -136,14 +144,14 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
         }
     }
     let mut work = Work::default();
-    for (info, config) in changes.partitions {
+    for Changed { info, complete_from, config } in changes.partitions {
         let partition = log.partitions.by_id(info.id).unwrap_or_else(|| {
             let partition = Arc::new(Partition::new(&info, &config));
             log.partitions.insert(&partition);
             partition
         });
         partition.configure(&config);
-        unwanted.append(&mut follow_chain(log, &partition, &info));
+        unwanted.append(&mut chain::follow(log, &partition, &info, complete_from));
         follow_last(log, &partition, info, &mut work);
     }
     // Remove in one batch, because writers wait for the fsync, and remove first, because new segments may need the
@@ -158,128 +166,6 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
     if !work.recoveries.is_empty() {
         tokio::spawn(recovery::run(Arc::clone(log), work.recoveries));
     }
-}
-
-/// Updates a partition's chain to match the metadata. Returns the segments whose local replicas are no longer needed.
-fn follow_chain(log: &Arc<Log>, partition: &Partition, info: &PartitionInfo) -> Vec<SegmentUid> {
-    let mut removed: Vec<SegmentEntry> = Vec::new();
-    let mut unwanted: Vec<SegmentUid> = Vec::new();
-    partition.change(|chain| {
-        chain.first_offset = info.first_offset();
-        let mut old = std::mem::take(&mut chain.segments);
-        for segment in &info.segments {
-            while old.front().is_some_and(|entry| entry.number < segment.number) {
-                // The segment was trimmed, or sealed without records.
-                removed.extend(old.pop_front());
-            }
-            let known = old.front().is_some_and(|entry| entry.number == segment.number);
-            let entry = if known { old.pop_front() } else { None };
-            chain.segments.push_back(follow_segment(log, partition, segment, entry, &mut unwanted));
-        }
-        removed.extend(old);
-    });
-    abandon_unfinished(info, &removed);
-    unwanted.extend(removed.into_iter().map(|entry| SegmentUid { partition_id: partition.id, number: entry.number }));
-    unwanted
-}
-
-/// Returns true if a segment left the chain because it was empty, in which case its successor has the same base offset.
-///
-/// Otherwise it was trimmed, possibly with records whose producers are still waiting here: after a pause, a node can
-/// learn of the seal and the trim together.
-fn was_empty(info: &PartitionInfo, entry: &SegmentEntry) -> bool {
-    let next = info.segments.iter().find(|segment| segment.number > entry.number);
-    next.is_some_and(|next| next.base_offset == entry.base_offset)
-}
-
-/// Stops writes to the incomplete replicas of removed segments. Complete replicas stay readable. Blocks.
-fn abandon_unfinished(info: &PartitionInfo, removed: &[SegmentEntry]) {
-    for entry in removed {
-        if let Some(segment) = &entry.segment
-            && entry.sealed_count.is_none_or(|count| segment.local_end() < count)
-        {
-            if !was_empty(info, entry) {
-                segment.fail_waiters();
-            }
-            segment.abandon();
-        }
-    }
-}
-
-/// Updates one chain entry from the metadata. A replica that is no longer needed is only added to `unwanted`, because
-/// deleting it is slow and the chain is locked.
-fn follow_segment(
-    log: &Arc<Log>,
-    partition: &Partition,
-    segment: &SegmentInfo,
-    entry: Option<SegmentEntry>,
-    unwanted: &mut Vec<SegmentUid>,
-) -> SegmentEntry {
-    let mut entry = entry.unwrap_or(SegmentEntry {
-        number: segment.number,
-        epoch: segment.epoch,
-        base_offset: segment.base_offset,
-        sealed_count: None,
-        segment: None,
-    });
-    entry.epoch = segment.epoch;
-    entry.base_offset = segment.base_offset;
-    if let Phase::Sealed { count, .. } = segment.phase {
-        let named = log.replicas.is_named(&segment.replicas);
-        let before = entry.sealed_count.replace(count);
-        if before.is_some_and(|before| before != count) {
-            // A recorded data loss has shortened the segment, so it needs a new handle.
-            log.replicas.remove(SegmentUid { partition_id: partition.id, number: entry.number });
-            entry.segment = None;
-        }
-        let fresh = before.is_none();
-        if fresh {
-            entry.segment = end(log, partition, segment, count, entry.segment.take());
-        } else if named && entry.segment.is_none() {
-            entry.segment = Some(log.store.sealed(segment_spec(partition.id, &partition.config(), segment), count));
-        }
-        // Spare a replica that repair is still fetching: it joins the replica set only once it is complete.
-        if !named && (fresh || entry.segment.is_some()) {
-            unwanted.push(SegmentUid { partition_id: partition.id, number: entry.number });
-            entry.segment = None;
-        }
-    }
-    entry
-}
-
-/// Ends the local replica of a newly sealed segment at `count` records, and returns its handle.
-fn end(
-    log: &Arc<Log>,
-    partition: &Partition,
-    segment: &SegmentInfo,
-    count: u64,
-    replica: Option<Segment>,
-) -> Option<Segment> {
-    let uid = SegmentUid { partition_id: partition.id, number: segment.number };
-    let opened = log.replicas.remove(uid).map(|replica| replica.segment);
-    // There can be two handles: recovery reopens a failed replica while producers still wait on the first.
-    opened.iter().chain(&replica).for_each(|replica| replica.end_at(count));
-    let replica = opened.or(replica);
-    release(log, uid, count);
-    match replica {
-        None if log.replicas.is_named(&segment.replicas) => {
-            Some(log.store.sealed(segment_spec(partition.id, &partition.config(), segment), count))
-        }
-        replica => replica,
-    }
-}
-
-/// Stops replicating a sealed segment once all followers have caught up, or after [`LINGER`].
-fn release(log: &Arc<Log>, uid: SegmentUid, count: u64) {
-    let Some((_, leading)) = log.led.get(uid) else { return };
-    let log = Arc::clone(log);
-    tokio::spawn(async move {
-        let deadline = tokio::time::Instant::now() + LINGER;
-        while leading.lacking(count) && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(LINGER_CHECK).await;
-        }
-        log.led.remove(uid);
-    });
 }
 
 fn follow_last(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo, work: &mut Work) {

@@ -50,8 +50,7 @@ async fn check_periodically(log: &Arc<Log>) {
 
 /// Returns the ids of the partitions whose first segment starts before the log start offset.
 fn with_deleted_records(state: &State) -> HashSet<PartitionId> {
-    let has_some =
-        |info: &&PartitionInfo| info.segments.first().is_some_and(|first| first.base_offset < info.log_start_offset);
+    let has_some = |info: &&PartitionInfo| info.segments[0].base_offset < info.log_start_offset;
     state.partitions.values().filter(has_some).map(|info| info.id).collect()
 }
 
@@ -106,7 +105,7 @@ fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset
         Phase::Sealed { count, bytes, .. } => Some((segment.base_offset + count, record_bytes(bytes))),
         Phase::Open | Phase::Sealing { .. } => None,
     });
-    let mut kept_bytes = record_bytes(open_bytes) + sealed.clone().map(|(_, bytes)| bytes).sum::<u64>();
+    let mut kept_bytes = record_bytes(open_bytes) + info.segments.sealed_bytes();
     let expired = sealed.take_while(|(_, bytes)| {
         kept_bytes = kept_bytes.saturating_sub(*bytes);
         kept_bytes >= limit
@@ -204,7 +203,7 @@ mod tests {
     fn partition() -> PartitionInfo {
         let sealed = |at_ms| Phase::Sealed { count: 10, bytes: file(100), at_ms };
         PartitionInfo {
-            segments: vec![segment(1, sealed(2000)), segment(2, sealed(3000)), segment(3, Phase::Open)],
+            segments: vec![segment(1, sealed(2000)), segment(2, sealed(3000)), segment(3, Phase::Open)].into(),
             ..fixtures::partition()
         }
     }
@@ -236,8 +235,8 @@ mod tests {
     /// Returns a partition whose first rollover happened while the clock showed `wrong_ms` instead of 2,000.
     fn sealed_by_a_wrong_clock(wrong_ms: u64) -> PartitionInfo {
         let mut partition = partition();
-        partition.segments[0].phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms };
-        partition.segments[1].opened_at_ms = wrong_ms;
+        partition.segments.edit(0, |segment| segment.phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms });
+        partition.segments.edit(1, |segment| segment.opened_at_ms = wrong_ms);
         partition
     }
 
@@ -258,11 +257,13 @@ mod tests {
     fn a_segment_with_an_implausible_opening_time_is_rolled_over() {
         for wrong_ms in [0, 1 << 50] {
             let mut partition = partition();
-            partition.segments[1].phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms };
-            partition.segments[2].opened_at_ms = wrong_ms;
+            partition
+                .segments
+                .edit(1, |segment| segment.phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms });
+            partition.segments.edit(2, |segment| segment.opened_at_ms = wrong_ms);
             assert_eq!(too_old(&partition, 5000, 9000), Some(Offset(10)), "a correctly dated segment expires on time");
             assert_eq!(age(&partition, 5000, 4000), Age::Unknown);
-            partition.segments[2].opened_at_ms = 4000;
+            partition.segments.edit(2, |segment| segment.opened_at_ms = 4000);
             assert_eq!((age(&partition, 5000, 4001), too_old(&partition, 5000, 9001)), (Age::Young, Some(Offset(20))));
         }
     }

@@ -92,6 +92,21 @@ impl Chain {
         &self.segments[self.segments.len() - 1]
     }
 
+    /// Returns the segment with this number.
+    pub fn entry(&self, number: u64) -> Option<&SegmentEntry> {
+        self.segments.get(self.index_of(number)?)
+    }
+
+    /// Like [`Chain::entry`], for changing it.
+    pub fn entry_mut(&mut self, number: u64) -> Option<&mut SegmentEntry> {
+        let index = self.index_of(number)?;
+        self.segments.get_mut(index)
+    }
+
+    fn index_of(&self, number: u64) -> Option<usize> {
+        self.segments.binary_search_by_key(&number, |entry| entry.number).ok()
+    }
+
     /// Returns the position of a consumer that has read every record below the high watermark `tail`.
     ///
     /// After a data loss this can be less than `tail`: the open segment starts after a gap
@@ -334,7 +349,7 @@ impl Partition {
 
     /// Returns the local replica of the segment with this number.
     pub fn segment(&self, number: u64) -> Option<Segment> {
-        self.chain().segments.iter().find(|entry| entry.number == number)?.segment.clone()
+        self.chain().entry(number)?.segment.clone()
     }
 
     fn chain_mut(&self) -> RwLockWriteGuard<'_, Chain> {

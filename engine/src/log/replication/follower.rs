@@ -16,7 +16,7 @@ use walrus_common::platform::net::TcpStream;
 use walrus_common::platform::{exec, net};
 use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::Metadata;
-use walrus_metadata::state::{Phase, SegmentAt, State};
+use walrus_metadata::state::{SegmentAt, SegmentInfo, State};
 use walrus_store::{BatchError, Role, Segment, SegmentSpec, StoreError};
 
 use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
@@ -337,9 +337,5 @@ fn is_over(state: &State, uid: SegmentUid) -> bool {
     if uid.number > partition.last().number {
         return false;
     }
-    partition
-        .segments
-        .iter()
-        .find(|segment| segment.number == uid.number)
-        .is_none_or(|segment| matches!(segment.phase, Phase::Sealed { .. }))
+    partition.segments.by_number(uid.number).is_none_or(SegmentInfo::is_sealed)
 }

@@ -16,7 +16,7 @@ use walrus_common::platform::exec;
 use walrus_common::platform::net::TcpStream;
 use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid};
 use walrus_metadata::CaughtUp;
-use walrus_metadata::state::{Phase, State};
+use walrus_metadata::state::{SegmentInfo, State};
 use walrus_peer::frame::read_frame;
 use walrus_peer::{DataConnection, rpc};
 #[cfg(feature = "sim")]
@@ -321,11 +321,7 @@ fn is_closed(state: &State, uid: SegmentUid) -> bool {
 
 /// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
-    let is_sealed = log.metadata.view(|state| {
-        let segments = state.partition_by_id(spec.uid.partition_id).map(|partition| partition.segments.as_slice());
-        let segment = segments.unwrap_or_default().iter().find(|segment| segment.number == spec.uid.number);
-        segment.is_some_and(|segment| matches!(segment.phase, Phase::Sealed { .. }))
-    });
+    let is_sealed = log.metadata.view(|state| state.segment(spec.uid).is_some_and(SegmentInfo::is_sealed));
     if is_sealed
         && let Some(segment) =
             log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid.number))

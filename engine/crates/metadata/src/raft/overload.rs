@@ -1,5 +1,6 @@
 //! Observes the symptoms of overload that the Raft thread can see, and reports them to the
-//! [backoff](walrus_peer::backoff): pauses of this process, and elections. [`crate::lease::renewal`] reports slow grants.
+//! [backoff](walrus_peer::backoff): pauses of this process, and elections. [`crate::lease::renewal`] reports slow
+//! grants.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

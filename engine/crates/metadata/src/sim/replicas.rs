@@ -91,12 +91,12 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
 
 fn leader(state: &State, uid: SegmentUid) -> Option<NodeId> {
     let partition = state.partition_by_id(uid.partition_id)?;
-    partition.segments.iter().find(|info| info.number == uid.number).map(|info| info.leader)
+    partition.segments.by_number(uid.number).map(|info| info.leader)
 }
 
 fn replica_set_change(state: &State, uid: SegmentUid, from: &[Replica]) -> Option<ReplicaSetChange> {
     let partition = state.partition_by_id(uid.partition_id)?;
-    let info = partition.segments.iter().find(|info| info.number == uid.number)?;
+    let info = partition.segments.by_number(uid.number)?;
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let new = info.replicas.iter().find(|replica| !from.contains(replica)).map(|replica| replica.node_id);
     let nodes = info.replicas.iter().map(|replica| replica.node_id).collect();

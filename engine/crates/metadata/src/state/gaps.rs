@@ -64,11 +64,11 @@ impl PartitionInfo {
 
     /// Truncates the sealed segment at `index` to its first `left` records and records the gap.
     pub(crate) fn truncate_sealed(&mut self, index: usize, left: u64) {
-        let segment = &mut self.segments[index];
-        let Phase::Sealed { count, bytes, .. } = &mut segment.phase else { return };
-        let (from, next) = (segment.base_offset + left, segment.base_offset + *count);
-        *bytes = (u128::from(*bytes) * u128::from(left) / u128::from((*count).max(1))) as u64;
-        *count = left;
+        let segment = &self.segments[index];
+        let Phase::Sealed { count, bytes, at_ms } = segment.phase else { return };
+        let (from, next) = (segment.base_offset + left, segment.base_offset + count);
+        let bytes = (u128::from(bytes) * u128::from(left) / u128::from(count.max(1))) as u64;
+        self.segments.edit(index, |segment| segment.phase = Phase::Sealed { count: left, bytes, at_ms });
         if left == 0 {
             self.segments.remove(index);
         }

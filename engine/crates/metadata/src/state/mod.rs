@@ -16,6 +16,7 @@ mod gaps;
 mod nodes;
 pub mod seal_times;
 pub mod segment_spec;
+mod segments;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
+pub use self::segments::{ChainVersion, Segments};
 pub use self::topics::{TopicConfig, TopicInfo};
 use crate::lease;
 
@@ -58,7 +60,7 @@ pub struct NodeInfo {
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
 /// data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Replica {
     pub node_id: NodeId,
     /// Disk id, in hexadecimal.
@@ -120,6 +122,12 @@ pub struct SegmentInfo {
     pub incomplete: Vec<NodeId>,
 }
 
+impl SegmentInfo {
+    pub fn is_sealed(&self) -> bool {
+        matches!(self.phase, Phase::Sealed { .. })
+    }
+}
+
 /// The committed position of a consumer group in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CursorInfo {
@@ -143,7 +151,7 @@ pub struct PartitionInfo {
     /// Its position in [`TopicInfo::partitions`].
     pub index: u32,
     /// The chain, oldest first. The last segment is never sealed.
-    pub segments: Vec<SegmentInfo>,
+    pub segments: Segments,
     /// Cursors by group name.
     pub cursors: BTreeMap<String, CursorInfo>,
     /// Initial generation of a new group's cursor. It exceeds the generation of every deleted group, so that a delayed
@@ -174,6 +182,13 @@ impl PartitionInfo {
     pub fn last(&self) -> &SegmentInfo {
         // The chain is never empty: a partition starts with one segment, and sealing atomically opens the next.
         &self.segments[self.segments.len() - 1]
+    }
+
+    /// Returns a copy that has other `segments`, such as an excerpt from [`Segments::changed_since`].
+    #[must_use]
+    pub fn with_segments(&self, segments: Segments) -> Self {
+        let (topic, cursors, lost) = (self.topic.clone(), self.cursors.clone(), self.lost.clone());
+        PartitionInfo { topic, segments, cursors, lost, ..*self }
     }
 
     /// Returns the cursor of a group, or the initial cursor if the group is new.
@@ -286,6 +301,11 @@ impl State {
         self.partitions.get(&id)
     }
 
+    /// Returns the segment with this id.
+    pub fn segment(&self, uid: SegmentUid) -> Option<&SegmentInfo> {
+        self.partition_by_id(uid.partition_id)?.segments.by_number(uid.number)
+    }
+
     /// Returns the partition if `at` names its last segment at the current epoch.
     fn last_at(&mut self, at: SegmentAt) -> Option<&mut PartitionInfo> {
         let partition = self.partitions.get_mut(&at.uid.partition_id)?;
@@ -297,9 +317,9 @@ impl State {
         let changed = self.commands;
         let Some(partition) = self.last_at(at) else { return false };
         partition.changed = changed;
-        let Some(last) = partition.segments.last_mut() else { return false };
-        last.epoch = last.epoch.next();
-        last.phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_incarnation: recoverer.incarnation_id };
+        let phase = Phase::Sealing { recoverer: recoverer.node_id, recoverer_incarnation: recoverer.incarnation_id };
+        let epoch = at.epoch.next();
+        partition.segments.edit(partition.segments.len() - 1, |last| (last.epoch, last.phase) = (epoch, phase));
         true
     }
 
@@ -334,27 +354,26 @@ impl State {
     fn set_replicas(&mut self, proposer: NodeId, uid: SegmentUid, from: &[Replica], to: &[Replica]) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
-        let segment = partition.segments.iter_mut().find(|segment| segment.number == uid.number);
-        match segment {
-            Some(segment) if matches!(segment.phase, Phase::Sealed { .. }) && segment.replicas == from => {
-                segment.replicas = to.to_vec();
-                segment
-                    .incomplete
-                    .retain(|node_id| *node_id != proposer && to.iter().any(|replica| replica.node_id == *node_id));
-                // An unchanged replica set needs no action from the tasks that watch `changed`.
-                partition.changed = if from == to { partition.changed } else { changed };
-                Outcome::Applied(vec![true])
-            }
-            _ => Outcome::Stale,
-        }
+        let is_meant = |segment: &SegmentInfo| segment.is_sealed() && segment.replicas == from;
+        let meant = partition.segments.index_of(uid.number).filter(|index| is_meant(&partition.segments[*index]));
+        let Some(index) = meant else { return Outcome::Stale };
+        partition.segments.edit(index, |segment| {
+            segment.replicas = to.to_vec();
+            segment
+                .incomplete
+                .retain(|node_id| *node_id != proposer && to.iter().any(|replica| replica.node_id == *node_id));
+        });
+        // An unchanged replica set needs no action from the tasks that watch `changed`.
+        partition.changed = if from == to { partition.changed } else { changed };
+        Outcome::Applied(vec![true])
     }
 
     fn record_loss(&mut self, uid: SegmentUid, replicas: &[Replica], count: u64, left: u64) -> Outcome {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
-        let meant = partition.segments.iter().position(|segment| {
-            let as_known = matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count);
-            segment.number == uid.number && as_known && segment.replicas == replicas
+        let meant = partition.segments.index_of(uid.number).filter(|index| {
+            let segment = &partition.segments[*index];
+            matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
         partition.truncate_sealed(index, left);
@@ -375,7 +394,7 @@ impl State {
         if expired == 0 {
             return Outcome::Stale;
         }
-        partition.segments.drain(..expired);
+        partition.segments.trim(expired);
         partition.drop_passed_gaps();
         partition.changed = changed;
         Outcome::Applied(vec![true])

@@ -453,7 +453,7 @@ proptest! {
     fn every_chain_is_contiguous_but_for_losses_and_ends_in_one_unsealed_segment(commands in prop::collection::vec(any_command(), 0..60)) {
         let (state, _) = run(&commands);
         for partition in state.partitions.values() {
-            for pair in partition.segments.windows(2) {
+            for pair in partition.segments.iter().collect::<Vec<_>>().windows(2) {
                 let Phase::Sealed { count, .. } = pair[0].phase else { panic!("only the last may be unsealed") };
                 prop_assert!(count > 0);
                 let (end, next) = (pair[0].base_offset + count, pair[1].base_offset);

@@ -121,7 +121,7 @@ impl State {
                 id: PartitionId(number),
                 topic: name.to_owned(),
                 index,
-                segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, at_ms)],
+                segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, at_ms)].into(),
                 cursors: BTreeMap::new(),
                 first_generation: 0,
                 log_start_offset: Offset::default(),

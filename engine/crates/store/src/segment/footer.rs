@@ -71,6 +71,8 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     state.durable_position = data_end;
     state.index.cut(data_end);
     state.bookmarks = Bookmarks::default();
+    // The handle lives for as long as the segment is retained.
+    state.pending.shrink_to_fit();
     state.footer = FooterState::Written;
     drop(state);
     segment.waiters.wake_all();

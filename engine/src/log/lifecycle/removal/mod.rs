@@ -20,7 +20,7 @@ use crate::log::Log;
 pub fn discard(log: &Log, uids: &[SegmentUid]) {
     for uid in uids.iter().filter(|uid| log.replicas.is_offered(**uid)) {
         // A proposal with an unknown outcome can no longer take effect once the segment is gone.
-        if log.metadata.view(|state| is_gone(state, *uid)) {
+        if log.metadata.view(|state| state.segment(*uid).is_none()) {
             log.replicas.withdraw(*uid);
         }
     }
@@ -71,12 +71,6 @@ fn local_replica(log: &Log) -> Replica {
     Replica { node_id: log.config.node_id, disk_id: log.disk_id() }
 }
 
-/// Returns true if the metadata no longer contains the segment.
-fn is_gone(state: &State, uid: SegmentUid) -> bool {
-    let partition = state.partition_by_id(uid.partition_id);
-    partition.is_none_or(|partition| partition.segments.iter().all(|segment| segment.number != uid.number))
-}
-
 fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
     let Some(partition) = state.partition_by_id(uid.partition_id) else {
         return state.has_assigned(uid.partition_id);
@@ -84,8 +78,7 @@ fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
     if uid.number >= partition.last().number {
         return false;
     }
-    let found = partition.segments.iter().find(|segment| segment.number == uid.number);
-    found.is_none_or(|segment| !segment.replicas.contains(me))
+    partition.segments.by_number(uid.number).is_none_or(|segment| !segment.replicas.contains(me))
 }
 
 #[cfg(all(test, not(feature = "sim")))]

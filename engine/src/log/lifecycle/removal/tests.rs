@@ -12,7 +12,8 @@ use crate::node::test_nodes::{RECORDS, Running, eventually};
 fn first_sealed(log: &Log) -> Option<(SegmentUid, SegmentInfo)> {
     log.metadata.view(|state| {
         let partition = state.partitions.values().next()?;
-        let segment = partition.segments.first().filter(|segment| matches!(segment.phase, Phase::Sealed { .. }))?;
+        let segment =
+            partition.segments.iter().next().filter(|segment| matches!(segment.phase, Phase::Sealed { .. }))?;
         Some((SegmentUid { partition_id: partition.id, number: segment.number }, segment.clone()))
     })
 }

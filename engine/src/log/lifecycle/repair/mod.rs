@@ -15,7 +15,7 @@
 mod limits;
 mod transfer;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,7 +27,9 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
-use walrus_metadata::state::{Command, NodeInfo, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State};
+use walrus_metadata::state::{
+    ChainVersion, Command, NodeInfo, Outcome, PartitionInfo, Phase, Replica, SegmentInfo, State,
+};
 use walrus_store::{Segment, StoreError};
 
 use self::limits::Limits;
@@ -63,34 +65,53 @@ struct RepairState {
     abandoned: Vec<SegmentUid>,
     /// When each segment's repair last failed. Retries have the lowest priority, because they may keep failing.
     failed_at: HashMap<SegmentUid, Instant>,
-    /// Partitions that needed no repair, with the version that was checked.
-    healthy: HashMap<PartitionId, u64>,
-    /// The id, disk id and departure flag of each node. Any change invalidates `healthy`.
+    /// What is left to inspect in each partition.
+    progress: HashMap<PartitionId, Progress>,
+    /// The id, disk id and departure flag of each node. Any change invalidates `progress`.
     nodes: Vec<(NodeId, String, bool)>,
     /// Number of entries at which the next pruning happens.
     forget_at: usize,
 }
 
+/// The segments of a partition that may need a repair. A round inspects only these.
+#[derive(Default)]
+struct Progress {
+    /// The chain and the target number of replicas that `pending` is based on.
+    seen: ChainVersion,
+    target_replicas: usize,
+    pending: BTreeSet<u64>,
+}
+
+impl Progress {
+    /// Adds the segments that have changed since the last call.
+    fn update(&mut self, state: &State, partition: &PartitionInfo) {
+        let target_replicas = state.target_replicas(&state.topic_of(partition).config);
+        if std::mem::replace(&mut self.target_replicas, target_replicas) != target_replicas {
+            self.seen = ChainVersion::default();
+        }
+        let seen = std::mem::replace(&mut self.seen, partition.segments.version());
+        if seen != self.seen {
+            let (changed, _) = partition.segments.changed_since(seen);
+            self.pending.extend(changed.iter().filter(|info| info.is_sealed()).map(|info| info.number));
+        }
+    }
+}
+
 impl RepairState {
     /// Prunes deleted partitions and segments each time the number of entries has doubled.
     fn forget_gone(&mut self, state: &State) {
-        if self.verified.len() + self.healthy.len() + self.lacking_since.len() < self.forget_at {
+        if self.verified.len() + self.progress.len() + self.lacking_since.len() < self.forget_at {
             return;
         }
-        let exists = |uid: &SegmentUid| {
-            let partition = state.partition_by_id(uid.partition_id);
-            partition.is_some_and(|partition| {
-                partition.segments.binary_search_by_key(&uid.number, |info| info.number).is_ok()
-            })
-        };
+        let exists = |uid: &SegmentUid| state.segment(*uid).is_some();
         self.verified.retain(exists);
         self.lacking_since.retain(|uid, _| exists(uid));
         self.failed_at.retain(|uid, _| exists(uid));
-        self.healthy.retain(|id, _| state.partition_by_id(*id).is_some());
-        let left = self.verified.len() + self.healthy.len() + self.lacking_since.len();
+        self.progress.retain(|id, _| state.partition_by_id(*id).is_some());
+        let left = self.verified.len() + self.progress.len() + self.lacking_since.len();
         self.forget_at = (2 * left).max(FORGET_AT_MIN);
         self.verified.shrink_to(self.forget_at);
-        self.healthy.shrink_to(self.forget_at);
+        self.progress.shrink_to(self.forget_at);
     }
 }
 
@@ -204,18 +225,28 @@ fn plan(log: &Log, state: &State, memory: &mut RepairState) -> Vec<Job> {
     let disk = |(id, info): (&NodeId, &NodeInfo)| (*id, info.disk_id.clone(), state.leaving.contains(id));
     let nodes: Vec<(NodeId, String, bool)> = state.nodes.iter().map(disk).collect();
     if memory.nodes != nodes {
-        memory.healthy.clear();
+        memory.progress.clear();
         memory.nodes = nodes;
     }
     memory.forget_gone(state);
     let mut jobs = Jobs::default();
     for partition in state.partitions.values() {
-        if memory.healthy.get(&partition.id) == Some(&partition.changed) {
-            continue;
+        let mut progress = memory.progress.remove(&partition.id).unwrap_or_default();
+        progress.update(state, partition);
+        let mut healthy = Vec::new();
+        for number in &progress.pending {
+            if jobs.fresh.len() >= JOBS_MAX {
+                break;
+            }
+            let info = partition.segments.by_number(*number);
+            if info.is_none_or(|info| plan_segment(log, state, partition, info, memory, &mut jobs)) {
+                healthy.push(*number);
+            }
         }
-        if plan_partition(log, state, partition, memory, &mut jobs) {
-            memory.healthy.insert(partition.id, partition.changed);
+        for number in healthy {
+            progress.pending.remove(&number);
         }
+        memory.progress.insert(partition.id, progress);
         if jobs.fresh.len() >= JOBS_MAX {
             break;
         }
@@ -223,56 +254,45 @@ fn plan(log: &Log, state: &State, memory: &mut RepairState) -> Vec<Job> {
     jobs.fresh.into_iter().chain(jobs.again).take(JOBS_MAX).collect()
 }
 
-/// Adds a partition's repair jobs. Returns true if it needs no repair, now or after a delay.
-fn plan_partition(
+/// Adds a sealed segment's repair job if one is due. Returns true if it needs no repair, now or after a delay.
+fn plan_segment(
     log: &Log,
     state: &State,
     partition: &PartitionInfo,
+    info: &SegmentInfo,
     memory: &mut RepairState,
     jobs: &mut Jobs,
 ) -> bool {
-    let (mut healthy, me) = (true, log.config.node_id);
-    let stays =
-        |replicas: &[Replica]| replicas.iter().filter(|replica| !state.leaving.contains(&replica.node_id)).count();
-    for info in &partition.segments {
-        if !matches!(info.phase, Phase::Sealed { .. }) || jobs.fresh.len() >= JOBS_MAX {
-            continue;
-        }
-        let uid = SegmentUid { partition_id: partition.id, number: info.number };
-        let failed_at = memory.failed_at.get(&uid);
-        if failed_at.is_some_and(|at| at.elapsed() < GRACE || jobs.again.len() >= JOBS_MAX) {
-            healthy = false;
-            continue;
-        }
-        let jobs = if failed_at.is_some() { &mut jobs.again } else { &mut jobs.fresh };
-        let surviving: Vec<Replica> = info.replicas.iter().filter(|replica| state.exists(replica)).cloned().collect();
-        let kind = if log.replicas.is_named(&info.replicas) {
-            if memory.verified.contains(&uid) && !info.incomplete.contains(&me) {
-                continue;
-            }
-            Kind::Check
-        } else if stays(&surviving) < state.target_replicas(&state.topic_of(partition).config)
-            && !state.leaving.contains(&me)
-        {
-            healthy = false;
-            let since = memory.lacking_since.entry(uid).or_insert_with(Instant::now);
-            // A node with a blocked disk adopts no replicas.
-            let takes_records = log.store.health().write_error().is_none();
-            if !takes_records || since.elapsed() < GRACE * turn(log, state, &surviving, uid) {
-                continue;
-            }
-            Kind::Adopt
-        } else {
-            // If no other replica exists, the local file may be all that is left, so keep it.
-            if memory.lacking_since.remove(&uid).is_some() && !surviving.is_empty() {
-                memory.abandoned.push(uid);
-            }
-            continue;
-        };
-        healthy = false;
-        jobs.push(Job { partition_id: partition.id, info: info.clone(), surviving, kind });
+    let (me, uid) = (log.config.node_id, SegmentUid { partition_id: partition.id, number: info.number });
+    let failed_at = memory.failed_at.get(&uid);
+    if failed_at.is_some_and(|at| at.elapsed() < GRACE || jobs.again.len() >= JOBS_MAX) {
+        return false;
     }
-    healthy
+    let jobs = if failed_at.is_some() { &mut jobs.again } else { &mut jobs.fresh };
+    let surviving: Vec<Replica> = info.replicas.iter().filter(|replica| state.exists(replica)).cloned().collect();
+    let staying = surviving.iter().filter(|replica| !state.leaving.contains(&replica.node_id)).count();
+    let kind = if log.replicas.is_named(&info.replicas) {
+        if memory.verified.contains(&uid) && !info.incomplete.contains(&me) {
+            return true;
+        }
+        Kind::Check
+    } else if staying < state.target_replicas(&state.topic_of(partition).config) && !state.leaving.contains(&me) {
+        let since = memory.lacking_since.entry(uid).or_insert_with(Instant::now);
+        // A node with a blocked disk adopts no replicas.
+        let takes_records = log.store.health().write_error().is_none();
+        if !takes_records || since.elapsed() < GRACE * turn(log, state, &surviving, uid) {
+            return false;
+        }
+        Kind::Adopt
+    } else {
+        // If no other replica exists, the local file may be all that is left, so keep it.
+        if memory.lacking_since.remove(&uid).is_some() && !surviving.is_empty() {
+            memory.abandoned.push(uid);
+        }
+        return true;
+    };
+    jobs.push(Job { partition_id: partition.id, info: info.clone(), surviving, kind });
+    false
 }
 
 /// Returns this node's rank among the candidates for a new replica. Rank 0 goes first.
@@ -350,7 +370,7 @@ async fn check(
         log.replicas.close(uid);
         let fresh = open(log, partition, &job.info).await?;
         partition.change(|chain| {
-            if let Some(entry) = chain.segments.iter_mut().find(|entry| entry.number == job.info.number) {
+            if let Some(entry) = chain.entry_mut(job.info.number) {
                 entry.segment = Some(fresh.clone());
             }
         });

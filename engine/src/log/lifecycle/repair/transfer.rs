@@ -101,10 +101,7 @@ pub(super) async fn repair_reported_corruption(log: &Arc<Log>, limits: &Limits) 
     let found = log.replicas.take_corruption();
     for (uid, index) in found {
         let Some(partition) = log.partitions.by_id(uid.partition_id) else { continue };
-        let info = log.metadata.view(|state| {
-            let info = state.partition_by_id(uid.partition_id)?;
-            info.segments.iter().find(|segment| segment.number == uid.number).cloned()
-        });
+        let info = log.metadata.view(|state| state.segment(uid).cloned());
         let (Some(segment), Some(info)) = (partition.segment(uid.number), info) else { continue };
         // If the corruption extends further, later reads will report it.
         let range = index..index + 1;

@@ -36,8 +36,8 @@ impl State {
 
     /// Returns true if the node is in the replica set of any segment.
     pub fn holds_segments(&self, node_id: NodeId) -> bool {
-        let mut segments = self.partitions.values().flat_map(|partition| &partition.segments);
-        segments.any(|segment| segment.replicas.iter().any(|replica| replica.node_id == node_id))
+        let mut sets = self.partitions.values().flat_map(|partition| partition.segments.replica_sets());
+        sets.any(|(example, _)| example.replicas.iter().any(|replica| replica.node_id == node_id))
     }
 
     /// Returns true if the node is leaving and no longer holds any replica.
