@@ -1,9 +1,11 @@
 //! Lets the simulation inspect a node, to check invariants that clients cannot observe.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
+use walrus_metadata::state::State;
 
 use crate::broker::Broker;
 use crate::log::partition::AppendState;
@@ -48,6 +50,11 @@ impl Probe {
     /// Returns the latest generation of `node_id` in the node's metadata.
     pub fn generation(&self, node_id: NodeId) -> Option<u64> {
         self.0.upgrade()?.log.metadata.view(|state| state.generation(node_id))
+    }
+
+    /// Returns the length of the longest lease that a node may hold, according to this node's metadata.
+    pub fn lease_limit(&self) -> Duration {
+        self.0.upgrade().map_or(Duration::ZERO, |broker| broker.log.metadata.view(State::lease_limit))
     }
 
     /// Returns the number of Raft voters, or 0 during a membership change.

@@ -124,6 +124,8 @@ impl Host {
             raft_port: 6000,
             raft_advertise_host: Some(self.name()),
             join: self.others(),
+            // Differs between nodes and between starts, so that the lease limit rises and falls.
+            lease_timeout_ms: 800 + 200 * ((self.id.0 + self.crashes.get()) % 3),
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then.
             writeback_backlog_bytes: Some(1024),

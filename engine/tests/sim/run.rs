@@ -38,8 +38,8 @@ const REAL_SECONDS_MAX: u32 = 60;
 const STABILIZATION_TIME: Duration = Duration::from_secs(8);
 /// When the idle topic, if any, stops receiving writes, counted from the start of the faults.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// How long a node with a stalled disk may stay leader: up to 1.2 s to detect the stall, plus its lease.
-const STALL_MAX: Duration = Duration::from_secs(3);
+/// How long a node with a stalled disk may stay leader, on top of its lease. Detecting the stall takes up to 1.2 s.
+const STALL_MAX: Duration = Duration::from_secs(2);
 /// Minimum number of replicas that hold an acknowledged record.
 const WRITE_QUORUM: usize = 2;
 /// Number of trace lines that are printed after a violation.
@@ -337,9 +337,10 @@ impl Run {
         for ((host, (_, open)), since) in self.hosts.iter().zip(&self.seen).zip(&mut self.stalled_since) {
             let is_stalled = host.disk().time.get() == Pace::Hanging && host.probe().is_some();
             *since = is_stalled.then(|| since.unwrap_or(now));
+            let lease = host.probe().map_or(Duration::ZERO, |probe| probe.lease_limit());
             if self.plan.clocks_in_bounds
                 && !open.is_empty()
-                && since.is_some_and(|since| now.saturating_sub(since) > STALL_MAX)
+                && since.is_some_and(|since| now.saturating_sub(since) > STALL_MAX + lease)
             {
                 return Err(vec![format!("L: node {} has a stalled disk but still leads {open:?}", host.id)]);
             }

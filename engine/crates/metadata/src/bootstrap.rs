@@ -26,6 +26,7 @@ use walrus_common::platform::net;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
 use walrus_common::types::{DirectoryStamp, Member, NodeId};
+use walrus_peer::backoff::Backoff;
 use walrus_peer::handshake::Hello;
 use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
 use walrus_store::Health;
@@ -73,6 +74,11 @@ impl Timeouts {
     /// Returns how long voters reject candidates after hearing from a leader.
     pub(crate) fn leader_stickiness(self) -> Duration {
         self.election / 2
+    }
+
+    /// Returns how late a timer may be before that counts as a pause of this process.
+    pub(crate) fn tolerated_pause(self) -> Duration {
+        self.election / 4
     }
 }
 
@@ -207,7 +213,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
                 generation: state.generation(node_id).unwrap_or(0),
             })
         };
-        Peers::new(Arc::clone(&local), Arc::new(known))
+        Peers::new(Arc::clone(&local), Arc::new(known), Backoff::new(setup.timeouts.lease))
     };
     let (acceptor, incoming, listener, foreign) = Acceptor::new(peers.clone());
     let is_alone = setup.listener.is_none();

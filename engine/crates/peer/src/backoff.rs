@@ -10,6 +10,9 @@
 //!
 //! Only something that *completes* late counts as a delay. A crash or a network partition produces none, and only one
 //! or two elections, so it is detected with the configured timeouts. Safety never depends on the factor.
+//!
+//! The timeouts that are not settings suit the default lease of one second. A longer lease setting extends them in
+//! proportion, or the shortest of them would still decide how slow a node may be.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -31,6 +34,8 @@ const WEIGHT_LIMIT: u32 = 6;
 /// The factor by which a node multiplies its timeouts.
 #[derive(Debug, Default)]
 pub struct Backoff {
+    /// The configured lease length.
+    lease: Duration,
     /// The binary logarithm of the factor. Changed only while `symptoms` is locked.
     doublings: AtomicU32,
     symptoms: Mutex<Symptoms>,
@@ -47,19 +52,29 @@ struct Symptoms {
 }
 
 impl Backoff {
+    /// Creates the backoff of a node with this lease setting.
+    pub fn new(lease: Duration) -> Self {
+        Backoff { lease, ..Backoff::default() }
+    }
+
     /// Returns the current factor, which is 1 on a calm cluster.
     pub fn factor(&self) -> u32 {
         1 << self.doublings.load(Ordering::Relaxed)
     }
 
-    /// Returns `timeout` multiplied by the current factor.
+    /// Extends a built-in `timeout` by the current factor and by the lease setting. For a timeout that is a setting
+    /// itself, multiply by [`Backoff::factor`] instead.
     pub fn scale(&self, timeout: Duration) -> Duration {
-        timeout.saturating_mul(self.factor())
+        self.for_lease(timeout) * self.factor()
+    }
+
+    fn for_lease(&self, timeout: Duration) -> Duration {
+        timeout.max(timeout * self.lease.as_millis() as u32 / 1000)
     }
 
     /// Records a delay that has just ended. Returns true if it was long: above `tolerated` times the factor.
     pub fn record_delay(&self, delay: Duration, tolerated: Duration) -> bool {
-        let (mut symptoms, tolerated) = (self.symptoms.lock(), self.scale(tolerated));
+        let (mut symptoms, tolerated) = (self.symptoms.lock(), tolerated * self.factor());
         if delay > tolerated / 2 {
             symptoms.needed = Some(Instant::now());
         }
@@ -69,7 +84,7 @@ impl Backoff {
         delay > tolerated
     }
 
-    /// Records that another node has taken part in a new Raft term.
+    /// Records that this node has voted for another one, or follows it, in a new Raft term.
     pub fn record_election(&self) {
         let mut symptoms = self.symptoms.lock();
         symptoms.needed = Some(Instant::now());
@@ -94,7 +109,7 @@ impl Backoff {
     /// Halves the factor if it has not been needed for a while. Call this periodically.
     pub fn relax(&self) {
         let mut symptoms = self.symptoms.lock();
-        if self.factor() > 1 && symptoms.needed.is_none_or(|needed| needed.elapsed() >= CALM) {
+        if self.factor() > 1 && symptoms.needed.is_none_or(|needed| needed.elapsed() >= self.for_lease(CALM)) {
             (symptoms.weight, symptoms.needed) = (0, Some(Instant::now()));
             self.doublings.fetch_sub(1, Ordering::Relaxed);
             tracing::info!(factor = self.factor(), "the cluster responds faster again; shortening the timeouts");
@@ -114,6 +129,12 @@ mod tests {
         advance(Duration::from_millis(ms)).await;
         backoff.record_delay(Duration::from_millis(ms), TOLERATED);
         backoff.relax();
+    }
+
+    #[test]
+    fn only_a_longer_lease_setting_changes_the_built_in_timeouts() {
+        let scaled_ms = |lease_ms| Backoff::new(Duration::from_millis(lease_ms)).scale(TOLERATED).as_millis();
+        assert_eq!([500, 1_000, 10_000].map(scaled_ms), [150, 150, 1_500]);
     }
 
     #[tokio::test(start_paused = true)]

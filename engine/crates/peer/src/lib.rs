@@ -131,8 +131,8 @@ pub struct Peers {
 }
 
 impl Peers {
-    pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>) -> Self {
-        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default(), backoff: Arc::default() }
+    pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>, backoff: Backoff) -> Self {
+        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default(), backoff: Arc::new(backoff) }
     }
 
     /// Returns the factor for every timeout that waits for another node.
@@ -371,7 +371,7 @@ mod tests {
             address: (node_id == NodeId(1)).then(|| of_others.clone()),
             generation: newest,
         };
-        Peers::new(Arc::new(local), Arc::new(known))
+        Peers::new(Arc::new(local), Arc::new(known), Backoff::default())
     }
 
     /// A machine that was declared dead and replaced comes back with its old data.

@@ -23,8 +23,8 @@ const RESTART_MAX: Duration = Duration::from_secs(10);
 fn many_segments_cost_little_and_do_not_slow_a_rollover() {
     let (segments, topics): (u64, u64) = (from_env("SEGMENTS").unwrap_or(100_000), from_env("TOPICS").unwrap_or(1));
     let mut cluster = Cluster::start(3);
-    // The limit is never reached, but makes retention inspect the partition at every rollover.
-    let settings = ["segment_entries=1", "retention_bytes=1000000000000"];
+    // The limits are never reached, but make retention inspect the partition.
+    let settings = ["segment_entries=1", "retention_bytes=1000000000000", "retention_ms=604800000"];
     (0..topics).for_each(|topic| cluster.register(&format!("t{topic}"), &settings));
     let per_topic = segments / STEPS / topics;
     let mut costs = Vec::new();

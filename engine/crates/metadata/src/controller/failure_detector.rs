@@ -15,7 +15,6 @@ use walrus_common::types::{NodeId, SegmentUid};
 use super::placement::LiveNodes;
 use super::{placement, write};
 use crate::raft::RaftNode;
-use crate::raft::overload::PAUSE_THRESHOLD;
 use crate::state::{Command, Incarnation, Phase, SegmentAt, State};
 
 /// How often a follower checks whether it leads, in the absence of a notification.
@@ -43,10 +42,10 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             continue;
         }
         ticks.tick().await;
-        let (pause, backoff) = (last_check.elapsed().saturating_sub(CHECK_INTERVAL), raft_node.peers.backoff());
-        if pause > backoff.scale(PAUSE_THRESHOLD) {
+        let (pause, factor) = (last_check.elapsed().saturating_sub(CHECK_INTERVAL), raft_node.peers.backoff().factor());
+        if pause > raft_node.timeouts.tolerated_pause() * factor {
             // This process granted nothing during its pause, so expired leases prove nothing about the other nodes.
-            let grace = pause.min(backoff.scale(raft_node.timeouts.lease));
+            let grace = pause.min(raft_node.timeouts.lease * factor);
             raft_node.granter().postpone_expiry(raft_node.clock.now().plus(grace));
         }
         seen = check(&raft_node, seen).await;

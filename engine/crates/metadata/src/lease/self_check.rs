@@ -66,7 +66,7 @@ impl SelfCheck {
 impl RaftNode {
     /// Returns true if this node may request a lease.
     pub(crate) fn is_healthy(&self) -> bool {
-        let lease = self.peers.backoff().scale(self.timeouts.lease);
+        let lease = self.timeouts.lease * self.peers.backoff().factor();
         let behind = self.self_check.is_behind(self.reached(), lease, self.clock.now());
         let stopped = self.raft.metrics().borrow().running_state.is_err();
         self.is_alone() || !(self.self_check.disk_stalled.load(Ordering::Acquire) || behind || stopped)

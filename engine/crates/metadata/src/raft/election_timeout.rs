@@ -36,7 +36,6 @@ pub(crate) struct ElectionTimer {
 }
 
 struct Paced {
-    raft: Raft,
     /// The configured election timeout.
     timeout: Duration,
     backoff: Arc<Backoff>,
@@ -52,7 +51,7 @@ struct Suspension {
 impl ElectionTimer {
     /// Starts controlling the election timer of `raft`.
     pub(crate) fn pace(&self, raft: Raft, timeout: Duration, backoff: Arc<Backoff>) {
-        let is_first = self.paced.set(Paced { raft: raft.clone(), timeout, backoff }).is_ok();
+        let is_first = self.paced.set(Paced { timeout, backoff }).is_ok();
         assert!(is_first, "a node has one Raft instance");
         let mut changes = self.suspension.subscribe();
         tokio::spawn(async move {
@@ -100,15 +99,18 @@ impl ElectionTimer {
         });
     }
 
-    /// Restarts the timeout, because the leader has sent a message.
+    /// Restarts the timeout, because the leader has sent a message. Without a backoff, openraft does that.
     pub(crate) fn heard(&self) {
-        self.suspend(self.backed_off());
+        let wait = self.backed_off();
+        if !wait.is_zero() {
+            self.suspend(wait);
+        }
     }
 
     /// Restarts the timeout, because this process was paused.
     pub(crate) fn paused(&self) {
         if let Some(paced) = self.paced.get() {
-            self.suspend(paced.backoff.scale(paced.timeout));
+            self.suspend(paced.timeout * paced.backoff.factor());
         }
     }
 
@@ -122,7 +124,7 @@ impl ElectionTimer {
     fn backed_off(&self) -> Duration {
         let Some(paced) = self.paced.get().filter(|paced| paced.backoff.factor() > 1) else { return Duration::ZERO };
         let permille = 750 + (random_u64().unwrap_or(0) % 250) as u32;
-        paced.backoff.scale(paced.timeout) * permille / 1000
+        paced.timeout * paced.backoff.factor() * permille / 1000
     }
 
     fn suspend(&self, wait: Duration) {

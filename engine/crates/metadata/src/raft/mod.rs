@@ -92,7 +92,7 @@ pub(crate) struct RaftNode {
     pub(crate) timeouts: Timeouts,
     /// True if this process has been paused during the current backoff.
     pub(crate) is_starved: AtomicBool,
-    /// The highest term in which another node has sent a Raft request.
+    /// The highest term in which this node has followed another one or voted for it.
     pub(crate) term_heard: AtomicU64,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     /// The controller's proposal queue, used while this node is the Raft leader.
@@ -362,8 +362,11 @@ impl RaftNode {
                 Reply::Append(flow_control::append(&self.raft, &self.log, request).await)
             }
             Request::Vote { target, request } if meant(target) => {
-                self.record_term(request.vote.leader_id.term);
-                Reply::Vote(self.raft.vote(request).await)
+                let response = self.raft.vote(request).await;
+                if let Some(granted) = response.as_ref().ok().filter(|response| response.vote_granted) {
+                    self.record_term(granted.vote.leader_id.term);
+                }
+                Reply::Vote(response)
             }
             Request::Snapshot { target, piece } if meant(target) => {
                 Reply::Snapshot(self.raft.install_snapshot(piece).await)

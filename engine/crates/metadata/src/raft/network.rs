@@ -72,7 +72,7 @@ impl RaftClient {
         option: RPCOption,
         unpack: impl FnOnce(Reply) -> Option<Result<T, RaftError<RaftId, E>>>,
     ) -> Result<T, Failed<E>> {
-        let timeout = self.peers.backoff().scale(option.hard_ttl().max(REPLY_TIMEOUT));
+        let timeout = self.peers.backoff().scale(REPLY_TIMEOUT).max(option.hard_ttl());
         let Ok(reply) = tokio::time::timeout(timeout, rpc::call(&self.control, request)).await else {
             return Err(NetworkError::new(&AnyError::error("the request timed out")).into());
         };

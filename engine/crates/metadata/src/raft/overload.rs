@@ -10,31 +10,29 @@ use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
 
-/// A timer that is this late indicates that the process was paused, or waited for a processor.
-pub(crate) const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measures how late this thread wakes up, and lowers the backoff again once the cluster is calm.
 pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
-    let backoff = raft_node.peers.backoff();
+    let (backoff, tolerated) = (raft_node.peers.backoff(), raft_node.timeouts.tolerated_pause());
     loop {
         let began = Instant::now();
         sleep(INTERVAL).await;
         let pause = began.elapsed().saturating_sub(INTERVAL);
-        if backoff.record_delay(pause, PAUSE_THRESHOLD) {
+        if backoff.record_delay(pause, tolerated) {
             raft_node.log.election_timer().paused();
         }
         backoff.relax();
-        if pause > PAUSE_THRESHOLD || backoff.factor() == 1 {
-            raft_node.is_starved.store(pause > PAUSE_THRESHOLD, Ordering::Relaxed);
+        if pause > tolerated || backoff.factor() == 1 {
+            raft_node.is_starved.store(pause > tolerated, Ordering::Relaxed);
         }
     }
 }
 
 impl RaftNode {
-    /// Records that another node is a candidate or the leader in `term`. This node's own candidacies do not count,
-    /// because it also has those while it is cut off.
+    /// Records that another node leads in `term`, or got this node's vote. Other candidacies do not count, because a
+    /// node that is cut off from the leader has them all the time.
     pub(super) fn record_term(&self, term: u64) {
         let known = self.term_heard.fetch_max(term, Ordering::Relaxed);
         if known != 0 && term > known {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::RaftNode;
 use crate::rpc::Rejection;
@@ -15,6 +15,8 @@ use crate::state::State;
 
 /// Timeout for a quorum to respond.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
+/// A round is abandoned after this many timeouts.
+const ROUNDS_AWAITED: u32 = 8;
 
 type Waiting = oneshot::Sender<Result<u64, Rejection>>;
 
@@ -54,10 +56,11 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
         // log was committed. The read index must therefore cover all inherited entries.
         let held = raft_node.log.last_index().min(raft_node.inherited);
         let result = if raft_node.leads() {
-            let round =
-                timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), raft_node.raft.ensure_linearizable()).await;
-            let index = round.ok().and_then(Result::ok).ok_or(Rejection::NotLeader);
-            index.map(|index| index.index().unwrap_or(0).max(held))
+            let round = tokio::spawn(round(Arc::clone(&raft_node)));
+            match timeout(raft_node.peers.backoff().scale(ROUND_TIMEOUT), round).await {
+                Ok(Ok(Some(index))) => Ok(index.max(held)),
+                _ => Err(Rejection::NotLeader),
+            }
         } else {
             // A round acts as a heartbeat, which would delay a leadership transfer.
             Err(Rejection::NotLeader)
@@ -74,4 +77,14 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             let _ = sender.send(result.clone());
         }
     }
+}
+
+/// Runs one round and returns the read index. It continues after its timeout, because a late success shows that the
+/// quorum is slow rather than lost. No lease is granted meanwhile, so nothing else would start a backoff.
+async fn round(raft_node: Arc<RaftNode>) -> Option<u64> {
+    let (began, backoff) = (Instant::now(), raft_node.peers.backoff());
+    let confirmed = timeout(ROUNDS_AWAITED * backoff.scale(ROUND_TIMEOUT), raft_node.raft.ensure_linearizable()).await;
+    let index = confirmed.ok()?.ok()?.index().unwrap_or(0);
+    backoff.record_delay(began.elapsed(), raft_node.timeouts.lease / 2);
+    Some(index)
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 
-use super::overload::PAUSE_THRESHOLD;
-
-/// Replaces openraft's timeouts. It is never reached, because [`super::network`] applies shorter ones.
+/// A tick that is this late indicates that the process was paused.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
+/// Puts openraft's timeouts out of the way of those that [`super::network`] applies.
 const BACKSTOP: Duration = Duration::from_mins(1);
 /// Delay of a tick after a pause. Pending heartbeats are processed first, so that a healthy leader is not presumed
 /// dead.

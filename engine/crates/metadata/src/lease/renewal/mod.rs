@@ -82,7 +82,7 @@ impl Renewal {
 
     /// Returns the lease length to ask for.
     pub(crate) fn wanted(&self) -> Duration {
-        self.backoff.scale(self.length)
+        self.length * self.backoff.factor()
     }
 
     /// Sends a request. `ask` must send nothing until it is polled, and yield the granted length only when the grant
