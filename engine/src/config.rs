@@ -158,7 +158,7 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().read_buffer_bytes, help_heading = MEMORY)]
     pub read_buffer_bytes: usize,
     /// Memory for the sequence numbers of idempotent producers. When it is full, the producers that have been idle
-    /// longest are evicted.
+    /// longest are evicted. The summaries of open segments get up to half as much again.
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().producer_state_bytes, help_heading = MEMORY)]
     pub producer_state_bytes: usize,
     /// Memory for Kafka consumer groups and their committed offsets. Each of the 16 partitions of `__consumer_offsets`
@@ -315,6 +315,7 @@ impl Config {
             pool_bytes: self.write_buffer_bytes,
             flush_interval_ms: self.flush_interval_ms,
             backlog_bytes: self.writeback_backlog_bytes,
+            summary_bytes: self.producer_state_bytes / 2,
             ..StoreConfig::new(&self.data_dir)
         }
     }

@@ -19,6 +19,7 @@ pub mod read;
 pub mod replication;
 pub mod rpc;
 pub mod state_log;
+pub mod time_search;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,19 +1,14 @@
-//! Reads records from local or remote replicas, and searches them by timestamp.
+//! Reads records and segment summaries from local or remote replicas.
 
-use std::collections::VecDeque;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
-use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::{NodeId, Offset, SegmentUid};
-use walrus_metadata::state::seal_times::Candidate;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{Phase, Replica, State};
-use walrus_store::StoreError;
+use walrus_metadata::state::{Phase, State};
+use walrus_store::{StoreError, Summary};
 
 use super::Log;
 use super::partition::Partition;
@@ -21,10 +16,7 @@ use super::partition::reader::{Limits, Read, ReadError, read};
 use super::rpc::call;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
-use crate::memory::decompression::DecoderPermit;
 
-/// Number of bytes per read during a timestamp search.
-const SEARCH_BYTES: usize = 1 << 20;
 /// Timeout for the first attempt to read from a remote replica. After it, the other replicas are tried first.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -77,135 +69,6 @@ pub async fn offset_after_corruption(
     }
 }
 
-/// Returns the timestamp and offset of the first record at or after `time_ms`, in Unix milliseconds.
-pub async fn first_since(
-    log: &Arc<Log>,
-    partition: &Arc<Partition>,
-    time_ms: i64,
-) -> Result<Option<(i64, Offset)>, BrokerError> {
-    let mut search = Search::begin(log, partition, time_ms);
-    loop {
-        let read = match read_anywhere(log, partition, search.limits(partition).await).await {
-            // The search reached the open segment during a leader change.
-            Err(ReadError::Elsewhere { sealed: false, rejection, .. }) if rejection.kind != ErrorKind::Corrupt => {
-                return Err(BrokerError::no_leader());
-            }
-            read => read?,
-        };
-        if let ControlFlow::Break(found) = search.scan(log, read).await {
-            return Ok(found);
-        }
-    }
-}
-
-/// A search for the first record at or after a timestamp.
-///
-/// Producers choose the timestamps, so they are unordered and the search must scan. It skips the records that were
-/// appended too early to match, given how far producer clocks were ahead in each segment:
-///
-/// ```text
-///  segments      ░░░░░░░░░░ │ ░░░░░░░▓▓▓ │ ░░▓▓▓▓▓▓▓▓▓▓▓ … found
-///                ░ skipped    ▓ scanned: appended no earlier than `time_ms` minus the producers' lead
-/// ```
-pub struct Search {
-    time_ms: i64,
-    offset: Offset,
-    /// End offset of the segment being scanned.
-    end: Offset,
-    /// The segments that remain to be scanned.
-    left: VecDeque<Candidate>,
-    /// Holds a decoder only while a read that needed one is repeated.
-    permit: DecoderPermit,
-}
-
-impl Search {
-    /// Starts a search for `time_ms`, in Unix milliseconds.
-    pub fn begin(log: &Log, partition: &Partition, time_ms: i64) -> Self {
-        let since_ms = u64::try_from(time_ms).unwrap_or(0);
-        let left = log.metadata.view(|state| {
-            let info = state.partition_by_id(partition.id)?;
-            Some(Candidate::all(info, now_ms(), since_ms))
-        });
-        let mut left = left.unwrap_or_default();
-        if let Some(last) = left.back_mut()
-            && let Some(open) = partition.led_segment().filter(|open| open.spec().uid.number == last.number)
-        {
-            last.appended_ms = Candidate::appended_since(since_ms, Some(open.ahead_ms()));
-        }
-        Search { time_ms, offset: Offset::default(), end: Offset::default(), left, permit: DecoderPermit::default() }
-    }
-
-    /// Returns the next read to perform.
-    pub async fn limits(&mut self, partition: &Partition) -> Limits {
-        while self.offset >= self.end
-            && let Some(next) = self.left.pop_front()
-        {
-            self.end = next.end;
-            self.offset = self.offset.max(next.base_offset);
-            if self.offset >= self.end {
-                // The previous read already covered this segment.
-                continue;
-            }
-            let Some(segment) = partition.segment(next.number) else { continue };
-            // After an error, scan from the start of the segment. That read reports any lasting problem.
-            let first = exec::spawn_blocking(move || segment.first_since(next.appended_ms)).await;
-            let first = next.base_offset + first.ok().and_then(Result::ok).unwrap_or_default();
-            // Uncommitted records are not readable.
-            self.offset = self.offset.max(first.min(partition.tail()));
-        }
-        let offset = self.offset.max(partition.bounds().0);
-        let (max_records, max_bytes, form) = (u64::MAX, SEARCH_BYTES, RecordFormat::Kafka);
-        Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form }
-    }
-
-    /// Scans the result of a read. Returns `Break` with the timestamp and offset of the match, or with `None` at the
-    /// end of the log.
-    pub async fn scan(&mut self, log: &Log, read: Read) -> ControlFlow<Option<(i64, Offset)>> {
-        if read.count == 0 {
-            return ControlFlow::Break(None);
-        }
-        let found = self.find(&read);
-        if self.permit.needs_upgrade() {
-            // A search that waits for a decoder holds no records; it reads them again.
-            drop(read);
-            log.read_budget.decoders.upgrade(&mut self.permit).await;
-            return ControlFlow::Continue(());
-        }
-        self.permit = DecoderPermit::default();
-        self.offset = read.next_offset;
-        found.map_or(ControlFlow::Continue(()), |found| ControlFlow::Break(Some(found)))
-    }
-
-    fn find(&mut self, read: &Read) -> Option<(i64, Offset)> {
-        let (time_ms, decoder) = (self.time_ms, self.permit.decoder());
-        let batches = read.buffers().flat_map(|chunk| kafka::batches(chunk));
-        let mut candidates =
-            batches.filter(|(head, _)| head.times.latest_ms().is_none_or(|latest_ms| latest_ms >= time_ms)).peekable();
-        candidates.peek()?;
-        exec::block_in_place(|| candidates.find_map(|(head, batch)| first_in_batch(&head, batch, time_ms, decoder)))
-    }
-}
-
-/// Returns the first record of a batch at or after `time_ms`. A batch that cannot be decompressed matches at its first
-/// offset.
-fn first_in_batch(
-    head: &kafka::Header,
-    batch: &[u8],
-    time_ms: i64,
-    decoder: &mut kafka::Decoder,
-) -> Option<(i64, Offset)> {
-    let base = Offset(head.base_offset as u64);
-    let mut records = kafka::RecordReader::new(head, batch, decoder);
-    loop {
-        match records.next_record() {
-            Ok(Some(record)) if record.time_ms >= time_ms => return Some((record.time_ms, base + record.delta)),
-            Ok(Some(_)) => {}
-            Ok(None) => return None,
-            Err(_) => return Some((head.times.about_ms(), base)),
-        }
-    }
-}
-
 /// Reads a sealed segment from another node. If the local replica is corrupt, schedules its repair.
 pub async fn read_elsewhere(
     log: &Arc<Log>,
@@ -236,15 +99,9 @@ async fn read_sealed(
 ) -> Result<Option<Read>, ReadError> {
     // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
-    let replicas: Vec<Replica> = log.metadata.view(|state| {
-        let segments = state.partition_by_id(partition.id).map(|info| info.segments.as_slice()).unwrap_or_default();
-        let segment = segments.iter().find(|segment| segment.number == number);
-        segment.map(|segment| segment.replicas.clone()).unwrap_or_default()
-    });
     let index = *log.metadata.applied().borrow();
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index };
-    let mut to_ask: Vec<NodeId> = replicas.iter().map(|replica| replica.node_id).collect();
-    to_ask.retain(|node_id| *node_id != log.config.node_id);
+    let mut to_ask = other_replicas(log, partition, number);
     to_ask.sort_by_key(|node_id| log.liveness.failed_recently(*node_id));
     // The second pass retries the slow nodes without the short timeout.
     for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
@@ -266,4 +123,43 @@ async fn read_sealed(
         }
     }
     Ok(None)
+}
+
+/// Returns the other nodes that hold a segment.
+fn other_replicas(log: &Log, partition: &Partition, number: u64) -> Vec<NodeId> {
+    let others = log.metadata.view(|state| {
+        let segments = &state.partition_by_id(partition.id)?.segments;
+        let segment = &segments[segments.binary_search_by_key(&number, |segment| segment.number).ok()?];
+        let nodes = segment.replicas.iter().map(|replica| replica.node_id);
+        Some(nodes.filter(|node_id| *node_id != log.config.node_id).collect())
+    });
+    others.unwrap_or_default()
+}
+
+/// Returns a summary of a segment's first `count` records from any replica. If no replica that responds has one, the
+/// result describes fewer records or none, and the caller must read the rest.
+pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64, count: u64) -> Summary {
+    let mut best = local_summary(partition, number).await;
+    let ask = ReplicaRequest::Summary { uid: SegmentUid { partition_id: partition.id, number } };
+    for node_id in other_replicas(log, partition, number) {
+        if best.end() >= count || log.liveness.failed_recently(node_id) {
+            continue;
+        }
+        match tokio::time::timeout(FIRST_READ_TIMEOUT, call(log, node_id, ask.clone(), &Bytes::new())).await {
+            Ok(Ok((ReplicaResponse::Summary, encoded))) => {
+                best = Summary::decode(&encoded).filter(|summary| summary.end() > best.end()).unwrap_or(best);
+            }
+            Ok(_) => {}
+            Err(_) => log.liveness.record(node_id, false),
+        }
+    }
+    best.cut(count);
+    best
+}
+
+/// Returns the summary of the local replica of a segment. It is empty if there is no readable replica.
+pub async fn local_summary(partition: &Partition, number: u64) -> Summary {
+    let Some(segment) = partition.segment(number) else { return Summary::default() };
+    // Reading the records reports any lasting problem.
+    exec::spawn_blocking(move || segment.summary()).await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -145,6 +145,7 @@ fn a_leaving_node_is_removed_once_it_holds_no_replica() {
         next: Placement::default(),
         cursors: Vec::new(),
         hands_over: false,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     };

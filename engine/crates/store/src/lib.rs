@@ -58,6 +58,7 @@ pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
 pub use self::segment::lend::{FileRange, OpenLoan, RecordBytes};
 use self::segment::state::{FooterState, State};
+pub use self::segment::summary::{ProducerBatch, Summary};
 use self::write::background_fsync::Background;
 use self::write::backlog::Backlog;
 pub use self::write::backlog::Role;
@@ -82,6 +83,8 @@ pub struct StoreConfig {
     /// Page-cache data not yet on the device at which [`Segment::is_throttled`] applies, in bytes. Defaults to just
     /// below the threshold of the kernel's own writeback.
     pub backlog_bytes: Option<u64>,
+    /// Memory for the producer batches in the [summaries](Summary) of open segments, in bytes. Defaults to 32 MiB.
+    pub summary_bytes: usize,
     /// Leaves every write to the store's threads, as if the kernel were throttling writers.
     #[cfg(test)]
     pub(crate) hand_over_always: bool,
@@ -97,6 +100,7 @@ impl StoreConfig {
             // Tests damage files by hand, and an fsync in the meantime would change what recovery expects.
             flush_interval_ms: if cfg!(test) { 3_600_000 } else { 5_000 },
             backlog_bytes: None,
+            summary_bytes: 32 << 20,
             #[cfg(test)]
             hand_over_always: false,
         }
@@ -197,6 +201,7 @@ pub(crate) struct Shared {
     slow_writes: write::group_commit::SlowWrites,
     journal: write::journal::Journal,
     readers: segment::read::Readers,
+    summary_budget: segment::summary::Budget,
     background: Background,
     backlog: Arc<Backlog>,
     spares: write::spare::Spares,
@@ -270,6 +275,7 @@ impl Store {
             slow_writes: write::group_commit::SlowWrites::new(),
             journal: write::journal::Journal::new(config.data_dir.join("journal"), identity.journal_id()),
             readers: segment::read::Readers::default(),
+            summary_budget: segment::summary::Budget::new(config.summary_bytes),
             background,
             backlog,
             spares: write::spare::Spares::default(),

@@ -1,7 +1,6 @@
 //! Makes `GROUPS`, `SEEK` and the lag metrics work for Kafka consumer groups, whose coordinators may be on any node.
 
 use std::cmp::Reverse;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -17,7 +16,7 @@ use crate::groups::kafka::{Committed, GroupError, Positions};
 use crate::groups::{GroupKind, GroupStatus};
 use crate::log::partition::Partition;
 use crate::log::partition::reader::Limits;
-use crate::log::read::Search;
+use crate::log::time_search::Search;
 
 /// Maximum number of group rows in a node's metrics, which are polled frequently.
 const SHOWN_MAX: usize = 1000;
@@ -115,7 +114,7 @@ impl Broker {
             SeekTo::Last => high_watermark,
             SeekTo::Offset(offset) => Offset(offset),
             SeekTo::Time(ms) => {
-                self.first_since(&partition, ms, context).await?.map_or(high_watermark, |offset| offset.max(first))
+                self.first_since(&partition, ms, high_watermark, context).await?.unwrap_or(high_watermark)
             }
         };
         if !(first..=high_watermark).contains(&offset) {
@@ -130,22 +129,22 @@ impl Broker {
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         time_ms: u64,
+        high_watermark: Offset,
         context: RequestContext,
     ) -> Result<Option<Offset>, BrokerError> {
         // These records are not sent to the client, so its reply limit does not apply.
         let context = RequestContext { reply_bytes_max: self.log.config.max_frame_bytes, ..context };
-        let mut search = Search::begin(&self.log, partition, i64::try_from(time_ms).unwrap_or(i64::MAX));
-        loop {
-            let Limits { offset, max_records, max_bytes, form, .. } = search.limits(partition).await;
+        let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
+        let mut search = Search::begin(&self.log, partition, time_ms..=time_ms, high_watermark);
+        while let Some(Limits { offset, max_records, max_bytes, form, .. }) = search.next_read().await {
             let fetch =
                 BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms: None, form };
             let BrokerResponse::Records(read) = self.handle(fetch, context).await? else {
                 return Err(BrokerError::no_leader());
             };
-            if let ControlFlow::Break(found) = search.scan(&self.log, read).await {
-                return Ok(found.map(|(_, offset)| offset));
-            }
+            search.scan(read).await;
         }
+        Ok(search.found().map(|(_, offset)| offset))
     }
 
     /// Returns the committed offsets of one group, or of all groups.

@@ -24,7 +24,8 @@ use crate::log::partition::Partition;
 use crate::log::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::log::partition::read_ahead::ReadAhead;
 use crate::log::partition::reader::{Limits, Read, ReadError};
-use crate::log::read::{first_since, read_anywhere};
+use crate::log::read::read_anywhere;
+use crate::log::time_search::first_since;
 
 /// Number of bytes that a cursor reads ahead.
 const READ_AHEAD_BYTES: usize = 64 << 10;

@@ -334,7 +334,8 @@ impl Partition {
 
     /// Returns the local replica of the segment with this number.
     pub fn segment(&self, number: u64) -> Option<Segment> {
-        self.chain().segments.iter().find(|entry| entry.number == number)?.segment.clone()
+        let chain = self.chain();
+        chain.segments[chain.segments.binary_search_by_key(&number, |entry| entry.number).ok()?].segment.clone()
     }
 
     fn chain_mut(&self) -> RwLockWriteGuard<'_, Chain> {

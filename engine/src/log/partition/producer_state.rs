@@ -1,6 +1,6 @@
 //! The state of idempotent producers, which a partition's leader uses to deduplicate retried batches.
 //!
-//! The state is derived from the log and not stored separately. A new leader rebuilds it
+//! The state is derived from the log. A new leader rebuilds it
 //! ([`crate::log::lifecycle::producer_replay`]), and so does a leader whose records were truncated by a recovery. A
 //! returning leader continues from where it stopped. `tla/Producers.tla` specifies the protocol.
 //!
@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walrus_common::records::kafka::ProducerSequence;
+use walrus_common::records::kafka::{BATCHES_IN_FLIGHT_MAX, ProducerSequence};
 use walrus_common::types::Offset;
 
 use crate::error::{BrokerError, ErrorKind};
 
-/// Number of batches remembered per producer. This is the most that a Kafka producer keeps in flight.
-const BATCHES_MAX: usize = 5;
+/// Number of batches remembered per producer.
+const BATCHES_MAX: usize = BATCHES_IN_FLIGHT_MAX;
 /// Maximum time between a batch and its retry. Kafka's producers stop retrying after two minutes by default.
 pub const RETRY_WINDOW: Duration = Duration::from_mins(15);
 /// Memory charged for one producer of one partition. Its entry, its share of the map and scratch space for eviction

@@ -58,6 +58,8 @@ pub enum ReplicaRequest {
         /// The segment's record count according to the metadata.
         count: u64,
     },
+    /// Requests the [`walrus_store::Summary`] of the node's replica.
+    Summary { uid: SegmentUid },
     /// Requests a [`NodeReport`].
     Report,
 }
@@ -123,6 +125,8 @@ pub enum ReplicaResponse {
     },
     /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
+    /// The encoded summary is attached.
+    Summary,
     /// The response to [`ReplicaRequest::Report`].
     Report(NodeReport),
     /// The request failed.

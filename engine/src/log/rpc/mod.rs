@@ -27,6 +27,7 @@ use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, 
 pub use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
+use super::read::local_summary;
 use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
 use crate::error::BrokerError;
@@ -121,6 +122,10 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { .. } => return records(log, &call).await,
+        ReplicaRequest::Summary { uid } => {
+            let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
+            return (ReplicaResponse::Summary, local_summary(&partition, uid.number).await.encode().into());
+        }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
@@ -131,9 +136,10 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     }
     let (log, batches) = (Arc::clone(log), batches.clone());
     let answered = exec::spawn_blocking(move || match call {
-        ReplicaRequest::Follow { .. } | ReplicaRequest::Records { .. } | ReplicaRequest::Report => {
-            Ok((ReplicaResponse::Pong, Bytes::new()))
-        }
+        ReplicaRequest::Follow { .. }
+        | ReplicaRequest::Records { .. }
+        | ReplicaRequest::Summary { .. }
+        | ReplicaRequest::Report => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
         ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
         ReplicaRequest::Ping => log

@@ -13,7 +13,7 @@ use super::wire::{begin_reply, end_reply, put_count, put_string};
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
-use crate::log::read::first_since;
+use crate::log::time_search::first_since;
 use crate::server::connection::Close;
 
 /// The timestamp that requests the high watermark.
@@ -97,9 +97,7 @@ async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWa
     // The search ends at the high watermark, which only the leader knows.
     high_watermark(broker, &partition, deadline).await?;
     let found = first_since(&broker.log, &partition, time_ms).await.map_err(code)?;
-    // The match may be in a batch whose first records were deleted.
-    let first = partition.bounds().0;
-    Ok(found.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.max(first).0 as i64)))
+    Ok(found.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.0 as i64)))
 }
 
 async fn high_watermark(broker: &Broker, partition: &Partition, deadline: LeaderWait) -> Result<i64, Code> {

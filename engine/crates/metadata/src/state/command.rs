@@ -51,7 +51,10 @@ pub struct Closing {
     /// True if the leader is shutting down or cannot make progress, so that another node should lead the next segment.
     #[serde(default)]
     pub hands_over: bool,
-    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms). Only the segment's leader knows it.
+    /// See [`SegmentInfo::max_time_ms`](crate::state::SegmentInfo::max_time_ms).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_time_ms: Option<i64>,
+    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
     /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::short).

@@ -108,8 +108,11 @@ pub struct SegmentInfo {
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
-    /// Upper bound, in milliseconds, on how far the record timestamps are ahead of the leader's clock. `None` if
-    /// unknown or not yet sealed.
+    /// Upper bound of the record timestamps. `None` until the segment is sealed, and after a recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_time_ms: Option<i64>,
+    /// How far the record timestamps are at most ahead of the leader's clock. Earlier versions stored this instead of
+    /// `max_time_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
     /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
@@ -302,7 +305,7 @@ impl State {
         let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, at_ms);
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
-            last.ahead_ms = closing.ahead_ms;
+            (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);
             last.incomplete.clone_from(&closing.incomplete);
             if let Some(holders) = &closing.holders {
                 last.replicas = holders.clone();
@@ -421,6 +424,7 @@ pub(crate) fn open_segment(
         write_quorum: placement.write_quorum,
         phase: Phase::Open,
         opened_at_ms: at_ms,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     }

@@ -1,11 +1,8 @@
 //! Estimates when segments were sealed, tolerating wrong clocks. Used for retention and for lookups by timestamp.
 
-use std::collections::VecDeque;
-
-use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::Offset;
 
-use super::{PartitionInfo, Phase, SegmentInfo};
+use super::{PartitionInfo, Phase};
 
 /// Maximum difference between two correct clocks.
 const SKEW_MS_MAX: u64 = 60_000;
@@ -51,37 +48,11 @@ impl SealTimes {
     }
 }
 
-/// A segment that may hold records at or after a given timestamp.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidate {
-    /// Position in the chain.
-    pub number: u64,
-    pub base_offset: Offset,
-    /// Offset after the last record, or `u64::MAX` for the last segment.
-    pub end: Offset,
-    /// Earliest time at which a matching record can have been appended, in milliseconds since the Unix epoch by the
-    /// leader's clock.
-    pub appended_ms: u64,
-}
-
-impl Candidate {
-    /// Returns the earliest append time of a record with a timestamp of `time_ms` or later. `ahead_ms` bounds how far
-    /// timestamps are ahead of the leader's clock; `None` assumes the largest lead that is accepted.
-    pub fn appended_since(time_ms: u64, ahead_ms: Option<u64>) -> u64 {
-        time_ms.saturating_sub(ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64) + SET_BACK_MS)
-    }
-
-    /// Returns, in order, the segments that their seal times do not rule out. Record timestamps come from producers,
-    /// whose clocks may be ahead.
-    pub fn all(info: &PartitionInfo, now_ms: u64, time_ms: u64) -> VecDeque<Candidate> {
-        let sealed = SealTimes::of(info, now_ms, u64::MAX).ended.into_iter();
-        let ends = sealed.chain([(Offset(u64::MAX), u64::MAX)]);
-        let candidate = |(segment, (end, ended_ms)): (&SegmentInfo, (Offset, u64))| {
-            let appended_ms = Candidate::appended_since(time_ms, segment.ahead_ms);
-            let (number, base_offset) = (segment.number, segment.base_offset);
-            let may_hold = ended_ms.saturating_add(SKEW_MS_MAX) >= appended_ms;
-            may_hold.then_some(Candidate { number, base_offset, end, appended_ms })
-        };
-        info.segments.iter().zip(ends).filter_map(candidate).collect()
-    }
+/// Returns an upper bound of the record timestamps of each segment in the chain, or `None` where it is unknown.
+pub fn max_times(info: &PartitionInfo, now_ms: u64) -> impl Iterator<Item = Option<i64>> {
+    let sealed_ms = SealTimes::of(info, now_ms, u64::MAX).ended.into_iter().map(|(_, ms)| Some(ms)).chain([None]);
+    info.segments.iter().zip(sealed_ms).map(|(segment, sealed_ms)| {
+        let by_seal_time = || Some((sealed_ms? + segment.ahead_ms? + SKEW_MS_MAX + SET_BACK_MS) as i64);
+        segment.max_time_ms.or_else(by_seal_time)
+    })
 }

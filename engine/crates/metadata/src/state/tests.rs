@@ -2,7 +2,6 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::fixtures::topic_config;
-use crate::state::seal_times::Candidate;
 
 fn placement() -> Placement {
     Placement {
@@ -37,6 +36,7 @@ fn seal(segment: SegmentAt, count: u64) -> Command {
         next: placement(),
         cursors: Vec::new(),
         hands_over: false,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     };
@@ -90,32 +90,19 @@ fn a_chain_grows_and_its_offsets_follow_the_sealed_counts() {
 }
 
 #[test]
-fn a_search_by_time_skips_segments_sealed_long_before() {
-    let sealed = |segment, ms, ahead_ms| {
-        let Command::SealAndOpen { mut closings, .. } = seal(segment, 10) else {
+fn segments_of_earlier_versions_have_their_timestamps_bounded_by_their_seal_times() {
+    let max_times = |at_ms, max_time_ms, ahead_ms| {
+        let Command::SealAndOpen { mut closings, .. } = seal(at(1, 1, 1), 10) else {
             unreachable!("`seal` returns `SealAndOpen`")
         };
-        closings[0].ahead_ms = ahead_ms;
-        Command::SealAndOpen { closings, at_ms: ms }
+        (closings[0].max_time_ms, closings[0].ahead_ms) = (max_time_ms, ahead_ms);
+        let (state, _) = run(&[create("t"), Command::SealAndOpen { closings, at_ms }]);
+        seal_times::max_times(state.named("t"), 9_000_000).collect::<Vec<_>>()
     };
-    let candidates = |second_ms, ahead_ms, time_ms| {
-        let seals = [sealed(at(1, 1, 1), 1_000_000, Some(0)), sealed(at(1, 2, 2), second_ms, ahead_ms)];
-        let (state, _) = run(&[&[create("t")][..], &seals].concat());
-        let all = Candidate::all(state.named("t"), 10_000_000, time_ms);
-        all.iter().map(|found| (found.number, found.appended_ms)).collect::<Vec<_>>()
-    };
-    let (hour, some_seconds) = (3_600_000, 10_000);
-    let first = |time_ms| candidates(2_000_000, Some(5), time_ms)[0];
-    assert_eq!(first(1_070_000), (1, 1_060_000), "another clock may have been a minute behind");
-    assert_eq!(first(1_070_001), (2, 1_070_001 - 5 - some_seconds));
-    assert_eq!(candidates(2_000_000, Some(5), 3_000_000), [(3, 0)]);
-    let appended_ms = 5_000_000 - hour - some_seconds;
-    assert_eq!(
-        candidates(2_000_000, None, 5_000_000),
-        [(2, appended_ms), (3, appended_ms)],
-        "an unknown lead is assumed to be the maximum"
-    );
-    assert_eq!(candidates(7, Some(0), 3_000_000), [(2, 2_990_000), (3, 0)], "an implausible seal time is ignored");
+    assert_eq!(max_times(1_000_000, Some(7), None), [Some(7), None]);
+    assert_eq!(max_times(1_000_000, None, Some(5)), [Some(1_070_005), None], "the clocks may have differed");
+    assert_eq!(max_times(1_000_000, None, None), [None, None]);
+    assert_eq!(max_times(u64::MAX / 2, None, Some(0)), [Some(9_070_000), None], "the seal time is implausible");
 }
 
 #[test]
@@ -265,6 +252,7 @@ fn a_recoverer_sets_no_cursors() {
         next: placement(),
         cursors: moves.clone(),
         hands_over: false,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     };

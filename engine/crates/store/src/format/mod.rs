@@ -7,11 +7,11 @@
 //! **Segment file** `segments/<partition id, 16 hex digits>-<number, 10 digits>.seg`
 //!
 //! ```text
-//! 0        4096                                    data end            file end
-//! ├─────────┼──────────┬──────────┬── … ──┬──────────┼───────┬───────────┤
-//! │ file    │ batch    │ batch    │       │ batch    │ index │ footer    │
-//! │ header  │          │          │       │          │ (sealed segments) │
-//! └─────────┴──────────┴──────────┴── … ──┴──────────┴───────┴───────────┘
+//! 0        4096                          data end                    file end
+//! ├─────────┼──────────┬── … ──┬──────────┼─────────┬───────┬────────┤
+//! │ file    │ batch    │       │ batch    │ summary │ index │ footer │
+//! │ header  │          │       │          │    (sealed segments)     │
+//! └─────────┴──────────┴── … ──┴──────────┴─────────┴───────┴────────┘
 //! ```
 //!
 //! **File header** (56 bytes at 0) and **flushed mark** (32 bytes at 512). The mark is rewritten in place, so it has a
@@ -40,10 +40,18 @@
 //! **Index and footer** of a sealed segment: `entries × │ u64 index │ u64 position │`, then 64 bytes
 //!
 //! ```text
-//! 0      4         8     12        16          24       32      40      48         56         64
-//! │magic │ version │ crc │ entries │ partition │ number │ epoch │ count │ data end │ reserved │
+//! 0      4         8     12        16          24       32      40      48         56             60            64
+//! │magic │ version │ crc │ entries │ partition │ number │ epoch │ count │ data end │ summary size │ summary crc │
 //! ```
 //! The footer's CRC covers the index and then the rest of the footer.
+//!
+//! **Summary** (see [`crate::Summary`]). Its size is 0 in files of earlier versions.
+//!
+//! ```text
+//! │ u64 end │ u64 pruned below │ u32 blocks │ time blocks │ u32 batches │ producer batches │
+//! time block:     │ u64 index │ i64 maximum timestamp │
+//! producer batch: │ u64 index │ i64 producer id │ i16 epoch │ i32 first sequence │ i32 last sequence │
+//! ```
 //!
 //! **Journal** (`journal`, see [`crate::write::journal`]): rounds, each starting on a 4 KiB boundary.
 //!

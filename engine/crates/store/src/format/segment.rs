@@ -184,10 +184,13 @@ pub struct Footer {
     pub epoch: Epoch,
     /// Number of records in the segment.
     pub count: u64,
-    /// File position at which the batches end and the index starts.
+    /// File position at which the batches end and the summary starts.
     pub data_end: u64,
     /// Number of index entries.
     pub entries: u32,
+    /// Size of the encoded [`crate::Summary`], or 0 if there is none.
+    pub summary_bytes: u32,
+    pub summary_crc: u32,
 }
 
 impl Footer {
@@ -207,6 +210,8 @@ impl Footer {
         put_u64(&mut footer, 32, self.epoch.0);
         put_u64(&mut footer, 40, self.count);
         put_u64(&mut footer, 48, self.data_end);
+        put_u32(&mut footer, 56, self.summary_bytes);
+        put_u32(&mut footer, 60, self.summary_crc);
         let mut crc = Crc::new();
         crc.update(&out);
         crc.update(&footer[12..]);
@@ -225,7 +230,14 @@ impl Footer {
             count: u64_at(bytes, 40),
             data_end: u64_at(bytes, 48),
             entries: u32_at(bytes, 12),
+            summary_bytes: u32_at(bytes, 56),
+            summary_crc: u32_at(bytes, 60),
         })
+    }
+
+    /// Returns the file position of the index.
+    pub fn index_start(&self) -> u64 {
+        self.data_end.saturating_add(u64::from(self.summary_bytes))
     }
 
     /// Returns the size of the index and footer, in bytes.

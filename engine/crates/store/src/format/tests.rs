@@ -35,8 +35,8 @@ proptest! {
     }
 
     #[test]
-    fn footer_and_mark_survive_round_trip(index in proptest::collection::vec(any::<(u64, u64)>(), 0..50), count: u64, data_end: u64) {
-        let footer = Footer { uid: SegmentUid { partition_id: PartitionId(7), number: 2 }, epoch: Epoch(3), count, data_end, entries: index.len() as u32 };
+    fn footer_and_mark_survive_round_trip(index in proptest::collection::vec(any::<(u64, u64)>(), 0..50), count: u64, data_end: u64, summary_bytes: u32, summary_crc: u32) {
+        let footer = Footer { uid: SegmentUid { partition_id: PartitionId(7), number: 2 }, epoch: Epoch(3), count, data_end, entries: index.len() as u32, summary_bytes, summary_crc };
         let bytes = footer.encode(&index);
         prop_assert_eq!(bytes.len() as u64, footer.total_bytes());
         prop_assert_eq!(Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..]).unwrap(), footer);

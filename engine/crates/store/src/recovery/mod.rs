@@ -8,6 +8,7 @@
 
 mod consistency;
 pub(crate) mod data_dir;
+pub(crate) mod footer;
 #[cfg(test)]
 mod golden;
 pub(crate) mod salvage;
@@ -21,13 +22,15 @@ use std::sync::Arc;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::{Durability, Epoch, SegmentUid};
 
+pub(crate) use self::footer::read_footer;
 use crate::disk::segment_files::Files;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
-    FormatError, MARK_POSITION,
+    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FileHeader, FlushedMark, Footer, FormatError,
+    MARK_POSITION,
 };
 use crate::segment::index::SparseIndex;
 use crate::segment::state::{FooterState, State};
+use crate::segment::summary::Summarizer;
 use crate::segment::{Inner, Segment};
 use crate::write::background_fsync;
 use crate::write::background_fsync::with_sticky_failure;
@@ -96,7 +99,9 @@ fn find(
         }
         return Ok(open_finished(shared, spec, closed, observer));
     }
-    let scan = scan(&file, shared, &spec, u64::MAX).map_err(|error| StoreError::io(what(), error))?;
+    let mut summarizer = Summarizer::new(&shared.summary_budget);
+    let scan = scan(&file, shared, &spec, u64::MAX, |batch| summarizer.add([batch]))
+        .map_err(|error| StoreError::io(what(), error))?;
     if scan.torn_bytes > 0 {
         tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");
     }
@@ -117,6 +122,7 @@ fn find(
     // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
     let on_device = shared.flushed.has(spec.uid) && scan.torn_bytes == 0 && !scan.header_corrupt;
     let segment = Segment::new(shared, spec, scan.count, scan.into_state(), observer);
+    *segment.inner().summarizer.lock() = summarizer;
     // Make the recovered records durable before reporting them, so that another crash cannot take them back.
     if on_device {
         background_fsync::mark(segment.inner()).map_err(|error| StoreError::io(what(), error))?;
@@ -204,7 +210,7 @@ pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
         }
         _ => {
             tracing::info!(segment = %segment.spec.uid, "no valid footer; scanning");
-            scan(&file, shared, &segment.spec, count).map_err(failed)?.into_state()
+            scan(&file, shared, &segment.spec, count, |_| {}).map_err(failed)?.into_state()
         }
     };
     let mut state = segment.state.lock();
@@ -252,7 +258,7 @@ pub(crate) fn held(segment: &Inner, count: u64) -> Result<Held, StoreError> {
     if let Some((footer, _)) = read_footer(&file, &*shared.disk, segment.spec.uid).map_err(failed)? {
         return Ok(Held { count: footer.count.min(count), has_corruption: false, ended: true });
     }
-    let found = scan(&file, shared, &segment.spec, count).map_err(failed)?;
+    let found = scan(&file, shared, &segment.spec, count, |_| {}).map_err(failed)?;
     Ok(Held { count: found.count.min(count), has_corruption: !found.corrupt_ranges.is_empty(), ended: false })
 }
 
@@ -266,21 +272,6 @@ pub(crate) fn fsync_all(files: &Files, disk: &dyn Disk) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the file's footer and index, or `None` if it has no valid footer.
-pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::Result<Option<(Footer, SparseIndex)>> {
-    let length = file.metadata()?.len();
-    let Some(at) = length.checked_sub(FOOTER_BYTES as u64) else { return Ok(None) };
-    let mut bytes = vec![0; FOOTER_BYTES];
-    disk.read(file, at, &mut bytes)?;
-    let Ok(footer) = Footer::decode(&bytes) else { return Ok(None) };
-    if footer.uid != uid || footer.data_end + footer.total_bytes() != length {
-        return Ok(None);
-    }
-    bytes.resize(footer.total_bytes() as usize, 0);
-    disk.read(file, footer.data_end, &mut bytes)?;
-    Ok(Footer::decode_index(&bytes).ok().map(|entries| (footer, SparseIndex::from_entries(entries))))
 }
 
 /// The result of scanning a segment file.
@@ -308,8 +299,14 @@ impl Scan {
     }
 }
 
-/// Reads and verifies the batches of a file, up to record `limit`.
-fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Result<Scan> {
+/// Reads and verifies the batches of a file, up to record `limit`. Passes each valid batch to `visit`.
+fn scan(
+    file: &File,
+    shared: &Shared,
+    spec: &SegmentSpec,
+    limit: u64,
+    mut visit: impl FnMut(&[u8]),
+) -> io::Result<Scan> {
     let (disk, uid) = (&*shared.disk, spec.uid);
     let mut window = Window { file, disk, length: file.metadata()?.len(), start: 0, bytes: Vec::new() };
     let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
@@ -339,6 +336,7 @@ fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Res
     let mut verified = 0;
     while scan.count < limit {
         if let Some(batch) = window.batch(scan.end, uid)?.filter(|batch| batch.base_index == scan.count) {
+            visit(window.at(scan.end, batch.total_bytes())?.unwrap_or_default());
             scan.take(&batch);
             verified += u64::from(batch.count);
         } else if scan.end >= marked_end || !scan.skip_corruption(&mut window, uid, mark)? {

@@ -1,4 +1,4 @@
-//! Writes the index and footer of sealed segments.
+//! Writes the summary, index and footer of sealed segments.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use super::Inner;
 use super::index::Bookmarks;
 use super::state::FooterState;
+use super::summary::Summarizer;
 use crate::Shared;
-use crate::format::{BATCH_HEADER_BYTES, BatchHeader, DATA_START, Footer};
+use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Crc, DATA_START, Footer};
 use crate::write::background_fsync::{each, flush, with_sticky_failure};
 
 /// Writes the footers of `segments`, and removes the fence entries of those that succeeded.
@@ -40,7 +41,7 @@ pub(crate) fn write_all(shared: &Shared, segments: &[Arc<Inner>]) {
     }
 }
 
-/// Fsyncs the data, truncates the file at the sealed count, then writes and fsyncs the index and footer.
+/// Fsyncs the data, truncates the file at the sealed count, then writes and fsyncs the summary, index and footer.
 fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     segment.drain();
     let (mut index, flushed) = {
@@ -59,14 +60,23 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     let data_end = data_end(segment, count)?;
     index.cut(data_end);
     let entries = index.entries();
-    let footer =
-        Footer { uid: segment.spec.uid, epoch: segment.spec.epoch, count, data_end, entries: entries.len() as u32 };
-    let bytes = footer.encode(entries);
+    let summary = segment.summarizer.lock().summary(count).pruned().encode();
+    let footer = Footer {
+        uid: segment.spec.uid,
+        epoch: segment.spec.epoch,
+        count,
+        data_end,
+        entries: entries.len() as u32,
+        summary_bytes: summary.len() as u32,
+        summary_crc: Crc::of(&summary),
+    };
+    let bytes = [summary, footer.encode(entries)].concat();
     let file = shared.files.truncate(segment.spec.uid, data_end)?;
     shared.disk.write(&file, data_end, &mut [IoSlice::new(&bytes)], false)?;
     // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;
     with_sticky_failure(segment, || shared.disk.flush(&file))?;
+    *segment.summarizer.lock() = Summarizer::new(&shared.summary_budget);
     let mut state = segment.state.lock();
     state.durable_position = data_end;
     state.index.cut(data_end);

@@ -17,6 +17,7 @@ use super::Segment;
 use crate::disk::stall_detector::IoGuard;
 use crate::format::BATCH_HEADER_BYTES;
 use crate::segment::state::{FooterState, Incoming, State};
+use crate::segment::summary::Summarizer;
 use crate::waiters::Waiters;
 use crate::write::background_fsync::Task;
 use crate::write::batch::Batch;
@@ -43,8 +44,8 @@ pub(crate) struct Inner {
     pub(crate) state: Mutex<State>,
     pub(super) local_end: AtomicU64,
     pub(super) committed: AtomicU64,
-    /// See [`Segment::ahead_ms`].
-    pub(super) ahead_ms: AtomicU64,
+    /// Sees each batch before it is written or replicated. Emptied once the footer is written.
+    pub(crate) summarizer: Mutex<Summarizer>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) waiters: Waiters,
     /// The segment is in the write queue's list. Modified under the queue's lock, and cleared before a writer inspects

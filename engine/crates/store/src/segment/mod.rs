@@ -16,22 +16,22 @@ mod inner;
 pub(crate) mod lend;
 pub(crate) mod read;
 pub(crate) mod state;
-mod time_search;
+pub(crate) mod summary;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
-use walrus_common::platform::clock::now_ms;
 use walrus_common::records::RecordFormat;
-use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
+use walrus_common::records::kafka::RecordBatch;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
 use walrus_common::types::{Durability, Offset};
 
 pub(crate) use self::inner::Inner;
 use self::state::{FooterState, Incoming, Overrun, State};
+use self::summary::Summarizer;
 use crate::waiters::{Waiters, block_on};
 use crate::write::{group_commit, preallocate, zero_copy};
 use crate::{Appended, Observer, ReadBatch, RecordBytes, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
@@ -59,7 +59,7 @@ impl Segment {
                 state: Mutex::new(state),
                 local_end: AtomicU64::new(count),
                 committed: AtomicU64::new(committed),
-                ahead_ms: AtomicU64::new(0),
+                summarizer: Mutex::new(Summarizer::new(&shared.summary_budget)),
                 observer,
                 waiters: Waiters::default(),
                 listed: AtomicBool::new(false),
@@ -120,16 +120,7 @@ impl Segment {
     /// Like [`Segment::try_append_list`], but for a Kafka record batch. `base_offset` is the offset of the segment's
     /// first record.
     pub fn try_append_batch(&self, batch: RecordBatch<'_>, base_offset: Offset) -> Result<Appended, StoreError> {
-        let latest_ms = batch.times.latest_ms();
-        let ahead_ms = latest_ms.map_or(TIME_AHEAD_MS_MAX, |latest_ms| latest_ms.saturating_sub(now_ms() as i64));
-        // Update this before appending, so that a thread that closes the segment afterwards sees it.
-        self.inner.ahead_ms.fetch_max(u64::try_from(ahead_ms).unwrap_or(0), Ordering::Relaxed);
         self.try_append_encoded(Incoming::RecordBatch { batch, base_offset })
-    }
-
-    /// Returns the most by which a record appended through this handle was ahead of the node's clock, in milliseconds.
-    pub fn ahead_ms(&self) -> u64 {
-        self.inner.ahead_ms.load(Ordering::Relaxed)
     }
 
     fn try_append_encoded(&self, incoming: Incoming<'_>) -> Result<Appended, StoreError> {

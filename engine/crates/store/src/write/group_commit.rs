@@ -284,6 +284,7 @@ fn prepare_as(segment: Arc<Inner>, caller: Caller) -> Option<Write> {
             timestamp_ms: now_ms(),
         });
     }
+    segment.summarizer.lock().add(batch.pieces());
     let end = position + batch.total_bytes() as u64;
     match file.map_or_else(|| preallocate::prepare_file(&segment, end, reserved_end), Ok) {
         Ok(file) => {

@@ -55,6 +55,7 @@ pub(crate) fn write(
         Incoming::Records(_) => [&[], &[]],
     };
     let header = header(segment, first_index, &incoming, pieces);
+    segment.summarizer.lock().add([&header[..], pieces[0], pieces[1]]);
     let pieces = &mut [IoSlice::new(&header), IoSlice::new(pieces[0]), IoSlice::new(pieces[1])];
     let result = segment.shared.slow_writes.watch(|| segment.shared.disk.write(file, position, pieces, false));
     drop(io_guard);

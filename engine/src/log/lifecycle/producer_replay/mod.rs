@@ -1,5 +1,6 @@
-//! Rebuilds the state of idempotent producers from the log, so that a new leader can deduplicate retries. Followers
-//! replay sealed segments in advance to shorten a failover.
+//! Rebuilds the state of idempotent producers from the log, so that a new leader can deduplicate retries. A segment's
+//! [summary](walrus_store::Summary) lists the batches that matter, so records are read only where it is missing.
+//! Followers replay sealed segments in advance, because there may be many.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::platform::exec;
+use walrus_common::records::kafka::ProducerSequence;
 use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_metadata::state::Phase;
@@ -19,14 +20,12 @@ use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::reader::{Limits, read};
 use crate::log::partition::{Partition, Route, SegmentEntry};
-use crate::log::read::{offset_after_corruption, read_anywhere};
+use crate::log::read::{offset_after_corruption, read_anywhere, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
 /// Number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
-/// This many bytes at the end of a segment are always replayed, in case the clock jumped forward.
-const RECENT_BYTES: u64 = 64 << 20;
 
 /// Loads the producer state up to the open segment. Returns at once if it is already loaded.
 pub async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
@@ -105,7 +104,7 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
     {
         return Ok(());
     }
-    let recent = first_recent(log, partition).await;
+    let recent = first_recent(log, partition);
     let may_lead = {
         let chain = partition.chain();
         let is_old = |entry: &SegmentEntry| {
@@ -144,11 +143,13 @@ async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: 
 /// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that
 /// the budget covers it meanwhile. The caller holds `partition.loading_producers`.
 async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) -> Result<(), BrokerError> {
-    let recent = first_recent(log, partition).await.unwrap_or(end);
+    let recent = first_recent(log, partition).unwrap_or(end);
     // If the start of the log is recent, the deleted records before it may be recent too.
     let fresh_start = if recent <= partition.bounds().0 { Offset::default() } else { recent };
     let mut offset = partition.resume_producers(recent).unwrap_or(fresh_start);
     let written_at = write_times(log, partition, offset.max(partition.bounds().0), end);
+    // The last segment whose summary was consulted.
+    let mut consulted = 0;
     loop {
         // Records can be deleted at any time, also those in the middle of a segment.
         let log_start = partition.bounds().0.min(end);
@@ -159,34 +160,74 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         if offset >= end {
             return Ok(());
         }
-        let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, RecordFormat::Kafka);
-        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
-        let read = match read_anywhere(log, partition, limits).await {
-            Ok(read) => read,
-            Err(_) if offset < partition.bounds().0 => continue,
-            Err(error) => {
-                // No replica has these records, so continue after them.
-                offset = offset_after_corruption(log, partition, &error, offset).await.ok_or(error)?;
-                partition.producers().record_loss();
-                continue;
-            }
+        let summarized = from_summary(log, partition, offset, &mut consulted).await;
+        let stretch = match summarized {
+            Some(stretch) => stretch,
+            None => from_records(log, partition, offset, end).await?,
         };
         let (mut producers, mut added) = (partition.producers(), 0);
-        if read.count == 0 || read.first_offset() > offset {
+        if stretch.follows_loss {
             producers.record_loss();
         }
-        for (head, _) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
-            if let Some(stamp) = head.stamp {
-                let first = Offset(head.base_offset as u64);
-                added += usize::from(producers.record(stamp, first, head.span(), written_at(first + head.span())));
-            }
+        for (first, stamp) in stretch.batches {
+            added += usize::from(producers.record(stamp, first, stamp.count(), written_at(first + stamp.count())));
         }
         drop(producers);
         log.producer_budget.charge(added, &log.partitions);
-        if read.count == 0 {
-            return Ok(());
+        offset = stretch.end;
+    }
+}
+
+/// The idempotent batches in the next part of the log.
+struct Stretch {
+    /// Records are missing before the batches.
+    follows_loss: bool,
+    batches: Vec<(Offset, ProducerSequence)>,
+    end: Offset,
+}
+
+/// Returns the batches from `offset` to the end of its segment, unless that segment's summary does not list them or was
+/// already `consulted`.
+async fn from_summary(log: &Arc<Log>, partition: &Partition, offset: Offset, consulted: &mut u64) -> Option<Stretch> {
+    let (number, base_offset, count) = {
+        let chain = partition.chain();
+        let (entry, _) = chain.locate(offset)?;
+        (entry.number, entry.base_offset, entry.sealed_count?)
+    };
+    if std::mem::replace(consulted, number) == number {
+        return None;
+    }
+    let summary = summary_anywhere(log, partition, number, count).await;
+    let listed = summary.producer_batches().filter(|_| summary.end() == count)?.iter();
+    let batches = listed.map(|batch| (base_offset + batch.index, batch.stamp));
+    let batches = batches.filter(|(first, stamp)| *first + stamp.count() > offset).collect();
+    Some(Stretch { follows_loss: base_offset > offset, batches, end: base_offset + count })
+}
+
+/// Reads some of the records from `offset` to `end`.
+async fn from_records(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    offset: Offset,
+    end: Offset,
+) -> Result<Stretch, BrokerError> {
+    let (max_records, max_bytes, form) = (end.since(offset), READ_BYTES, RecordFormat::Kafka);
+    let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+    let without_batches = |follows_loss, end| Ok(Stretch { follows_loss, batches: Vec::new(), end });
+    match read_anywhere(log, partition, limits).await {
+        Ok(read) if read.count == 0 => without_batches(true, end),
+        Ok(read) => {
+            let headers = read.buffers().flat_map(|chunk| kafka::batches(chunk));
+            let batches =
+                headers.filter_map(|(head, _)| Some((Offset(head.base_offset as u64), head.stamp?))).collect();
+            Ok(Stretch { follows_loss: read.first_offset() > offset, batches, end: read.next_offset })
         }
-        offset = read.next_offset;
+        // The caller skips the deleted records.
+        Err(_) if offset < partition.bounds().0 => without_batches(false, offset),
+        // No replica has these records, so continue after them.
+        Err(error) => {
+            without_batches(true, offset_after_corruption(log, partition, &error, offset).await.ok_or(error)?)
+        }
     }
 }
 
@@ -213,21 +254,16 @@ fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> 
 }
 
 /// Returns the offset at which to start replaying the log in order to see every batch that a producer may still retry.
-/// The offset is in the oldest segment that was sealed within the retry window. The window is measured back from when
+/// The offset starts the oldest segment that was sealed within the retry window. The window is measured back from when
 /// the last segment opened, if that is earlier than now, so that clock skew between nodes cannot exclude the last
 /// sealed segment.
-async fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
-    let (number, base_offset) = log.metadata.view(|state| {
+fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
+    log.metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
         let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(RETRY_WINDOW_MS);
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
-        let segment = info.segments.iter().find(|segment| is_recent(&segment.phase))?;
-        Some((segment.number, segment.base_offset))
-    })?;
-    // Without a local replica, replay the whole segment.
-    let Some(segment) = partition.segment(number) else { return Some(base_offset) };
-    let first = exec::spawn_blocking(move || segment.first_recent(RETRY_WINDOW_MS, RECENT_BYTES)).await;
-    Some(base_offset + first.ok().and_then(Result::ok).unwrap_or_default())
+        info.segments.iter().find(|segment| is_recent(&segment.phase)).map(|segment| segment.base_offset)
+    })
 }
 
 #[cfg(all(test, not(feature = "sim")))]

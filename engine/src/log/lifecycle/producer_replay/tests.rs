@@ -127,3 +127,24 @@ fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
     };
     assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
 }
+
+/// The first segment's records are corrupt, so only its summary can tell what the producer has stored.
+#[test]
+fn producer_state_is_loaded_without_reading_records() {
+    let dir = tempdir().expect("a directory");
+    let node = Running::start(1, dir.path(), &[]);
+    node.client().call_raw(b"REGISTER t tier=page-cache").expect("registered");
+    let partition = node.log().partitions.get("t").expect("it is there");
+    let first = partition.chain().last().segment.clone().expect("it is open");
+    let last = RECORDS as i32 - 1;
+    (0..=last).for_each(|number| eventually("it is stored", || produce(&node, number)));
+    assert!(node.runtime.block_on(first.finished()));
+    let path = dir.path().join("segments").join(format!("{:016x}-{:010}.seg", partition.id, 1));
+    let records = walrus_store::format::DATA_START as usize..first.size_bytes() as usize;
+    drop((first, partition, node));
+    let mut bytes = std::fs::read(&path).expect("it is there");
+    bytes[records].fill(0);
+    std::fs::write(&path, bytes).expect("it is written");
+    let nodes = [Running::start(1, dir.path(), &[])];
+    assert_eq!(produce_to_leader(&nodes, last - 4), i64::from(last - 4), "a retry is deduplicated");
+}

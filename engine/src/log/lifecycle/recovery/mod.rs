@@ -429,6 +429,7 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
         next: Placement::default(),
         cursors: Vec::new(),
         hands_over: false,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     }

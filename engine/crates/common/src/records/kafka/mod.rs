@@ -32,10 +32,11 @@ const NO_EPOCH: i32 = -1;
 /// Maximum number of records in one batch.
 const COUNT_MAX: i32 = 1 << 24;
 
-/// Maximum time by which a record's timestamp may be ahead of the broker's clock, as in Kafka by default. This bound
-/// lets a search by timestamp skip batches that were written much earlier.
+/// Maximum time by which a record's timestamp may be ahead of the broker's clock, as in Kafka by default.
 pub const TIME_AHEAD_MS_MAX: i64 = 3_600_000;
 
+/// Maximum number of batches that an idempotent producer has in flight, and may therefore retry.
+pub const BATCHES_IN_FLIGHT_MAX: usize = 5;
 /// Sequence numbers wrap to 0 at this value.
 const SEQUENCE_END: i64 = 1 << 31;
 
@@ -102,6 +103,11 @@ impl ProducerSequence {
         (producer_id >= 0 && first >= 0).then_some(ProducerSequence { producer_id, epoch, first, last: last as i32 })
     }
 
+    /// Returns the number of records in the batch.
+    pub fn count(&self) -> u64 {
+        (i64::from(self.last) - i64::from(self.first)).rem_euclid(SEQUENCE_END) as u64 + 1
+    }
+
     /// Returns the sequence number that the producer's next batch must start with.
     pub fn next(&self) -> i32 {
         self.last.checked_add(1).unwrap_or(0)
@@ -111,9 +117,13 @@ impl ProducerSequence {
 impl Header {
     /// Parses the header at the start of `bytes`. Returns `None` if the batch is truncated.
     pub fn read(bytes: &[u8]) -> Option<Self> {
-        let header = bytes.first_chunk::<HEADER_BYTES>()?;
+        Header::decode(bytes.first_chunk()?).filter(|header| header.total_bytes <= bytes.len())
+    }
+
+    /// Parses a header without its records. Returns `None` if the length is invalid.
+    pub fn decode(header: &[u8; HEADER_BYTES]) -> Option<Self> {
         let total_bytes = LENGTH_END + usize::try_from(i32_at(header, 8)).ok()?;
-        (HEADER_BYTES..=bytes.len()).contains(&total_bytes).then(|| Header {
+        (total_bytes >= HEADER_BYTES).then(|| Header {
             base_offset: i64_at(header, 0),
             total_bytes,
             times: Times::read(header),

@@ -145,6 +145,7 @@ fn closing(segment: SegmentAt) -> Closing {
         next: Placement::default(),
         cursors: Vec::new(),
         hands_over: false,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     }

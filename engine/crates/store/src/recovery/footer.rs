@@ -1,0 +1,40 @@
+//! Reads what follows the batches of a sealed segment: the summary, the index and the footer.
+
+use std::fs::File;
+use std::io;
+
+use walrus_common::platform::disk::Disk;
+use walrus_common::types::SegmentUid;
+
+use crate::Summary;
+use crate::format::{Crc, FOOTER_BYTES, Footer};
+use crate::segment::Inner;
+use crate::segment::index::SparseIndex;
+
+/// Returns the file's footer and index, or `None` if it has no valid footer.
+pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::Result<Option<(Footer, SparseIndex)>> {
+    let Some(footer) = read_unverified(file, disk, uid)? else { return Ok(None) };
+    let mut bytes = vec![0; footer.total_bytes() as usize];
+    disk.read(file, footer.index_start(), &mut bytes)?;
+    Ok(Footer::decode_index(&bytes).ok().map(|entries| (footer, SparseIndex::from_entries(entries))))
+}
+
+/// Returns the summary in the segment's file, or `None` if there is no valid one. Does not read the index.
+pub(crate) fn read_summary(segment: &Inner) -> io::Result<Option<Summary>> {
+    let (disk, uid) = (&*segment.shared.disk, segment.spec.uid);
+    let file = segment.shared.files.get(uid)?;
+    let Some(footer) = read_unverified(&file, disk, uid)? else { return Ok(None) };
+    let mut bytes = vec![0; footer.summary_bytes as usize];
+    disk.read(&file, footer.data_end, &mut bytes)?;
+    Ok(if Crc::of(&bytes) == footer.summary_crc { Summary::decode(&bytes) } else { None })
+}
+
+/// Returns the footer if it matches the segment and the length of the file. Does not verify its checksum.
+fn read_unverified(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::Result<Option<Footer>> {
+    let length = file.metadata()?.len();
+    let Some(at) = length.checked_sub(FOOTER_BYTES as u64) else { return Ok(None) };
+    let mut bytes = [0; FOOTER_BYTES];
+    disk.read(file, at, &mut bytes)?;
+    let fits = |footer: &Footer| length.checked_sub(footer.total_bytes()) == Some(footer.index_start());
+    Ok(Footer::decode(&bytes).ok().filter(|footer| footer.uid == uid && fits(footer)))
+}

@@ -1,0 +1,142 @@
+//! Tests that a summary agrees with the batches, however it was obtained.
+
+#![allow(clippy::unwrap_used)]
+
+use std::os::unix::fs::FileExt;
+
+use proptest::prelude::*;
+use walrus_common::records::kafka::RecordBatch;
+use walrus_common::types::{Durability, Epoch, Offset, PartitionId, SegmentUid};
+
+use super::*;
+use crate::format::{Crc, FOOTER_BYTES, Footer};
+use crate::waiters::block_on;
+use crate::{SegmentSpec, Store, StoreConfig};
+
+const SPEC: SegmentSpec = SegmentSpec {
+    uid: SegmentUid { partition_id: PartitionId(1), number: 1 },
+    epoch: Epoch(1),
+    durability: Durability::PageCache,
+    segment_entries: 1 << 20,
+    segment_bytes: 1 << 30,
+};
+
+/// Returns a record batch with one record, whose sequence number and timestamp are `index`.
+fn record_batch(producer_id: i64, index: u64, value_bytes: usize) -> Vec<u8> {
+    let mut list = Vec::new();
+    walrus_common::records::put_record(&mut list, &vec![0; value_bytes]);
+    let mut batch = kafka::from_payloads(&list, 1, Offset(index), index);
+    batch[43..51].copy_from_slice(&producer_id.to_be_bytes());
+    batch[51..53].fill(0);
+    batch[53..57].copy_from_slice(&(index as i32).to_be_bytes());
+    let crc = Crc::of(&batch[21..]);
+    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    batch
+}
+
+/// Encodes one record batch per producer id, three to a stored batch.
+fn stored(producers: &[i64]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for (base_index, ids) in (0..).step_by(3).zip(producers.chunks(3)) {
+        let records: Vec<u8> = (base_index..).zip(ids).flat_map(|(index, id)| record_batch(*id, index, 1)).collect();
+        let header = BatchHeader {
+            form: RecordFormat::Kafka,
+            crc: 0,
+            length: records.len() as u32 + 100,
+            uid: SPEC.uid,
+            epoch: SPEC.epoch,
+            base_index,
+            count: ids.len() as u32,
+            filler: 100,
+            timestamp_ms: 0,
+        };
+        out.extend(header.seal(Crc::new()).iter().chain(&records).chain(&[0; 100]));
+    }
+    out
+}
+
+/// Returns the indices of each producer's last batches, newest first.
+fn last_batches(batches: impl DoubleEndedIterator<Item = (u64, i64)>) -> BTreeMap<i64, Vec<u64>> {
+    let mut last: BTreeMap<i64, Vec<u64>> = BTreeMap::new();
+    batches.rev().for_each(|(index, id)| last.entry(id).or_default().push(index));
+    last.values_mut().for_each(|indices| indices.truncate(BATCHES_IN_FLIGHT_MAX));
+    last
+}
+
+fn listed(summary: &Summary) -> Option<BTreeMap<i64, Vec<u64>>> {
+    Some(last_batches(summary.producer_batches()?.iter().map(|batch| (batch.index, batch.stamp.producer_id))))
+}
+
+proptest! {
+    #[test]
+    fn a_summary_lists_the_last_batches_of_each_producer_or_none(
+        producers in proptest::collection::vec(0..6i64, 1..300),
+        piece_bytes in 1..500usize,
+        truncated in 0..40usize,
+    ) {
+        let (bytes, mut summarizer) = (stored(&producers), Summarizer::new(&Budget::new(1 << 20)));
+        summarizer.add(bytes.chunks(piece_bytes));
+        // A follower receives batches again after a failed write.
+        summarizer.add([&bytes[..]]);
+        let count = producers.len().saturating_sub(truncated);
+        let summary = summarizer.summary(count as u64);
+        let expected = last_batches(producers[..count].iter().enumerate().map(|(index, id)| (index as u64, *id)));
+        match listed(&summary) {
+            Some(found) => prop_assert_eq!(found, expected),
+            None => prop_assert!(truncated > BATCHES_IN_FLIGHT_MAX, "the batches in flight can be truncated"),
+        }
+        prop_assert_eq!(Summary::decode(&summary.encode()), Some(summary));
+    }
+}
+
+#[test]
+fn the_budget_limits_producers_but_not_batches_and_is_returned() {
+    let budget = Budget::new(100 * size_of::<ProducerBatch>());
+    let summarize = |producers: i64| {
+        let mut summarizer = Summarizer::new(&budget);
+        summarizer.add([&stored(&(0..1000).map(|index| index % producers).collect::<Vec<_>>())[..]]);
+        summarizer.summary(1000)
+    };
+    let many = summarize(1000);
+    assert_eq!((many.producer_batches(), many.time_blocks().collect::<Vec<_>>()), (None, vec![(0..1000, 999)]));
+    assert!(summarize(5).producer_batches().is_some());
+    assert_eq!(budget.free_batches.load(Ordering::Relaxed), 100);
+}
+
+#[test]
+fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Store::open(StoreConfig::new(dir.path())).unwrap();
+    let store = open();
+    let segment = store.create(SPEC);
+    for index in 0..200 {
+        // Large batches are written without a copy.
+        let batch = record_batch(index as i64 % 3, index, if index % 10 == 0 { 50_000 } else { 5_000 });
+        segment.try_append_batch(RecordBatch::parse(&batch).unwrap(), Offset(0)).unwrap();
+        if index % 10 == 9 {
+            segment.wait_local_end_blocking(index + 1).unwrap();
+        }
+    }
+    let contents = |summary: Summary| (listed(&summary), summary.time_blocks().collect::<Vec<_>>());
+    let appended = contents(segment.summary().unwrap());
+    assert_eq!(appended.0.as_ref().unwrap()[&1], [199, 196, 193, 190, 187]);
+    assert!(appended.1.len() > 3 && appended.1.iter().all(|(range, max_ms)| *max_ms as u64 == range.end - 1));
+    assert_eq!((segment.max_time_ms(200), segment.max_time_ms(201)), (Some(199), None));
+    store.shutdown();
+    drop((segment, store));
+
+    let store = open();
+    let (segment, _) = store.recover(SPEC).unwrap();
+    assert_eq!(contents(segment.summary().unwrap()), appended);
+    segment.seal(200).unwrap();
+    let mut finished = Box::pin(segment.finished());
+    assert!(block_on(|cx| finished.as_mut().poll(cx)));
+    assert_eq!(segment.max_time_ms(200), None, "the memory is released");
+    assert_eq!(contents(segment.summary().unwrap()), appended);
+
+    let file = store.running.shared.files.get(SPEC.uid).unwrap();
+    let mut footer = [0; FOOTER_BYTES];
+    file.read_exact_at(&mut footer, file.metadata().unwrap().len() - FOOTER_BYTES as u64).unwrap();
+    file.write_all_at(&[0xaa], Footer::decode(&footer).unwrap().data_end + 30).unwrap();
+    assert_eq!(segment.summary().unwrap(), Summary::default(), "a corrupt summary is not used");
+}

@@ -1,0 +1,276 @@
+//! Searches a partition by record timestamp.
+//!
+//! Producers choose the timestamps, so they are in no particular order. The metadata bounds them for each segment, and
+//! a segment's [summary](walrus_store::Summary) for each block of it. A search always examines the most promising range
+//! of offsets next, and ends when no range can beat the best record so far:
+//!
+//! ```text
+//!  segments   │ ≤ 40 │ ≤ 90               │ unknown │      first record at or after 70
+//!  blocks            │ ≤ 50 │ ≤ 80 │ ≤ 90 │
+//!                             read
+//! ```
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::exec;
+use walrus_common::records::{RecordFormat, kafka};
+use walrus_common::types::Offset;
+use walrus_metadata::state::{Phase, seal_times};
+
+use super::Log;
+use super::partition::Partition;
+use super::partition::reader::{Limits, Read, ReadError};
+use super::read::{read_anywhere, summary_anywhere};
+use crate::error::{BrokerError, ErrorKind};
+use crate::memory::decompression::DecoderPermit;
+
+/// Number of bytes per read.
+const READ_BYTES: usize = 512 << 10;
+
+/// The timestamp and offset of a record. Timestamps are in milliseconds since the Unix epoch.
+pub type Found = (i64, Offset);
+
+/// Returns the first record at or after `time_ms`. Call it on the leader.
+pub async fn first_since(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    time_ms: i64,
+) -> Result<Option<Found>, BrokerError> {
+    search_here(log, partition, time_ms..=time_ms).await
+}
+
+/// Returns the first record with the partition's maximum timestamp. Call it on the leader.
+pub async fn max_timestamp(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Found>, BrokerError> {
+    search_here(log, partition, 0..=i64::MAX).await
+}
+
+async fn search_here(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    times: RangeInclusive<i64>,
+) -> Result<Option<Found>, BrokerError> {
+    let mut search = Search::begin(log, partition, times, partition.acknowledged_bounds().1);
+    while let Some(limits) = search.next_read().await {
+        match read_anywhere(log, partition, limits).await {
+            Ok(read) => search.scan(read).await,
+            // The next read skips the records that were deleted meanwhile.
+            Err(_) if limits.offset < partition.bounds().0 => {}
+            // The search reached the open segment during a leader change.
+            Err(ReadError::Elsewhere { sealed: false, rejection, .. }) if rejection.kind != ErrorKind::Corrupt => {
+                return Err(BrokerError::no_leader());
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(search.found())
+}
+
+/// Orders records from worst to best: by timestamp, and then the earlier offset wins.
+type Rank = (i64, Reverse<Offset>);
+
+/// A range of offsets that remains to be examined.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    /// No record in the range is better. Includes the start of the range.
+    rank: Rank,
+    end: Offset,
+    /// The number of the segment, if the range is an entire one whose summary has not been consulted yet.
+    segment: Option<u64>,
+}
+
+/// A search whose caller reads the records, so that they can come from another node.
+pub struct Search<'a> {
+    log: &'a Arc<Log>,
+    partition: &'a Partition,
+    times: RangeInclusive<i64>,
+    candidates: BinaryHeap<Candidate>,
+    best: Option<Found>,
+    /// Holds a decoder only while a read that needed one is repeated.
+    permit: DecoderPermit,
+}
+
+impl<'a> Search<'a> {
+    /// Starts a search for the first record with the largest timestamp. Timestamps before `times` never match, and
+    /// those after it count as its end. `high_watermark` must be committed.
+    pub fn begin(
+        log: &'a Arc<Log>,
+        partition: &'a Partition,
+        times: RangeInclusive<i64>,
+        high_watermark: Offset,
+    ) -> Self {
+        let (candidates, permit) = (BinaryHeap::new(), DecoderPermit::default());
+        let mut search = Search { log, partition, times, candidates, best: None, permit };
+        log.metadata.view(|state| {
+            let Some(info) = state.partition_by_id(partition.id) else { return };
+            for (segment, max_ms) in info.segments.iter().zip(seal_times::max_times(info, now_ms())) {
+                let end = match segment.phase {
+                    Phase::Sealed { count, .. } => high_watermark.min(segment.base_offset + count),
+                    Phase::Open | Phase::Sealing { .. } => high_watermark,
+                };
+                search.add(segment.base_offset..end, max_ms.unwrap_or(i64::MAX), Some(segment.number));
+            }
+        });
+        search
+    }
+
+    /// Returns the next read, whose result must be passed to [`Search::scan`], or `None` if the search is complete.
+    pub async fn next_read(&mut self) -> Option<Limits> {
+        loop {
+            let &Candidate { rank: (max_ms, Reverse(start)), end, segment } = self.candidates.peek()?;
+            if !self.beats(self.best, (max_ms, start)) {
+                return None;
+            }
+            let log_start = self.partition.bounds().0;
+            if segment.is_none() && start >= log_start {
+                let (max_records, max_bytes, form) = (end - start, READ_BYTES, RecordFormat::Kafka);
+                return Some(Limits { offset: start, max_records, max_bytes, reply_bytes_max: usize::MAX, form });
+            }
+            self.candidates.pop();
+            if let Some(number) = segment {
+                let summary = summary_anywhere(self.log, self.partition, number, end - start).await;
+                for (block, max_ms) in summary.time_blocks() {
+                    self.add(start + block.start..start + block.end, max_ms, None);
+                }
+                self.add(start + summary.end()..end, max_ms, None);
+            } else {
+                self.add(log_start..end, max_ms, None);
+            }
+        }
+    }
+
+    /// Examines the result of the read that [`Search::next_read`] returned.
+    pub async fn scan(&mut self, read: Read) {
+        let Some(&Candidate { rank: (max_ms, Reverse(start)), end, .. }) = self.candidates.peek() else { return };
+        let mut permit = std::mem::take(&mut self.permit);
+        let best = exec::block_in_place(|| self.best_in(&read, start, permit.decoder()));
+        if permit.needs_upgrade() {
+            // A search that waits for a decoder holds no records; it reads them again.
+            drop(read);
+            self.log.read_budget.decoders.upgrade(&mut permit).await;
+            self.permit = permit;
+            return;
+        }
+        self.best = best;
+        self.candidates.pop();
+        if read.count > 0 {
+            self.add(read.next_offset..end, max_ms, None);
+        }
+    }
+
+    /// Returns the result of a complete search.
+    pub fn found(&self) -> Option<Found> {
+        self.best
+    }
+
+    fn add(&mut self, offsets: Range<Offset>, max_ms: i64, segment: Option<u64>) {
+        if !offsets.is_empty() && max_ms >= *self.times.start() {
+            self.candidates.push(Candidate { rank: self.rank((max_ms, offsets.start)), end: offsets.end, segment });
+        }
+    }
+
+    fn rank(&self, (time_ms, offset): Found) -> Rank {
+        (time_ms.min(*self.times.end()), Reverse(offset))
+    }
+
+    /// Returns true if `record` matches and is better than `best`.
+    fn beats(&self, best: Option<Found>, record: Found) -> bool {
+        record.0 >= *self.times.start() && best.is_none_or(|best| self.rank(record) > self.rank(best))
+    }
+
+    /// Returns the best record so far, including those of `read` from offset `start` on. A batch that cannot be
+    /// decompressed counts as one record with the timestamp in its header.
+    fn best_in(&self, read: &Read, start: Offset, decoder: &mut kafka::Decoder) -> Option<Found> {
+        let mut best = self.best;
+        for (head, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
+            let base = Offset(head.base_offset as u64);
+            let bound = (head.times.latest_ms().unwrap_or(i64::MAX), base.max(start));
+            if !self.beats(best, bound) {
+                continue;
+            }
+            let mut records = kafka::RecordReader::new(&head, batch, decoder);
+            let mut is_readable = true;
+            while is_readable && self.beats(best, bound) {
+                let record = match records.next_record() {
+                    Ok(Some(record)) => (record.time_ms, base + record.delta),
+                    Ok(None) => break,
+                    Err(_) => {
+                        is_readable = false;
+                        (head.times.about_ms(), bound.1)
+                    }
+                };
+                if record.1 >= start && self.beats(best, record) {
+                    best = Some(record);
+                }
+            }
+        }
+        best
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use walrus_common::records::put_record;
+    use walrus_common::types::TopicSettings;
+
+    use super::*;
+    use crate::log::append::Payload;
+    use crate::node::test_nodes::{Running, eventually};
+
+    /// Appends a record that fills a time block by itself.
+    fn append(node: &Running, partition: &Arc<Partition>, time_ms: i64) {
+        let mut list = Vec::new();
+        put_record(&mut list, &vec![0; 300_000]);
+        let bytes = kafka::from_payloads(&list, 1, Offset(0), time_ms as u64);
+        let batch = kafka::RecordBatch::parse(&bytes).expect("a valid batch");
+        let (log, _runtime) = (node.log(), node.runtime.enter());
+        let payload = Payload::Batch { batch, is_behind: false };
+        let accepted = eventually("the partition is writable", || log.append(partition, payload).ok());
+        assert_eq!(node.runtime.block_on(accepted.outcome(log, partition)).rejection, None);
+    }
+
+    /// Returns the result of a search and the number of its reads.
+    fn search(node: &Running, times: RangeInclusive<i64>) -> (Option<Found>, usize) {
+        let (log, partition) = (node.log(), node.log().partitions.get("t").expect("is there"));
+        node.runtime.block_on(async {
+            let (mut search, mut reads) = (Search::begin(log, &partition, times, partition.tail()), 0);
+            while let Some(limits) = search.next_read().await {
+                search.scan(read_anywhere(log, &partition, limits).await.expect("is readable")).await;
+                reads += 1;
+            }
+            (search.found(), reads)
+        })
+    }
+
+    #[test]
+    fn a_search_in_unordered_timestamps_reads_one_block_also_after_a_crash() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut node = Running::start(1, dir.path(), &[]);
+        node.client().register("t", TopicSettings::default()).expect("is registered");
+        let partition = node.log().partitions.get("t").expect("is there");
+        // The maximum occurs at offsets 17 and 23.
+        let times: Vec<i64> = (0..25).map(|offset| 10 * offset.min(17) + offset % 6).collect();
+        times.iter().for_each(|time_ms| append(&node, &partition, *time_ms));
+        drop(partition);
+        for has_crashed in [false, true] {
+            if has_crashed {
+                drop(node);
+                node = Running::start(1, dir.path(), &[]);
+                eventually("it leads again", || node.log().partitions.get("t").filter(|found| found.is_led_here()));
+            }
+            for time_ms in [0, 11, 12, 95, 171, 175, 176] {
+                let first = (0..).zip(&times).find(|(_, found)| **found >= time_ms);
+                let expected = first.map(|(offset, found)| (*found, Offset(offset)));
+                assert_eq!(search(&node, time_ms..=time_ms), (expected, usize::from(expected.is_some())));
+            }
+            assert_eq!(search(&node, 0..=i64::MAX), (Some((175, Offset(17))), 1));
+        }
+        let delete = crate::broker::topics::delete_records(node.broker(), "t", Some(Offset(18)));
+        node.runtime.block_on(delete).expect("are deleted");
+        assert_eq!(search(&node, 0..=i64::MAX), (Some((175, Offset(23))), 1));
+        assert_eq!(search(&node, 0..=0), (Some((170, Offset(18))), 1));
+    }
+}
