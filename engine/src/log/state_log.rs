@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Mutex as AsyncMutex, Notify};
+use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 use walrus_common::records::{RecordFormat, Records};
 use walrus_common::types::Offset;
@@ -95,8 +95,6 @@ pub struct StateLog<S> {
     reading: AsyncMutex<()>,
     /// Held while the log is compacted.
     compacting: AsyncMutex<()>,
-    /// Notified after each [`StateLog::change`] is applied. The owner may also notify it of changes in memory.
-    pub changed: Notify,
 }
 
 impl<S: StateMachine> StateLog<S> {
@@ -115,7 +113,6 @@ impl<S: StateMachine> StateLog<S> {
             replayed: Mutex::default(),
             reading: AsyncMutex::default(),
             compacting: AsyncMutex::default(),
-            changed: Notify::new(),
         }
     }
 
@@ -168,7 +165,6 @@ impl<S: StateMachine> StateLog<S> {
                 Err(blocked) => self.unblock(&blocked).await?,
             }
         };
-        self.changed.notify_waiters();
         self.wait_committed(last).await?;
         Ok(result)
     }

@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::random::random_u64;
@@ -19,8 +18,6 @@ use crate::log::partition::Partition;
 use crate::log::state_log::StateLog;
 use crate::memory::MemoryBudget;
 
-/// Delay before a waiting request checks its group again, if the group has no deadline.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of unused groups that are deleted with one append.
 const CLEANUP_BATCH: usize = 32;
 
@@ -29,7 +26,6 @@ pub struct Coordinator {
     log: Arc<Log>,
     /// The memory budget shared by the members of all groups on this node.
     memory: Arc<MemoryBudget>,
-    /// The groups. Its `changed` signal wakes waiting `JoinGroup` and `SyncGroup` requests.
     pub(super) state: Arc<StateLog<State>>,
 }
 
@@ -54,14 +50,13 @@ impl Coordinator {
             group.join(request, &self.memory, new_id, now)
         });
         let (member_id, before) = joined.await?;
-        self.state.changed.notify_waiters();
         if request.member_id.is_empty() && before.is_none() {
             // A static member replaced its previous instance. Persist that, or the next coordinator would fence the new
             // instance instead of the old one.
             self.write_assignment(name).await?;
         }
         let instance_id = request.instance_id.as_deref();
-        self.wait_for(name, |group| group.joined(&member_id, instance_id, before)).await
+        self.wait_for(name, &member_id, |group| group.joined(&member_id, instance_id, before)).await
     }
 
     /// Handles `SyncGroup` and returns the member's assignment. The group leader passes all assignments in
@@ -89,7 +84,7 @@ impl Coordinator {
                 Ok((vec![assigned], ()))
             })
             .await?;
-        self.wait_for(name, |group| group.partitions(member_id, instance_id, generation)).await
+        self.wait_for(name, member_id, |group| group.partitions(member_id, instance_id, generation)).await
     }
 
     /// Handles `Heartbeat`.
@@ -116,7 +111,6 @@ impl Coordinator {
             Ok(members.iter().map(|(id, instance_id)| group.leave(id, *instance_id, now)).collect())
         });
         let left: Vec<bool> = left.await?;
-        self.state.changed.notify_waiters();
         if left.contains(&true) {
             // Persist the change, so that the next coordinator does not wait for these members.
             self.write_assignment(name).await?;
@@ -198,33 +192,29 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Waits until `check` returns a result for the group and the state behind that result is committed.
+    /// Waits until `check` returns the response to a member's request and the state behind it is committed.
     async fn wait_for<R>(
         &self,
         name: &str,
+        member_id: &str,
         check: impl Fn(&Group) -> Option<Result<R, GroupError>>,
     ) -> Result<R, GroupError> {
         let stopping = self.log.shutdown.stopping();
         tokio::pin!(stopping);
         loop {
-            let mut changed = std::pin::pin!(self.state.changed.notified());
-            changed.as_mut().enable();
             let found = self.state.read(|state, now| {
-                let group = state.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
-                let has_changed = group.tick(now);
-                Ok((check(group), group.next_deadline(), has_changed))
+                let group = state.group(name, now)?;
+                Ok((check(group), group.subscribe(member_id).zip(group.next_deadline())))
             });
-            let ((found, next_deadline, has_changed), last) = found.await?;
-            if has_changed {
-                self.state.changed.notify_waiters();
-            }
+            let ((found, wait), last) = found.await?;
             if let Some(found) = found {
                 self.state.confirm(last).await?;
                 return found;
             }
-            let next_deadline = next_deadline.unwrap_or_else(|| Instant::now() + RETRY_DELAY);
+            // Otherwise a later request of the same member has replaced this one.
+            let (mut changed, next_deadline) = wait.ok_or(GroupError::Rebalancing)?;
             tokio::select! {
-                () = changed => {}
+                _ = changed.changed() => {}
                 // Leadership has moved, so the members must find the new coordinator.
                 () = self.state.moved() => {}
                 () = tokio::time::sleep_until(next_deadline) => {}

@@ -1,8 +1,10 @@
 //! One member of a group: its deadline and its memory.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::memory::Reservation;
@@ -23,9 +25,8 @@ pub(super) struct Member {
     pub(super) partitions: Vec<u8>,
     /// Time of its last request.
     pub(super) seen: Instant,
-    /// The member has a `JoinGroup` or `SyncGroup` request pending. Its heartbeats queue behind that request, so its
-    /// session must not expire meanwhile.
-    pub(super) waits: bool,
+    /// Present while the member has a `JoinGroup` or `SyncGroup` request pending. Dropping it wakes that request.
+    pub(super) waiter: Option<watch::Sender<()>>,
     /// The deadline for its `SyncGroup` request in this generation. Heartbeats do not extend it.
     pub(super) sync_by: Option<Instant>,
     /// It joined at this coordinator. Otherwise it was loaded from the log, which has only the selected protocol.
@@ -35,11 +36,22 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// Returns true if the member has a request pending. Its heartbeats queue behind that request, so its session must
+    /// not expire meanwhile.
+    pub(super) fn waits(&self) -> bool {
+        self.waiter.is_some()
+    }
+
+    /// Returns the distinct protocols that the member supports.
+    pub(super) fn protocol_names(&self) -> BTreeSet<&str> {
+        self.protocols.iter().map(|(name, _)| name.as_str()).collect()
+    }
+
     /// Returns when the member is evicted unless it sends a request. A member with a request in progress has no
     /// deadline.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let session_end = self.seen + self.session;
-        (!self.waits).then(|| self.sync_by.map_or(session_end, |sync_by| sync_by.min(session_end)))
+        (!self.waits()).then(|| self.sync_by.map_or(session_end, |sync_by| sync_by.min(session_end)))
     }
 
     pub(super) fn metadata(&self, protocol: &str) -> Vec<u8> {

@@ -13,6 +13,7 @@ mod coordinator;
 #[cfg(test)]
 mod golden;
 mod member;
+mod members;
 mod messages;
 mod offsets;
 mod rebalance;

@@ -85,7 +85,7 @@ impl State {
         let positions = asked.map(|(name, group)| {
             group.tick(now);
             let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.offset)).collect();
-            Positions { group: name.clone(), members: group.describe().members.len(), offsets }
+            Positions { group: name.clone(), members: group.member_count(), offsets }
         });
         positions.collect()
     }

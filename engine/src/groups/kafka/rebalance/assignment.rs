@@ -20,7 +20,7 @@ impl Group {
         budget: &Arc<MemoryBudget>,
     ) -> Result<(), GroupError> {
         let (mut bytes, mut held) = (0, 0);
-        for (id, member) in &self.members {
+        for (id, member) in self.members.iter() {
             bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
             bytes += assignments.get(id).map_or(0, Vec::len);
             held += member.memory.bytes();
@@ -48,7 +48,7 @@ impl Group {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            members: self.members.iter().map(|(id, known)| member((id, known))).collect(),
+            members: self.members.iter().map(member).collect(),
         }
     }
 
@@ -68,7 +68,7 @@ impl Group {
         let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
         self.has_members_in_log = !members.is_empty();
         self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
-        let mut before = std::mem::take(&mut self.members);
+        let mut before = self.members.take_all();
         for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members
         {
             let known = before.remove(&id);
@@ -88,12 +88,12 @@ impl Group {
                 protocols,
                 partitions,
                 seen,
-                waits: false,
+                waiter: None,
                 sync_by,
                 has_joined_here,
                 memory: budget.force_reserve(bytes),
             };
-            self.members.insert(id, Box::new(member));
+            self.members.insert(id, member);
         }
         (self.generation, self.protocol_type, self.protocol, self.leader) =
             (generation, protocol_type, protocol, leader);

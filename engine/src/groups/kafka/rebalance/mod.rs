@@ -7,6 +7,7 @@
 //!                             └────────────────────────────────────┴────────────────────────────────────────┘
 //! ```
 //! This module never waits and has no timers. Each request first calls [`Group::tick`] to apply elapsed deadlines.
+//! Only a change of phase visits all members, and a pending request is woken only by what concerns its member.
 //!
 //! *Invariant:* heartbeats alone cannot prolong a rebalance. A member has the rebalance timeout to send `JoinGroup`,
 //! and the same time again to send `SyncGroup`. Only a static member may miss the first deadline, and the group does
@@ -18,14 +19,16 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use walrus_common::types::PartitionId;
 
 use super::GroupError;
 use super::member::{MEMBER_BYTES, Member, member_bytes};
+use super::members::Members;
 use super::messages::{Description, JoinRequest, Joined, MemberDescription};
 use super::records::Committed;
-use crate::memory::{MemoryBudget, Reservation};
+use crate::memory::MemoryBudget;
 
 /// How long an empty group waits for more members after the first, to avoid one rebalance per member.
 const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(300);
@@ -52,56 +55,49 @@ pub(super) struct Group {
     protocol_type: String,
     protocol: String,
     leader: String,
-    members: BTreeMap<String, Box<Member>>,
+    members: Members,
     /// The last assignment in the log has members, which the next coordinator would wait for.
     has_members_in_log: bool,
-    /// Pending member ids, with their expiry times.
-    pending_ids: BTreeMap<String, (Instant, Reservation)>,
     /// Committed offsets by partition id.
     pub(super) offsets: HashMap<PartitionId, Committed>,
 }
 
 impl Group {
-    /// Evicts expired members, and ends the join phase if it is due. Returns true if pending requests should check the
-    /// group again.
-    pub(super) fn tick(&mut self, now: Instant) -> bool {
-        self.pending_ids.retain(|_, (expiry, _)| now < *expiry);
-        let before = self.members.len();
-        self.members.retain(|_, member| member.deadline().is_none_or(|deadline| now < deadline));
-        let mut changed = self.members.len() < before;
-        if changed && !matches!(self.phase, Phase::Joining { .. }) {
+    /// Evicts expired members, and ends the join phase if it is due.
+    pub(super) fn tick(&mut self, now: Instant) {
+        if self.members.expire(now) && !self.is_joining() {
             self.begin_rebalance(now, Duration::ZERO);
         }
         if let Phase::Joining { not_before, until } = self.phase
             && now >= not_before
         {
-            if self.members.values().all(|member| member.waits) || now >= until && self.is_awaited() {
+            let waiting = self.members.waiting();
+            if waiting == self.members.len() || now >= until && waiting > 0 {
                 self.end_join_phase(now);
-                changed = true;
             } else if now >= until {
                 // No member has rejoined, so there is no leader. Static members stay until their sessions expire.
-                self.members.retain(|_, member| member.instance_id.is_some());
+                self.members.retain(|member| member.instance_id.is_some());
                 self.begin_rebalance(now, Duration::ZERO);
             }
         }
-        changed
     }
 
-    /// Returns true if any member has a request pending.
-    fn is_awaited(&self) -> bool {
-        self.members.values().any(|member| member.waits)
-    }
-
-    /// Returns the next time at which [`Group::tick`] can change the group without a request.
+    /// Returns when [`Group::tick`] ends the current phase, unless a request intervenes.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let expiries = self.members.values().filter_map(|member| member.deadline());
-        let round = match self.phase {
+        let deadlines = self.members.deadlines();
+        match self.phase {
+            // An eviction ends the join phase only if it removes the last member that has not rejoined.
             Phase::Joining { not_before, until } => {
-                Some(if self.members.values().all(|m| m.waits) { not_before } else { until })
+                Some(deadlines.map_or(not_before, |(_, latest)| latest.clamp(not_before, until)))
             }
-            _ => None,
-        };
-        expiries.chain(round).min()
+            _ => deadlines.map(|(earliest, _)| earliest),
+        }
+    }
+
+    /// Returns a receiver that is notified when the member's pending request should check the group again, or `None` if
+    /// it has no request pending.
+    pub(super) fn subscribe(&self, member_id: &str) -> Option<watch::Receiver<()>> {
+        self.members.get(member_id)?.waiter.as_ref().map(watch::Sender::subscribe)
     }
 
     /// Starts a rebalance, in which all members must rejoin. The join phase lasts at least `gather`.
@@ -112,47 +108,47 @@ impl Group {
             self.generation += 1;
             return;
         }
-        self.members.values_mut().for_each(|member| member.sync_by = None);
+        self.members.update_all(|member| member.sync_by = None);
         self.phase = Phase::Joining { not_before: now + gather, until: now + self.rebalance_timeout().max(gather) };
     }
 
     fn rebalance_timeout(&self) -> Duration {
-        self.members.values().map(|member| member.rebalance).max().unwrap_or_default()
+        self.members.iter().map(|(_, member)| member.rebalance).max().unwrap_or_default()
     }
 
     /// Ends the join phase and starts a new generation. Evicts the members that have not rejoined, except static ones.
     fn end_join_phase(&mut self, now: Instant) {
-        self.members.retain(|_, member| member.waits || member.instance_id.is_some());
+        self.members.retain(|member| member.waits() || member.instance_id.is_some());
         self.generation += 1;
         if self.members.is_empty() {
             self.phase = Phase::Empty;
             return;
         }
         self.protocol = self.elected_protocol().unwrap_or_default();
-        if !self.members.get(&self.leader).is_some_and(|member| member.waits) {
-            let first = self.members.iter().find(|(_, member)| member.waits);
+        if !self.members.get(&self.leader).is_some_and(Member::waits) {
+            let first = self.members.iter().find(|(_, member)| member.waits());
             self.leader = first.map(|(id, _)| id.clone()).unwrap_or_default();
         }
         self.complete_pending(now);
         let sync_by = Some(now + self.rebalance_timeout());
-        self.members.values_mut().for_each(|member| (member.partitions, member.sync_by) = (Vec::new(), sync_by));
+        self.members.update_all(|member| (member.partitions, member.sync_by) = (Vec::new(), sync_by));
         self.phase = Phase::Syncing;
     }
 
     /// Completes all pending requests and restarts the session timeouts of their members.
     fn complete_pending(&mut self, now: Instant) {
-        for member in self.members.values_mut().filter(|member| member.waits) {
-            (member.waits, member.seen) = (false, now);
-        }
+        self.members.update_all(|member| {
+            if member.waiter.take().is_some() {
+                member.seen = now;
+            }
+        });
     }
 
     /// Returns the protocol that most members prefer among those that all members support.
     fn elected_protocol(&self) -> Option<String> {
-        let known_by_all = |name: &&String| {
-            self.members.values().all(|member| member.protocols.iter().any(|(known, _)| known == *name))
-        };
+        let known_by_all = |name: &&String| self.members.supporters(name) == self.members.len();
         let mut votes: BTreeMap<&String, usize> = BTreeMap::new();
-        for member in self.members.values() {
+        for (_, member) in self.members.iter() {
             if let Some(best) = member.protocols.iter().map(|(name, _)| name).find(known_by_all) {
                 *votes.entry(best).or_default() += 1;
             }
@@ -161,9 +157,11 @@ impl Group {
     }
 
     fn is_compatible(&self, request: &JoinRequest) -> bool {
-        let others = || self.members.iter().filter(|(id, _)| **id != request.member_id).map(|(_, member)| member);
-        let is_known = |name: &String| others().all(|member| member.protocols.iter().any(|(known, _)| known == name));
-        others().next().is_none()
+        let before = self.members.get(&request.member_id);
+        let (others, own) = (self.members.len() - usize::from(before.is_some()), before.map(Member::protocol_names));
+        let is_own = |name: &str| own.as_ref().is_some_and(|own| own.contains(name));
+        let is_known = |name: &str| self.members.supporters(name) - usize::from(is_own(name)) == others;
+        others == 0
             || request.protocol_type == self.protocol_type && request.protocols.iter().any(|(name, _)| is_known(name))
     }
 
@@ -184,7 +182,6 @@ impl Group {
         let bytes = member_bytes(&request.client_id, request.instance_id.as_deref(), &request.protocols) + assigned;
         // An existing member keeps its reservation, so it can rejoin while the budget is full.
         check_capacity(budget, bytes, held)?;
-        self.pending_ids.remove(&id);
         let before = self.members.remove(&id);
         let is_unchanged = before.as_ref().is_some_and(|before| before.protocols == request.protocols);
         let takes_over = before.is_some() && request.member_id.is_empty();
@@ -198,11 +195,11 @@ impl Group {
             sync_by: before.as_ref().and_then(|before| before.sync_by),
             partitions: before.map(|before| before.partitions).unwrap_or_default(),
             seen: now,
-            waits: false,
+            waiter: None,
             has_joined_here: true,
             memory: budget.force_reserve(bytes.max(held)),
         };
-        self.members.insert(id.clone(), Box::new(member));
+        self.members.insert(id.clone(), member);
         self.protocol_type.clone_from(&request.protocol_type);
         match self.phase {
             Phase::Empty => self.begin_rebalance(now, INITIAL_REBALANCE_DELAY),
@@ -216,9 +213,7 @@ impl Group {
             }
             Phase::Syncing | Phase::Stable => self.begin_rebalance(now, Duration::ZERO),
         }
-        if let Some(member) = self.members.get_mut(&id) {
-            member.waits = true;
-        }
+        self.members.update(&id, |member| member.waiter = Some(watch::Sender::new(())));
         Ok((id, Some(self.generation)))
     }
 
@@ -230,12 +225,7 @@ impl Group {
         new_id: impl FnOnce() -> String,
         now: Instant,
     ) -> Result<String, GroupError> {
-        let same_instance = request.instance_id.as_ref().and_then(|instance_id| {
-            self.members
-                .iter()
-                .find(|(_, member)| member.instance_id.as_ref() == Some(instance_id))
-                .map(|(id, _)| id.clone())
-        });
+        let same_instance = self.members.id_of(request.instance_id.as_deref()).map(str::to_owned);
         match (same_instance, request.member_id.as_str()) {
             (Some(before), "") => {
                 // A static member has restarted: the new instance replaces and fences the old one. It also inherits the
@@ -253,11 +243,11 @@ impl Group {
             (None, "") if request.needs_id && request.instance_id.is_none() => {
                 let memory = budget.try_reserve(MEMBER_BYTES).ok_or(GroupError::TooManyMembers)?;
                 let id = new_id();
-                self.pending_ids.insert(id.clone(), (now + request.session.min(PENDING_ID_TIMEOUT), memory));
+                self.members.add_pending(id.clone(), now + request.session.min(PENDING_ID_TIMEOUT), memory);
                 Err(GroupError::MemberIdRequired(id))
             }
             (None, "") => Ok(new_id()),
-            (_, id) if self.members.contains_key(id) || self.pending_ids.contains_key(id) => Ok(id.to_owned()),
+            (_, id) if self.members.knows(id) => Ok(id.to_owned()),
             _ => Err(GroupError::UnknownMember),
         }
     }
@@ -271,7 +261,7 @@ impl Group {
         before: Option<i32>,
     ) -> Option<Result<Joined, GroupError>> {
         let Some(member) = self.members.get(member_id) else { return Some(Err(self.gone(instance_id))) };
-        if member.waits && self.is_joining() {
+        if member.waits() && self.is_joining() {
             return None;
         }
         if before == Some(self.generation) {
@@ -295,9 +285,7 @@ impl Group {
     /// Returns the error for a member that no longer exists. A replaced static member is fenced; if it rejoined, the
     /// two instances would keep replacing each other.
     fn gone(&self, instance_id: Option<&str>) -> GroupError {
-        let mut others = self.members.values();
-        let is_replaced = instance_id.is_some() && others.any(|member| member.instance_id.as_deref() == instance_id);
-        if is_replaced { GroupError::Fenced } else { GroupError::UnknownMember }
+        if self.members.id_of(instance_id).is_some() { GroupError::Fenced } else { GroupError::UnknownMember }
     }
 
     /// Checks that the member belongs to the current generation, and renews its session.
@@ -308,12 +296,12 @@ impl Group {
         generation: i32,
         now: Instant,
     ) -> Result<(), GroupError> {
-        let is_instance = |member: &Member| member.instance_id.as_deref() == instance_id;
-        if instance_id.is_some() && self.members.iter().any(|(id, member)| is_instance(member) && id != member_id) {
+        if self.members.id_of(instance_id).is_some_and(|id| id != member_id) {
             return Err(GroupError::Fenced);
         }
-        let member = self.members.get_mut(member_id).ok_or(GroupError::UnknownMember)?;
-        member.seen = now;
+        if !self.members.update(member_id, |member| member.seen = now) {
+            return Err(GroupError::UnknownMember);
+        }
         if generation == self.generation { Ok(()) } else { Err(GroupError::IllegalGeneration) }
     }
 
@@ -329,9 +317,8 @@ impl Group {
 
     /// Records a follower's `SyncGroup` request.
     pub(super) fn record_sync(&mut self, member_id: &str) {
-        if let Some(member) = self.members.get_mut(member_id) {
-            (member.waits, member.sync_by) = (self.phase == Phase::Syncing, None);
-        }
+        let waiter = (self.phase == Phase::Syncing).then(|| watch::Sender::new(()));
+        self.members.update(member_id, |member| (member.waiter, member.sync_by) = (waiter, None));
     }
 
     /// Returns a member's assignment in this generation, or `None` if the leader has not sent it yet.
@@ -353,19 +340,23 @@ impl Group {
 
     /// Removes a member. Returns false if it does not exist.
     pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>, now: Instant) -> bool {
-        let by_instance = || {
-            self.members
-                .iter()
-                .find(|(_, member)| instance_id.is_some() && member.instance_id.as_deref() == instance_id)
-        };
-        let id =
-            if member_id.is_empty() { by_instance().map(|(id, _)| id.clone()) } else { Some(member_id.to_owned()) };
+        let id = if member_id.is_empty() { self.members.id_of(instance_id) } else { Some(member_id) };
+        let (id, deadline) = (id.map(str::to_owned), self.next_deadline());
         let left = id.is_some_and(|id| self.members.remove(&id).is_some());
         if left && !self.is_joining() {
             self.begin_rebalance(now, Duration::ZERO);
+        } else if self.next_deadline() < deadline
+            && let Some(waiter) = self.members.iter().find_map(|(_, member)| member.waiter.as_ref())
+        {
+            // The pending requests sleep until the previous deadline. One of them is enough to end the phase in time.
+            waiter.send_replace(());
         }
         self.tick(now);
         left
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        self.members.len()
     }
 
     pub(super) fn has_no_members(&self) -> bool {
@@ -379,7 +370,7 @@ impl Group {
 
     /// Returns true if the group has no members, pending member ids or committed offsets.
     pub(super) fn is_unused(&self) -> bool {
-        self.members.is_empty() && self.pending_ids.is_empty() && self.offsets.is_empty()
+        self.members.is_empty() && !self.members.has_pending_ids() && self.offsets.is_empty()
     }
 
     /// Returns the group's description for `DescribeGroups`.
@@ -398,7 +389,7 @@ impl Group {
             metadata: member.metadata(&self.protocol),
             partitions: member.partitions.clone(),
         };
-        let members = self.members.iter().map(|(id, known)| member((id, known))).collect();
+        let members = self.members.iter().map(member).collect();
         Description { state, protocol_type: self.protocol_type.clone(), protocol: self.protocol.clone(), members }
     }
 }

@@ -33,7 +33,7 @@ impl Fixture {
     /// Joins a member that has already obtained its id.
     fn join_with_metadata(&mut self, id: &str, instance_id: Option<&str>, metadata: &str) -> (String, Option<i32>) {
         let joining = join_request(id, instance_id, metadata);
-        self.group.pending_ids.insert(id.to_owned(), (self.now + SESSION, self.budget.force_reserve(0)));
+        self.group.members.add_pending(id.to_owned(), self.now + SESSION, self.budget.force_reserve(0));
         self.group.join(&joining, &self.budget, || id.to_owned(), self.now).expect("the join is accepted")
     }
 
@@ -56,6 +56,10 @@ impl Fixture {
         self.group.joined(id, None, before).expect("the others have joined")
     }
 
+    fn ids(&self) -> Vec<&str> {
+        self.group.members.iter().map(|(id, _)| id.as_str()).collect()
+    }
+
     fn heartbeat(&mut self, id: &str) {
         self.group.check(id, None, self.group.generation, self.now).expect("a member");
     }
@@ -71,10 +75,10 @@ fn a_member_with_a_pending_sync_outlives_an_expired_leader() {
     assert_eq!((fixture.group.phase, fixture.group.leader.as_str()), (Phase::Syncing, "a"));
     fixture.group.record_sync("b");
     fixture.after(SESSION);
-    assert_eq!(fixture.group.members.keys().collect::<Vec<_>>(), ["b"]);
+    assert_eq!(fixture.ids(), ["b"]);
     assert_eq!(fixture.group.partitions("b", None, fixture.group.generation), Some(Err(GroupError::Rebalancing)));
     fixture.after(SESSION / 2);
-    assert!(fixture.group.members.contains_key("b"), "it has a full session timeout to rejoin");
+    assert!(fixture.group.members.knows("b"), "it has a full session timeout to rejoin");
 }
 
 #[test]
@@ -114,7 +118,7 @@ fn a_restarted_static_member_causes_no_rebalance_even_with_new_metadata() {
     // Persisting the takeover must not renew the other members' sessions.
     fixture.sync();
     fixture.after(SESSION / 2);
-    assert_eq!(fixture.group.members.keys().collect::<Vec<_>>(), ["again"]);
+    assert_eq!(fixture.ids(), ["again"]);
 }
 
 #[test]
@@ -155,7 +159,7 @@ fn replaying_the_log_restores_the_latest_protocol() {
     here.group.assign(assignment.clone(), &here.budget, here.now);
     assignment.protocol = "sticky".to_owned();
     here.group.assign(assignment, &here.budget, here.now);
-    let known = |group: &Group| group.members["a"].protocols[0].0.clone();
+    let known = |group: &Group| group.members.get("a").expect("a member").protocols[0].0.clone();
     assert_eq!((known(&there.group), known(&here.group)), ("range".to_owned(), "sticky".to_owned()));
 }
 
@@ -193,7 +197,7 @@ fn a_leader_that_never_syncs_is_evicted_and_the_waiting_members_rejoin() {
     let mut fixture = joined_pair();
     fixture.group.record_sync("b");
     heartbeat_through_rebalance_timeout(&mut fixture, &["a"]);
-    assert_eq!(fixture.group.members.keys().collect::<Vec<_>>(), ["b"]);
+    assert_eq!(fixture.ids(), ["b"]);
     assert_eq!(fixture.group.partitions("b", None, fixture.group.generation), Some(Err(GroupError::Rebalancing)));
 }
 
@@ -243,4 +247,55 @@ fn assignments_and_members_loaded_from_the_log_count_against_the_budget() {
         assert!(coordinator.budget.used_bytes() > 600_000);
         assert_eq!(coordinator.group.check_assignment(&given(600_000), &coordinator.budget), Ok(()), "it is replaced");
     }
+}
+
+/// Returns true if the request that holds `receiver` would be woken.
+fn is_woken(receiver: &watch::Receiver<()>) -> bool {
+    receiver.has_changed().unwrap_or(true)
+}
+
+#[test]
+fn a_pending_join_is_woken_only_when_the_join_phase_ends() {
+    let mut fixture = joined_pair();
+    fixture.sync();
+    fixture.join("c");
+    let pending = fixture.group.subscribe("c").expect("it waits");
+    fixture.join("d");
+    fixture.join("a");
+    fixture.heartbeat("b");
+    fixture.group.leave("d", None, fixture.now);
+    assert!(!is_woken(&pending));
+    fixture.join("b");
+    fixture.after(Duration::ZERO);
+    assert!(is_woken(&pending));
+}
+
+#[test]
+fn a_pending_join_learns_that_a_departure_ends_the_join_phase_earlier() {
+    let mut fixture = joined_pair();
+    fixture.sync();
+    let began = fixture.now;
+    fixture.after(SESSION / 2);
+    fixture.heartbeat("b");
+    fixture.join("c");
+    let pending = fixture.group.subscribe("c").expect("it waits");
+    assert_eq!(fixture.group.next_deadline(), Some(fixture.now + SESSION));
+    fixture.group.leave("b", None, fixture.now);
+    assert!(is_woken(&pending));
+    assert_eq!(fixture.group.next_deadline(), Some(began + SESSION), "the session of `a` ends");
+}
+
+#[test]
+fn a_member_needs_a_protocol_that_all_others_support() {
+    let mut fixture = joined_pair();
+    let mut join = |id: &str, names: &[&str]| {
+        let protocols = names.iter().map(|name| ((*name).to_owned(), Vec::new())).collect();
+        let request = JoinRequest { protocols, ..join_request(id, None, "") };
+        fixture.group.join(&request, &fixture.budget, String::new, fixture.now).is_ok()
+    };
+    assert!(!join("a", &["sticky"]));
+    assert!(join("a", &["sticky", "sticky", "range"]));
+    assert!(!join("a", &["sticky"]), "its own support does not count");
+    assert!(join("b", &["sticky"]));
+    assert!(!join("a", &["range"]), "`b` no longer supports it");
 }
