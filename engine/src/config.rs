@@ -116,7 +116,8 @@ pub struct Config {
     #[arg(default_value_t = Config::default().monitor_check_ms, help_heading = TOPICS)]
     pub monitor_check_ms: u64,
 
-    /// Delete groups that have been unused for this long; 0 keeps them forever.
+    /// Delete cursors and committed offsets that have been unused for this long, like `offsets.retention.minutes` in
+    /// Kafka; 0 keeps them forever.
     #[arg(long, value_name = "MS", default_value_t = Config::default().group_retention_ms, help_heading = GROUPS)]
     pub group_retention_ms: u64,
     /// Minimum session timeout that a Kafka consumer may request.

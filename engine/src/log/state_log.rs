@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
-use walrus_common::records::{RecordFormat, Records};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::records::RecordFormat;
+use walrus_common::records::kafka::{self, Entry, RecordBatch};
 use walrus_common::types::Offset;
+use walrus_metadata::Metadata;
 use walrus_metadata::state::Command;
-use walrus_store::SplitPolicy;
 
 use super::Log;
 use super::append::{Accepted, Blocked, Payload};
@@ -33,15 +33,22 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The state that a [`StateLog`] stores: a set of entries, each identified by a key.
 pub trait StateMachine: Send + 'static {
-    /// A durable change, stored as JSON. Compaction repeats events, so each must carry a value rather than a delta.
-    type Event: Serialize + DeserializeOwned + Send;
+    /// A durable change, stored as one record. Compaction repeats events, so each must carry a value, not a delta.
+    type Event: Send;
     /// The error of an operation on the state.
     type Error: From<NotLeader> + Send;
 
+    /// Returns the record that stores an event. It must have a key.
+    fn encode(event: &Self::Event) -> Entry;
+    /// Returns the events in a record that was appended at `time_ms`, or `None` if it cannot be decoded. A record
+    /// without a key comes from an earlier version.
+    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Self::Event>>;
     /// Applies an event that was appended or replayed.
     fn apply(&mut self, event: Self::Event, now: Instant);
     /// Returns the keys of all entries.
     fn keys(&self) -> Vec<String>;
+    /// Returns the number of events that recreate all entries.
+    fn event_count(&self) -> u64;
     /// Returns the events that recreate an entry, or none if it no longer exists.
     fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
 }
@@ -61,6 +68,8 @@ struct Replayed<S> {
     /// The offset after the last applied event.
     end: Offset,
     last: Option<Arc<Accepted>>,
+    /// Bytes that were replayed or appended since the last compaction began.
+    bytes: u64,
 }
 
 impl<S> Replayed<S> {
@@ -85,7 +94,7 @@ impl<S> Replayed<S> {
 pub struct StateLog<S> {
     log: Arc<Log>,
     partition: Arc<Partition>,
-    /// A replay that reads more bytes than this starts a compaction.
+    /// The log is compacted once it has grown by this many bytes.
     compact_after_bytes: u64,
     /// Creates the state of an empty log.
     empty: Box<dyn Fn() -> S + Send + Sync>,
@@ -154,10 +163,11 @@ impl<S: StateMachine> StateLog<S> {
         step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
     ) -> Result<R, S::Error> {
         let deadline = Instant::now() + Duration::from_millis(self.log.config.request_timeout_ms);
-        let (result, last) = loop {
+        let (result, last, has_appended) = loop {
             let appended = self.with_replayed(|replayed, now| {
                 let (events, result) = step(&mut replayed.state, now)?;
-                Ok(self.append(replayed, events, now).map(|()| (result, LastAppend(replayed.last.clone()))))
+                let has_events = !events.is_empty();
+                Ok(self.append(replayed, events, now).map(|()| (result, LastAppend(replayed.last.clone()), has_events)))
             });
             match appended.await? {
                 Ok(done) => break done,
@@ -166,6 +176,10 @@ impl<S: StateMachine> StateLog<S> {
             }
         };
         self.wait_committed(last).await?;
+        if !has_appended {
+            // No commit of its own shows that the result rests on current state.
+            self.still_leads()?;
+        }
         Ok(result)
     }
 
@@ -192,8 +206,8 @@ impl<S: StateMachine> StateLog<S> {
             if let Some(replayed) = self.replayed.lock().as_mut() {
                 let before = replayed.segment;
                 if replayed.follow(open) {
-                    if replayed.segment != before {
-                        self.start_compaction(open.base_offset);
+                    if replayed.segment != before && self.is_compaction_due(replayed) {
+                        self.start_compaction(replayed, open.base_offset);
                     }
                     // Only the current leader may return another error, because clients treat some as fatal.
                     return step(replayed, Instant::now())
@@ -208,10 +222,9 @@ impl<S: StateMachine> StateLog<S> {
         if events.is_empty() {
             return Ok(());
         }
-        // Serializing strings, numbers and bytes cannot fail.
-        let encoded: Vec<Vec<u8>> = events.iter().map(|event| serde_json::to_vec(event).unwrap_or_default()).collect();
-        let records: Vec<&[u8]> = encoded.iter().map(Vec::as_slice).collect();
-        let accepted = self.log.append(&self.partition, Payload::Records(&records, SplitPolicy::AllOrNone))?;
+        let encoded = kafka::from_entries(events.iter().map(S::encode), now_ms());
+        let batch = RecordBatch::parse(&encoded).expect("the batch was just encoded");
+        let accepted = self.log.append(&self.partition, Payload::Batch { batch, is_behind: false })?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
         if first != replayed.end || accepted.segment.spec().uid.number != replayed.segment {
             // Another writer or a rollover got in between, so the log must be replayed.
@@ -219,6 +232,7 @@ impl<S: StateMachine> StateLog<S> {
             return Err(Blocked::OtherSegment);
         }
         (replayed.end, replayed.last) = (end, Some(Arc::new(accepted)));
+        replayed.bytes += encoded.len() as u64;
         events.into_iter().for_each(|event| replayed.state.apply(event, now));
         Ok(())
     }
@@ -270,10 +284,10 @@ impl<S: StateMachine> StateLog<S> {
         segment.wait_committed(appended).await.map_err(|_| NotLeader)?;
         let end = open.base_offset + appended;
         let mut state = (self.empty)();
-        let (mut offset, now, mut bytes) = (self.partition.bounds().0, Instant::now(), 0);
+        let (mut offset, now, mut bytes, mut has_legacy) = (self.partition.bounds().0, Instant::now(), 0, false);
         let partition = &self.partition.name;
         while offset < end {
-            let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, RecordFormat::Plain);
+            let (max_records, max_bytes, form) = (u64::MAX, READ_BYTES, RecordFormat::Kafka);
             let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
             let read = match read_anywhere(&self.log, &self.partition, limits).await {
                 Ok(read) => read,
@@ -290,23 +304,38 @@ impl<S: StateMachine> StateLog<S> {
                 break;
             }
             bytes += read.bytes() as u64;
-            for record in read.buffers().filter_map(|chunk| Records::parse(chunk).ok()).flatten() {
-                match serde_json::from_slice(record) {
-                    Ok(event) => state.apply(event, now),
-                    Err(error) => tracing::warn!(%partition, %error, "failed to decode an event"),
+            for (head, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
+                // A malformed batch is reported like a record that cannot be decoded.
+                for entry in kafka::entries(&head, batch).unwrap_or_else(|| vec![Entry::default()]) {
+                    has_legacy |= entry.key.is_none();
+                    let Some(events) = S::decode(&entry, head.times.about_ms() as u64, &self.log.metadata) else {
+                        tracing::warn!(%partition, batch = head.base_offset, "failed to decode an event");
+                        continue;
+                    };
+                    events.into_iter().for_each(|event| state.apply(event, now));
                 }
             }
             offset = read.next_offset;
         }
-        *self.replayed.lock() = Some(Replayed { state, segment: open.number, end, last: None });
-        // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up.
-        if bytes > self.compact_after_bytes {
-            self.start_compaction(open.base_offset);
+        let mut guard = self.replayed.lock();
+        let replayed = guard.insert(Replayed { state, segment: open.number, end, last: None, bytes });
+        // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
+        // converts the records of earlier versions, which clients cannot read.
+        if has_legacy || self.is_compaction_due(replayed) {
+            self.start_compaction(replayed, open.base_offset);
         }
         Ok(())
     }
 
-    fn start_compaction(self: &Arc<Self>, upto: Offset) {
+    /// Returns true if the log has grown by about a segment, and not only because the state itself is that large.
+    fn is_compaction_due(&self, replayed: &Replayed<S>) -> bool {
+        let records = replayed.end.since(self.partition.bounds().0);
+        replayed.bytes > self.compact_after_bytes
+            || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
+    }
+
+    fn start_compaction(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
+        replayed.bytes = 0;
         let compacting: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).compact(upto));
         tokio::spawn(compacting);
     }
@@ -323,7 +352,7 @@ impl<S: StateMachine> StateLog<S> {
             }
             Ok::<(), S::Error>(())
         };
-        // After a failure, the next rollover tries again.
+        // After a failure, a later rollover tries again.
         if written.await.is_ok() {
             let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
             if let Err(error) = self.log.metadata.propose(trim).await {

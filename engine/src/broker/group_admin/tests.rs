@@ -75,8 +75,8 @@ impl TestCoordinator {
         TestCoordinator { node, partition_id }
     }
 
-    fn commit(&self, offset: i64, note_bytes: usize) {
-        let committed = [(self.partition_id, Committed { offset, metadata: "x".repeat(note_bytes) })];
+    fn commit(&self, offset: i64) {
+        let committed = [(self.partition_id, Committed { offset, metadata: String::new() })];
         let coordinator = self.node.broker().consumers.of("g").expect("is there");
         let commit = coordinator.commit("g", None, &committed);
         self.node.runtime.block_on(commit).expect("is stored");
@@ -96,13 +96,12 @@ impl TestCoordinator {
 }
 
 #[test]
-#[ignore = "slow"]
 fn the_group_log_is_compacted_even_if_no_incarnation_fills_a_segment() {
     let dir = tempfile::tempdir().expect("temp dir");
     for run in 0..4 {
         let coordinating = TestCoordinator::start(dir.path());
         // One more would fill a segment.
-        (1..RECORDS as i64).for_each(|n| coordinating.commit(10 * run + n, 1 << 20));
+        (1..RECORDS as i64).for_each(|n| coordinating.commit(10 * run + n));
     }
     let coordinating = TestCoordinator::start(dir.path());
     assert_eq!(coordinating.position(), 39);
@@ -115,13 +114,13 @@ fn the_group_log_is_compacted_even_if_no_incarnation_fills_a_segment() {
 fn unrepairable_corruption_does_not_lock_a_group_out() {
     let dir = tempfile::tempdir().expect("temp dir");
     let coordinating = TestCoordinator::start(dir.path());
-    coordinating.commit(1, 0);
+    coordinating.commit(1);
     let SegmentUid { partition_id, number } = coordinating.first_segment();
     drop(coordinating);
-    TestCoordinator::start(dir.path()).commit(2, 0);
+    TestCoordinator::start(dir.path()).commit(2);
     let path = dir.path().join("segments").join(format!("{partition_id:016x}-{number:010}.seg"));
     let mut bytes = std::fs::read(&path).expect("is there");
-    let at = bytes.windows(9).position(|bytes| bytes == b"Committed").expect("the first commit");
+    let at = bytes.windows(9).position(|bytes| bytes == b"partition").expect("the first commit");
     bytes[at] ^= 1;
     std::fs::write(&path, bytes).expect("is written");
     assert_eq!(TestCoordinator::start(dir.path()).position(), 2);

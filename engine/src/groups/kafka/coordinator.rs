@@ -10,20 +10,20 @@ use walrus_common::platform::random::random_u64;
 
 use super::messages::{Description, JoinRequest, Joined};
 use super::rebalance::Group;
-use super::records::Event;
-use super::state::State;
+use super::records::{Event, TopicPartition};
+use super::state::{State, tombstones};
 use super::{GroupError, PARTITIONS, SEGMENT_BYTES};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::state_log::StateLog;
 use crate::memory::MemoryBudget;
 
-/// Maximum number of unused groups that are deleted with one append.
+/// Maximum number of groups that are cleaned up with one append.
 const CLEANUP_BATCH: usize = 32;
 
 /// Coordinates the groups of one internal partition.
 pub struct Coordinator {
-    log: Arc<Log>,
+    pub(super) log: Arc<Log>,
     /// The memory budget shared by the members of all groups on this node.
     memory: Arc<MemoryBudget>,
     pub(super) state: Arc<StateLog<State>>,
@@ -33,7 +33,7 @@ impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
         let (members, bytes_max) = (Arc::clone(&memory), log.config.group_state_bytes / PARTITIONS as usize);
         let empty = move || State::new(Arc::clone(&members), bytes_max);
-        let state = Arc::new(StateLog::new(Arc::clone(&log), partition, SEGMENT_BYTES, empty));
+        let state = Arc::new(StateLog::new(Arc::clone(&log), partition, SEGMENT_BYTES / 2, empty));
         Coordinator { log, memory, state }
     }
 
@@ -157,39 +157,64 @@ impl Coordinator {
             .change(|state, now| match state.group(name, now) {
                 Err(_) => Err(GroupError::UnknownGroup),
                 Ok(group) if !group.has_no_members() => Err(GroupError::NotEmpty),
-                Ok(_) => Ok((vec![Event::Deleted { group: name.to_owned() }], ())),
+                Ok(group) => {
+                    // Clients that read the topic track each offset by its own key.
+                    let mut events = tombstones(name, group.offsets.keys());
+                    events.push(Event::Deleted { group: name.to_owned() });
+                    Ok((events, ()))
+                }
             })
             .await
     }
 
     /// Runs periodic maintenance. Replays the log if necessary, and records which groups have lost their last member so
-    /// that the next coordinator does not wait for it. Deletes empty groups without offsets and the offsets of deleted
-    /// partitions. Drops the whole state if another node has taken over.
-    pub async fn maintain(&self) -> Result<(), GroupError> {
-        let left: Vec<String> = self
-            .state
-            .with(|state, now| {
-                // An id above the number of applied commands belongs to a partition that this node has not seen yet.
-                let metadata = &self.log.metadata;
-                metadata.view(|known| {
-                    state.retain_offsets(|id| !known.has_assigned(id) || known.partition_by_id(id).is_some());
-                });
-                let all = state.groups.iter_mut();
-                let left = all.filter_map(|(name, group)| {
-                    group.tick(now);
-                    (group.has_unrecorded_departure() || group.is_unused()).then(|| name.clone())
-                });
-                Ok(left.collect())
-            })
-            .await?;
-        for names in left.chunks(CLEANUP_BATCH) {
+    /// that the next coordinator does not wait for it. Deletes obsolete offsets, and empty groups without offsets.
+    /// Drops the whole state if another node has taken over.
+    ///
+    /// Abandoned offsets expire if they are older than `cutoff_ms`.
+    pub async fn maintain(&self, cutoff_ms: u64) -> Result<(), GroupError> {
+        let due = self.state.with(|state, now| {
+            let due = state.groups.iter_mut().filter_map(|(name, group)| {
+                group.tick(now);
+                let has_obsolete = !self.obsolete_offsets(group, cutoff_ms).is_empty();
+                (has_obsolete || group.has_unrecorded_departure() || group.is_unused()).then(|| name.clone())
+            });
+            Ok(due.collect::<Vec<String>>())
+        });
+        let due = due.await?;
+        for names in due.chunks(CLEANUP_BATCH) {
             self.state
                 .change(|state, now| {
-                    Ok((names.iter().filter_map(|name| state.membership_event(name, now)).collect(), ()))
+                    Ok((names.iter().flat_map(|name| self.clean_up(state, name, cutoff_ms, now)).collect(), ()))
                 })
                 .await?;
         }
         Ok(())
+    }
+
+    /// Returns the events of a group's maintenance. A group that loses its last offset is deleted by the next one.
+    fn clean_up(&self, state: &mut State, name: &str, cutoff_ms: u64, now: Instant) -> Vec<Event> {
+        let Ok(group) = state.group(name, now) else { return Vec::new() };
+        let mut events = tombstones(name, self.obsolete_offsets(group, cutoff_ms));
+        if !events.is_empty() {
+            tracing::info!(group = ?name, offsets = events.len(), "deleting expired offsets or those of deleted topics");
+        }
+        if group.has_unrecorded_departure() || group.is_unused() {
+            events.extend(state.membership_event(name, now));
+        }
+        events
+    }
+
+    /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.
+    fn obsolete_offsets<'a>(&self, group: &'a Group, cutoff_ms: u64) -> Vec<&'a TopicPartition> {
+        let mut obsolete = group.expired_offsets(cutoff_ms);
+        self.log.metadata.view(|known| {
+            // An id above the number of applied commands belongs to a partition that this node has not seen yet.
+            let is_deleted = |id| known.has_assigned(id) && known.partition_by_id(id).is_none();
+            let deleted = group.offsets.iter().filter(|(_, offset)| is_deleted(offset.partition_id));
+            obsolete.extend(deleted.map(|(partition, _)| partition));
+        });
+        obsolete
     }
 
     /// Waits until `check` returns the response to a member's request and the state behind it is committed.

@@ -26,12 +26,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
 
 pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
 pub use self::records::Committed;
 use crate::log::Log;
+use crate::log::lifecycle::retention::WallClock;
 use crate::log::partition::{Partition, Route};
 use crate::log::state_log::NotLeader;
 use crate::memory::MemoryBudget;
@@ -40,7 +43,7 @@ use crate::memory::MemoryBudget;
 pub const TOPIC: &str = "__consumer_offsets";
 /// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
 const PARTITIONS: u32 = 16;
-/// Segment size of the internal topic. The log is compacted after each rollover.
+/// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// Memory for the members of all groups that a node coordinates: subscriptions, assignments and pending member ids.
@@ -164,13 +167,18 @@ impl Coordinators {
     }
 
     async fn maintain_all(&self) {
+        let (retention_ms, mut clock) = (self.log.config.group_retention_ms, WallClock::default());
         loop {
             tokio::time::sleep(Duration::from_millis(self.log.config.monitor_check_ms)).await;
+            clock.observe(now_ms(), Instant::now());
+            // Nothing expires by a clock that has just jumped.
+            let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
+            let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
             for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);
                 // After an error, either another node has taken over or the next pass retries.
-                let _ = coordinator.maintain().await;
+                let _ = coordinator.maintain(cutoff_ms).await;
             }
         }
     }

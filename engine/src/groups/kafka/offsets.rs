@@ -1,13 +1,14 @@
 //! The coordinator's operations on committed offsets: committing, fetching and deleting them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 
 use super::coordinator::Coordinator;
-use super::records::{Committed, Event};
-use super::state::State;
+use super::records::{Committed, Event, StoredOffset, TopicPartition};
+use super::state::{State, tombstones};
 use super::{GroupError, Positions};
 
 impl Coordinator {
@@ -19,6 +20,9 @@ impl Coordinator {
         member: Option<(&str, Option<&str>, i32)>,
         offsets: &[(PartitionId, Committed)],
     ) -> Result<(), GroupError> {
+        let time_ms = now_ms();
+        let stored = offsets.iter().map(|(id, committed)| (*id, StoredOffset::new(*id, committed.clone(), time_ms)));
+        let offsets = self.name_partitions(stored)?;
         self.state
             .change(|state, now| {
                 match (member, state.group(name, now)) {
@@ -29,12 +33,32 @@ impl Coordinator {
                     (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
                     (None, _) => {}
                 }
-                if !state.has_capacity(name, offsets) {
+                if !state.has_capacity(name, &offsets) {
                     return Err(GroupError::TooManyOffsets);
                 }
-                Ok((vec![Event::Committed { group: name.to_owned(), offsets: offsets.to_vec() }], ()))
+                let known = state.groups.get(name).map(|group| &group.offsets);
+                let changes = offsets.iter().filter(|(partition, offset)| {
+                    offset.is_some() || known.is_some_and(|known| known.contains_key(partition))
+                });
+                let event = |(partition, offset)| Event::Offset { group: name.to_owned(), partition, offset };
+                Ok((changes.cloned().map(event).collect(), ()))
             })
             .await
+    }
+
+    /// Replaces partition ids with names. Drops deleted partitions, and keeps the last value of a repeated one.
+    fn name_partitions<T>(
+        &self,
+        by_id: impl Iterator<Item = (PartitionId, T)>,
+    ) -> Result<Vec<(TopicPartition, T)>, GroupError> {
+        let by_id: BTreeMap<PartitionId, T> = by_id.collect();
+        self.log.metadata.view(|metadata| {
+            if by_id.last_key_value().is_some_and(|(id, _)| !metadata.has_assigned(*id)) {
+                // The request was forwarded by a node with newer metadata, which retries it.
+                return Err(GroupError::NotCoordinator);
+            }
+            Ok(by_id.into_iter().filter_map(|(id, value)| Some((TopicPartition::of(metadata, id)?, value))).collect())
+        })
     }
 
     /// Handles `OffsetDelete`. The group must be empty, unless `is_unread` says that no member subscribes to these
@@ -45,14 +69,15 @@ impl Coordinator {
         partition_ids: &[PartitionId],
         is_unread: bool,
     ) -> Result<(), GroupError> {
+        let partitions = self.name_partitions(partition_ids.iter().map(|id| (*id, ())))?;
         self.state
             .change(|state, now| match state.group(name, now) {
                 Err(_) => Err(GroupError::UnknownGroup),
                 Ok(group) if !group.has_no_members() && !is_unread => Err(GroupError::NotEmpty),
-                Ok(_) => {
+                Ok(group) => {
                     tracing::info!(group = ?name, "deleting committed offsets at a client's request");
-                    let offsets = partition_ids.iter().map(|id| (*id, Committed::NONE)).collect();
-                    Ok((vec![Event::Committed { group: name.to_owned(), offsets }], ()))
+                    let partitions = partitions.iter().map(|(partition, ())| partition);
+                    Ok((tombstones(name, partitions.filter(|partition| group.offsets.contains_key(partition))), ()))
                 }
             })
             .await
@@ -60,7 +85,10 @@ impl Coordinator {
 
     /// Handles `OffsetFetch`: returns a group's committed offsets by partition id.
     pub async fn offsets(&self, name: &str) -> Result<HashMap<PartitionId, Committed>, GroupError> {
-        let offsets = |state: &State| state.groups.get(name).map(|group| group.offsets.clone()).unwrap_or_default();
+        let offsets = |state: &State| {
+            let offsets = state.groups.get(name).into_iter().flat_map(|group| group.offsets.values());
+            offsets.map(|offset| (offset.partition_id, offset.committed.clone())).collect()
+        };
         let (found, last) = self.state.read(|state, _| Ok(offsets(state))).await?;
         self.state.confirm(last).await?;
         Ok(found)

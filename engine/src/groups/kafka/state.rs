@@ -4,22 +4,23 @@
 //! `--group-state-bytes`. The budget is per internal partition so that it still holds when a node takes over from
 //! another.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use walrus_common::types::PartitionId;
+use walrus_common::records::kafka::Entry;
+use walrus_metadata::Metadata;
 
 use super::rebalance::Group;
-use super::records::{Committed, Event};
+use super::records::{Event, LegacyEvent, STRING_BYTES_MAX, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
 use crate::log::state_log::StateMachine;
 use crate::memory::MemoryBudget;
 
 /// Memory charged for a group, not counting its name, members and committed offsets.
 const GROUP_BYTES: usize = 1536;
-/// Memory charged for a committed offset, not counting its metadata.
-const OFFSET_BYTES: usize = 128;
+/// Memory charged for a committed offset, not counting its names and metadata.
+const OFFSET_BYTES: usize = 160;
 
 /// The groups of one internal partition.
 pub(super) struct State {
@@ -31,8 +32,19 @@ pub(super) struct State {
     bytes_max: usize,
 }
 
-fn offset_bytes(committed: &Committed) -> usize {
-    if committed.is_none() { 0 } else { OFFSET_BYTES + committed.metadata.len() }
+/// Each record repeats the group's name. Charging for it limits the size of an append to that of the budget.
+fn offset_bytes(group: &str, partition: &TopicPartition, offset: Option<&StoredOffset>) -> usize {
+    offset.map_or(0, |offset| OFFSET_BYTES + group.len() + partition.topic.len() + offset.committed.metadata.len())
+}
+
+/// Returns the events that delete these offsets of a group.
+pub(super) fn tombstones<'a>(group: &str, partitions: impl IntoIterator<Item = &'a TopicPartition>) -> Vec<Event> {
+    let tombstone = |partition: &TopicPartition| Event::Offset {
+        group: group.to_owned(),
+        partition: partition.clone(),
+        offset: None,
+    };
+    partitions.into_iter().collect::<BTreeSet<_>>().into_iter().map(tombstone).collect()
 }
 
 impl State {
@@ -43,14 +55,14 @@ impl State {
 
     /// Returns whether the budget allows this group to exist and to commit these offsets. A request that needs no
     /// additional memory is always allowed.
-    pub(super) fn has_capacity(&self, name: &str, offsets: &[(PartitionId, Committed)]) -> bool {
+    pub(super) fn has_capacity(&self, name: &str, offsets: &[(TopicPartition, Option<StoredOffset>)]) -> bool {
         let group = self.groups.get(name);
-        let growth = |(id, committed): &(PartitionId, Committed)| {
-            let replaced = group.and_then(|group| group.offsets.get(id)).map_or(0, offset_bytes);
-            offset_bytes(committed).saturating_sub(replaced)
+        let growth = |(partition, offset): &(TopicPartition, Option<StoredOffset>)| {
+            let replaced = offset_bytes(name, partition, group.and_then(|group| group.offsets.get(partition)));
+            offset_bytes(name, partition, offset.as_ref()).saturating_sub(replaced)
         };
         let bytes = group.map_or(GROUP_BYTES + name.len(), |_| 0) + offsets.iter().map(growth).sum::<usize>();
-        bytes == 0 || self.bytes + bytes <= self.bytes_max
+        bytes == 0 || name.len() <= STRING_BYTES_MAX && self.bytes + bytes <= self.bytes_max
     }
 
     /// Returns the group with this name, and creates it if needed.
@@ -59,15 +71,6 @@ impl State {
             self.bytes += GROUP_BYTES + name.len();
             Group::default()
         })
-    }
-
-    /// Removes the committed offsets of the partitions for which `exists` returns false.
-    pub(super) fn retain_offsets(&mut self, exists: impl Fn(PartitionId) -> bool) {
-        for group in self.groups.values_mut() {
-            let removed = group.offsets.extract_if(|id, _| !exists(*id));
-            self.bytes -= removed.map(|(_, committed)| offset_bytes(&committed)).sum::<usize>();
-            group.offsets.shrink_to(2 * group.offsets.len());
-        }
     }
 
     /// Returns the event that deletes the group if it is unused, or else the one that records its current members.
@@ -84,7 +87,7 @@ impl State {
         let asked = self.groups.iter_mut().filter(|(name, _)| only.is_none_or(|only| *name == only));
         let positions = asked.map(|(name, group)| {
             group.tick(now);
-            let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.offset)).collect();
+            let offsets = group.offsets.values().map(|offset| (offset.partition_id, offset.committed.offset)).collect();
             Positions { group: name.clone(), members: group.member_count(), offsets }
         });
         positions.collect()
@@ -102,18 +105,29 @@ impl StateMachine for State {
     type Event = Event;
     type Error = GroupError;
 
+    fn encode(event: &Event) -> Entry {
+        event.encode()
+    }
+
+    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Event>> {
+        if entry.key.is_some() {
+            return Event::decode(entry).map(|event| vec![event]);
+        }
+        let legacy: LegacyEvent = serde_json::from_slice(entry.value.as_deref()?).ok()?;
+        Some(metadata.view(|metadata| legacy.convert(time_ms, metadata)))
+    }
+
     fn apply(&mut self, event: Event, now: Instant) {
         match event {
-            Event::Committed { group, offsets } => {
-                let known = &mut self.group_or_new(group).offsets;
-                let (mut added, mut removed) = (0, 0);
-                for (id, committed) in offsets {
-                    added += offset_bytes(&committed);
-                    let before = if committed.is_none() { known.remove(&id) } else { known.insert(id, committed) };
-                    removed += before.as_ref().map_or(0, offset_bytes);
+            Event::Offset { group, partition, offset } => {
+                if let Some(known) = self.groups.get_mut(&group) {
+                    self.bytes -= offset_bytes(&group, &partition, known.offsets.remove(&partition).as_ref());
+                    known.offsets.shrink_to(2 * known.offsets.len() + 1);
                 }
-                known.shrink_to(2 * known.len());
-                self.bytes = self.bytes + added - removed;
+                if let Some(offset) = offset {
+                    self.bytes += offset_bytes(&group, &partition, Some(&offset));
+                    self.group_or_new(group).offsets.insert(partition, offset);
+                }
             }
             Event::Assigned { group, assignment } => {
                 let members = Arc::clone(&self.members);
@@ -121,7 +135,8 @@ impl StateMachine for State {
             }
             Event::Deleted { group } => {
                 if let Some(removed) = self.groups.remove(&group) {
-                    self.bytes -= GROUP_BYTES + group.len() + removed.offsets.values().map(offset_bytes).sum::<usize>();
+                    let offsets = removed.offsets.iter().map(|(at, offset)| offset_bytes(&group, at, Some(offset)));
+                    self.bytes -= GROUP_BYTES + group.len() + offsets.sum::<usize>();
                 }
                 debug_assert!(!self.groups.is_empty() || self.bytes == 0, "{} bytes belong to no group", self.bytes);
             }
@@ -132,10 +147,19 @@ impl StateMachine for State {
         self.groups.keys().cloned().collect()
     }
 
+    fn event_count(&self) -> u64 {
+        self.groups.values().map(|group| group.offsets.len() as u64 + 1).sum()
+    }
+
     fn events_of(&mut self, name: &str, now: Instant) -> Vec<Event> {
         let Some(group) = self.groups.get(name) else { return Vec::new() };
-        let offsets = group.offsets.iter().map(|(id, committed)| (*id, committed.clone())).collect();
-        let committed = Event::Committed { group: name.to_owned(), offsets };
-        [committed].into_iter().chain(self.membership_event(name, now)).collect()
+        let event = |(partition, offset): (&TopicPartition, &StoredOffset)| Event::Offset {
+            group: name.to_owned(),
+            partition: partition.clone(),
+            offset: Some(offset.clone()),
+        };
+        let mut events: Vec<Event> = group.offsets.iter().map(event).collect();
+        events.extend(self.membership_event(name, now));
+        events
     }
 }

@@ -21,7 +21,7 @@ use kafka_protocol::records::Compression;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name};
 
-use super::client::Client;
+use super::client::{Client, fetch_request, records};
 use crate::support::TestBroker;
 
 fn text(text: &str) -> StrBytes {
@@ -430,4 +430,28 @@ fn the_consumer_group_protocol_is_announced_and_rejected() {
         assert_eq!(response.error_code, 35, "UNSUPPORTED_VERSION");
         assert!(response.error_message.is_some_and(|message| message.contains("group.protocol=classic")));
     }
+}
+
+#[test]
+fn an_abandoned_group_expires_and_leaves_tombstones_for_readers_of_the_internal_topic() {
+    let mut broker = TestBroker::start_with(|config| config.group_retention_ms = 50);
+    broker.client().call("REGISTER t");
+    let mut member = Member::new(&broker, None);
+    member.join_and_sync();
+    assert_eq!((member.commit(5), member.leave()), (0, 0));
+    eventually("the group is gone", || member.client.call(&ListGroupsRequest::default(), 4).groups.is_empty());
+    broker.restart();
+    assert_eq!(committed_offset(&broker), -1);
+    let mut request = fetch_request("__consumer_offsets", 0, 0);
+    request.topics[0].partitions[0].partition = (crc_fast::crc32_iscsi(b"g") % 16) as i32;
+    let mut stored = Vec::new();
+    eventually("all records are read", || {
+        request.topics[0].partitions[0].fetch_offset = stored.len() as i64;
+        stored.extend(records(&Client::connect(&broker).call(&request, 11).responses[0].partitions[0]));
+        stored.len() >= 5
+    });
+    // The second byte of a key is 1 for an offset and 2 for a group.
+    let kinds: Vec<_> =
+        stored.iter().map(|record| (record.key.as_ref().map(|key| key[1]), record.value.is_some())).collect();
+    assert_eq!(kinds, [(Some(2), true), (Some(1), true), (Some(2), true), (Some(1), false), (Some(2), false)]);
 }

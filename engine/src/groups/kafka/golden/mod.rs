@@ -1,12 +1,12 @@
-//! Pins the JSON of `__consumer_offsets` and of offsets sent between nodes. See [`walrus_common::golden`].
+//! Pins the JSON of legacy events and of offsets sent between nodes. See [`walrus_common::golden`].
 
 use super::Positions;
-use super::records::Event;
+use super::records::LegacyEvent;
 use walrus_common::golden;
 
 #[test]
 fn events() {
-    golden::check::<Event>(include_str!("events.json"));
+    golden::check::<LegacyEvent>(include_str!("events.json"));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
 
 use super::{Group, Phase, check_capacity};
 use crate::groups::kafka::GroupError;
@@ -48,6 +49,8 @@ impl Group {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
+            // Rewriting an empty group must not postpone the expiry of its offsets.
+            time_ms: if self.is_occupied { now_ms() } else { self.assigned_ms },
             members: self.members.iter().map(member).collect(),
         }
     }
@@ -65,8 +68,8 @@ impl Group {
         now: Instant,
     ) {
         self.complete_pending(now);
-        let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
-        self.has_members_in_log = !members.is_empty();
+        let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
+        (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);
         self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
         let mut before = self.members.take_all();
         for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members

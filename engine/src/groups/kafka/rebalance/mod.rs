@@ -14,6 +14,7 @@
 //! not wait for it.
 
 mod assignment;
+mod expiry;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,13 +22,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use walrus_common::types::PartitionId;
 
 use super::GroupError;
 use super::member::{MEMBER_BYTES, Member, member_bytes};
 use super::members::Members;
 use super::messages::{Description, JoinRequest, Joined, MemberDescription};
-use super::records::Committed;
+use super::records::{StoredOffset, TopicPartition};
 use crate::memory::MemoryBudget;
 
 /// How long an empty group waits for more members after the first, to avoid one rebalance per member.
@@ -56,10 +56,11 @@ pub(super) struct Group {
     protocol: String,
     leader: String,
     members: Members,
-    /// The last assignment in the log has members, which the next coordinator would wait for.
-    has_members_in_log: bool,
-    /// Committed offsets by partition id.
-    pub(super) offsets: HashMap<PartitionId, Committed>,
+    /// The group has had a member since the log last recorded it as empty.
+    is_occupied: bool,
+    /// The time of the last assignment in the log, or 0. Unless the group is occupied, it has been empty since then.
+    assigned_ms: u64,
+    pub(super) offsets: HashMap<TopicPartition, StoredOffset>,
 }
 
 impl Group {
@@ -200,6 +201,7 @@ impl Group {
             memory: budget.force_reserve(bytes.max(held)),
         };
         self.members.insert(id.clone(), member);
+        self.is_occupied = true;
         self.protocol_type.clone_from(&request.protocol_type);
         match self.phase {
             Phase::Empty => self.begin_rebalance(now, INITIAL_REBALANCE_DELAY),
@@ -363,9 +365,9 @@ impl Group {
         self.members.is_empty()
     }
 
-    /// Returns true if the last member has expired, but the log still lists members.
+    /// Returns true if the last member is gone, but the log does not say so yet.
     pub(super) fn has_unrecorded_departure(&self) -> bool {
-        self.members.is_empty() && self.has_members_in_log
+        self.members.is_empty() && self.is_occupied
     }
 
     /// Returns true if the group has no members, pending member ids or committed offsets.

@@ -299,3 +299,27 @@ fn a_member_needs_a_protocol_that_all_others_support() {
     assert!(join("b", &["sticky"]));
     assert!(!join("a", &["range"]), "`b` no longer supports it");
 }
+
+#[test]
+fn offsets_expire_only_when_no_member_can_need_them() {
+    let mut fixture = Fixture::new();
+    for topic in ["t", "u"] {
+        let committed = crate::groups::kafka::Committed { offset: 1, metadata: String::new() };
+        let offset = StoredOffset { partition_id: walrus_common::types::PartitionId(1), committed, time_ms: 100 };
+        fixture.group.offsets.insert(TopicPartition { topic: topic.to_owned(), index: 0 }, offset);
+    }
+    let expired = |fixture: &Fixture, cutoff_ms| fixture.group.expired_offsets(cutoff_ms).len();
+    assert_eq!((expired(&fixture, 100), expired(&fixture, 101)), (0, 2), "it has never had members");
+    fixture.join_with_metadata("a", None, "\0\0\0\0\0\x01\0\x01t");
+    assert_eq!(expired(&fixture, u64::MAX), 0, "it is rebalancing");
+    fixture.after(INITIAL_REBALANCE_DELAY);
+    fixture.sync();
+    assert_eq!(fixture.group.expired_offsets(101), [&TopicPartition { topic: "u".to_owned(), index: 0 }]);
+    fixture.group.leave("a", None, fixture.now);
+    assert_eq!(expired(&fixture, u64::MAX), 0, "the time of the departure is not stored yet");
+    let emptied = crate::groups::kafka::records::Assignment { time_ms: 500, ..fixture.group.assignment(None) };
+    fixture.group.assign(emptied, &fixture.budget, fixture.now);
+    // A compaction stores the group again.
+    fixture.sync();
+    assert_eq!((expired(&fixture, 500), expired(&fixture, 501)), (0, 2));
+}

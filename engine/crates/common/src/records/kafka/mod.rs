@@ -11,10 +11,12 @@
 //! deltas from those of the batch. See <https://kafka.apache.org/documentation/#recordbatch>.
 
 mod compression;
+mod entries;
 mod read;
 mod write;
 
 pub use self::compression::{Decoder, DecoderLimits};
+pub use self::entries::{Entry, entries, from_entries};
 pub use self::read::{PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
 pub use self::write::from_payloads;
 use crate::types::Offset;

@@ -14,22 +14,32 @@ const NO_PRODUCER: [u8; 14] = [0xff; 14];
 /// have `time_ms` as their log append time.
 pub fn from_payloads(list: &[u8], count: u64, offset: Offset, time_ms: u64) -> Vec<u8> {
     let mut batch = Vec::with_capacity(HEADER_BYTES + list.len() + count as usize * (RECORD_BYTES_MAX - PREFIX_BYTES));
+    begin_batch(&mut batch, APPEND_TIME, count, time_ms);
+    for (delta, payload) in RecordIter::of(list).enumerate() {
+        put_record(&mut batch, delta as i64, payload);
+    }
+    end_batch(&mut batch, offset);
+    batch
+}
+
+/// Writes the header of a batch without a producer into the empty `batch`.
+pub(super) fn begin_batch(batch: &mut Vec<u8>, attributes: i16, count: u64, time_ms: u64) {
     batch.resize(CRC_END, 0);
-    batch.put_i16(APPEND_TIME);
+    batch.put_i16(attributes);
     batch.put_i32(count as i32 - 1);
     batch.put_u64(time_ms);
     batch.put_u64(time_ms);
     batch.put_slice(&NO_PRODUCER);
     batch.put_i32(count as i32);
-    for (delta, payload) in RecordIter::of(list).enumerate() {
-        put_record(&mut batch, delta as i64, payload);
-    }
+}
+
+/// Fills in the fields that depend on the records.
+pub(super) fn end_batch(batch: &mut [u8], offset: Offset) {
     let place = place(offset, batch.len());
     batch[..place.len()].copy_from_slice(&place);
     batch[place.len()] = 2;
     let crc = crc_fast::crc32_iscsi(&batch[CRC_END..]);
     batch[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
-    batch
 }
 
 /// Appends a record without a key or headers. See [`crate::records::kafka::read`] for the layout.
@@ -56,7 +66,7 @@ fn varint_bytes(number: i64) -> i64 {
     i64::from((64 - (zigzag(number) | 1).leading_zeros()).div_ceil(7))
 }
 
-fn put_varint(out: &mut Vec<u8>, number: i64) {
+pub(super) fn put_varint(out: &mut Vec<u8>, number: i64) {
     let mut rest = zigzag(number);
     while rest >= 0x80 {
         out.put_u8(rest as u8 | 0x80);

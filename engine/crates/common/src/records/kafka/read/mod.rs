@@ -151,7 +151,7 @@ fn for_each_chunk(input: &mut impl BufRead, mut bytes: u64, mut visit: impl FnMu
 }
 
 #[inline]
-fn read_length(input: &mut impl BufRead) -> io::Result<u64> {
+pub(super) fn read_length(input: &mut impl BufRead) -> io::Result<u64> {
     u64::try_from(read_varint(input)?).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
@@ -170,12 +170,12 @@ fn read_byte(input: &mut impl BufRead) -> io::Result<u8> {
 
 /// Reads a 32-bit number. Consumers would fail on a wider one, or truncate it.
 #[inline]
-fn read_varint(input: &mut impl BufRead) -> io::Result<i64> {
+pub(super) fn read_varint(input: &mut impl BufRead) -> io::Result<i64> {
     i32::try_from(read_zigzag(input, 5)?).map(i64::from).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
 #[inline]
-fn read_varlong(input: &mut impl BufRead) -> io::Result<i64> {
+pub(super) fn read_varlong(input: &mut impl BufRead) -> io::Result<i64> {
     read_zigzag(input, 10)
 }
 

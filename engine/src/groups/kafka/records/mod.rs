@@ -1,24 +1,58 @@
 //! The durable state of groups, stored as events in their internal partition. Each event carries a new value rather
 //! than a delta, so the latest one wins and repeating one is harmless.
 
+mod encoding;
+mod legacy;
+
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::types::PartitionId;
+use walrus_metadata::state::State;
 
-/// A durable change to a group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) use self::encoding::{STRING_BYTES_MAX, subscribed_topics};
+pub(super) use self::legacy::LegacyEvent;
+
+/// A durable change to a group. Each is one record.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
-    /// Offsets were committed or deleted.
-    Committed {
-        group: String,
-        /// Committed offsets by partition id.
-        offsets: Vec<(PartitionId, Committed)>,
-    },
+    /// An offset was committed, or deleted if it is `None`.
+    Offset { group: String, partition: TopicPartition, offset: Option<StoredOffset> },
     /// A rebalance has completed, or the group has become empty.
     Assigned { group: String, assignment: Assignment },
     /// The group was deleted.
     Deleted { group: String },
+}
+
+/// A partition as Kafka names it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct TopicPartition {
+    pub(super) topic: String,
+    pub(super) index: u32,
+}
+
+impl TopicPartition {
+    /// Returns the name of the partition with this id, if it exists.
+    pub(super) fn of(metadata: &State, id: PartitionId) -> Option<Self> {
+        metadata.partition_by_id(id).map(|info| TopicPartition { topic: info.topic.clone(), index: info.index })
+    }
+}
+
+/// A committed offset as the coordinator keeps it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StoredOffset {
+    /// The offset does not apply to a later partition with the same name.
+    pub(super) partition_id: PartitionId,
+    pub(super) committed: Committed,
+    /// When it was committed, in milliseconds since the Unix epoch by the coordinator's clock.
+    pub(super) time_ms: u64,
+}
+
+impl StoredOffset {
+    /// Returns `None` for a negative offset, which deletes the committed one.
+    pub(super) fn new(partition_id: PartitionId, committed: Committed, time_ms: u64) -> Option<Self> {
+        (committed.offset >= 0).then_some(StoredOffset { partition_id, committed, time_ms })
+    }
 }
 
 /// A group's committed offset in one partition.
@@ -31,15 +65,6 @@ pub struct Committed {
     pub metadata: String,
 }
 
-impl Committed {
-    /// The tombstone that deletes a committed offset.
-    pub(super) const NONE: Committed = Committed { offset: -1, metadata: String::new() };
-
-    pub(super) fn is_none(&self) -> bool {
-        self.offset < 0
-    }
-}
-
 /// The members of a group generation and their assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Assignment {
@@ -47,6 +72,9 @@ pub(super) struct Assignment {
     pub(super) protocol_type: String,
     pub(super) protocol: String,
     pub(super) leader: String,
+    /// When the assignment was made, in milliseconds since the Unix epoch. Legacy events lack it.
+    #[serde(skip)]
+    pub(super) time_ms: u64,
     pub(super) members: Vec<Assigned>,
 }
 

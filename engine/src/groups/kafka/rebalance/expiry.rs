@@ -1,0 +1,33 @@
+//! Decides which committed offsets have expired, by Kafka's rules for `offsets.retention.minutes`.
+
+use std::cell::LazyCell;
+use std::collections::HashSet;
+
+use super::{Group, Phase};
+use crate::groups::kafka::records::{TopicPartition, subscribed_topics};
+
+impl Group {
+    /// Returns the partitions whose offsets were committed before `cutoff_ms` and are abandoned: either the group has
+    /// been empty since then, or it is stable and no member subscribes to their topic.
+    pub(in crate::groups::kafka) fn expired_offsets(&self, cutoff_ms: u64) -> Vec<&TopicPartition> {
+        let in_use = LazyCell::new(|| self.topics_in_use(cutoff_ms));
+        let is_abandoned = |topic: &str| in_use.as_ref().is_some_and(|topics| !topics.contains(topic));
+        let old = self.offsets.iter().filter(|(_, offset)| offset.time_ms < cutoff_ms);
+        old.map(|(partition, _)| partition).filter(|partition| is_abandoned(&partition.topic)).collect()
+    }
+
+    /// Returns the topics whose offsets must be kept, or `None` if all must.
+    fn topics_in_use(&self, cutoff_ms: u64) -> Option<HashSet<String>> {
+        match self.phase {
+            Phase::Empty if !self.is_occupied && self.assigned_ms < cutoff_ms => Some(HashSet::new()),
+            Phase::Stable if self.protocol_type == "consumer" => {
+                let mut topics = HashSet::new();
+                for (_, member) in self.members.iter() {
+                    topics.extend(subscribed_topics(&member.metadata(&self.protocol))?);
+                }
+                Some(topics)
+            }
+            _ => None,
+        }
+    }
+}
