@@ -43,6 +43,9 @@ use crate::memory::MemoryBudget;
 pub const TOPIC: &str = "__consumer_offsets";
 /// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
 const PARTITIONS: u32 = 16;
+/// Replication factor of the internal topic, which is capped at the number of nodes. Every node is a Raft voter, so
+/// groups survive as many failures as the cluster only if every node is also a replica.
+const REPLICAS: u32 = i16::MAX as u32;
 /// Segment size of the internal topic. The log is compacted after a segment that is at least half full.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
@@ -58,6 +61,7 @@ pub fn is_internal(name: &str) -> bool {
 pub fn topic_settings() -> TopicSettings {
     TopicSettings {
         partitions: Some(PARTITIONS),
+        replicas: Some(REPLICAS),
         rotation: Some(Rotation::Balance),
         durability: Some(Durability::Synced),
         segment_bytes: Some(SEGMENT_BYTES),

@@ -1,5 +1,6 @@
 //! Nodes that are killed, paused or restarted, or whose clock is wrong.
 
+mod coordinators_killed;
 mod followers_killed;
 mod full_stop;
 mod leader_killed;
