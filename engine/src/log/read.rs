@@ -136,24 +136,42 @@ fn other_replicas(log: &Log, partition: &Partition, number: u64) -> Vec<NodeId> 
     others.unwrap_or_default()
 }
 
+/// The part of a summary that its reader needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Needs {
+    Times,
+    Producers,
+}
+
 /// Returns a summary of a segment's first `count` records from any replica. If no replica that responds has one, the
 /// result describes fewer records or none, and the caller must read the rest.
-pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64, count: u64) -> Summary {
-    let mut best = local_summary(partition, number).await;
-    let ask = ReplicaRequest::Summary { uid: SegmentUid { partition_id: partition.id, number } };
-    for node_id in other_replicas(log, partition, number) {
-        if best.end() >= count || log.liveness.failed_recently(node_id) {
-            continue;
-        }
-        match tokio::time::timeout(FIRST_READ_TIMEOUT, call(log, node_id, ask.clone(), &Bytes::new())).await {
-            Ok(Ok((ReplicaResponse::Summary, encoded))) => {
-                best = Summary::decode(&encoded).filter(|summary| summary.end() > best.end()).unwrap_or(best);
+pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64, count: u64, needs: Needs) -> Summary {
+    let usable = |mut summary: Summary| {
+        summary.cut(count);
+        if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
+    };
+    let mut best = usable(local_summary(partition, number).await);
+    let (uid, index) = (SegmentUid { partition_id: partition.id, number }, *log.metadata.applied().borrow());
+    let mut has_source = partition.segment(number).is_some();
+    // A slow node is worth waiting for only if the records would have to come from such a node too.
+    for is_patient in [false, true] {
+        for node_id in other_replicas(log, partition, number) {
+            if best.end() == count || if is_patient { has_source } else { log.liveness.failed_recently(node_id) } {
+                continue;
             }
-            Ok(_) => {}
-            Err(_) => log.liveness.record(node_id, false),
+            let (nothing, timeout) = (Bytes::new(), if is_patient { Duration::MAX } else { FIRST_READ_TIMEOUT });
+            let asked = call(log, node_id, ReplicaRequest::Summary { uid, index }, &nothing);
+            match tokio::time::timeout(timeout, asked).await {
+                Ok(Ok((ReplicaResponse::Summary, encoded))) => {
+                    has_source = true;
+                    best =
+                        Summary::decode(&encoded).map(usable).filter(|found| found.end() > best.end()).unwrap_or(best);
+                }
+                Ok(_) => {}
+                Err(_) => log.liveness.record(node_id, false),
+            }
         }
     }
-    best.cut(count);
     best
 }
 

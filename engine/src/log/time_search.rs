@@ -24,7 +24,7 @@ use walrus_metadata::state::{Phase, seal_times};
 use super::Log;
 use super::partition::Partition;
 use super::partition::reader::{Limits, Read, ReadError};
-use super::read::{read_anywhere, summary_anywhere};
+use super::read::{Needs, read_anywhere, summary_anywhere};
 use crate::error::{BrokerError, ErrorKind};
 use crate::memory::decompression::DecoderPermit;
 
@@ -111,7 +111,7 @@ impl<'a> Search<'a> {
                     Phase::Sealed { count, .. } => high_watermark.min(segment.base_offset + count),
                     Phase::Open | Phase::Sealing { .. } => high_watermark,
                 };
-                search.add(segment.base_offset..end, max_ms.unwrap_or(i64::MAX), Some(segment.number));
+                search.add(segment.base_offset..end, max_ms, Some(segment.number));
             }
         });
         search
@@ -131,7 +131,7 @@ impl<'a> Search<'a> {
             }
             self.candidates.pop();
             if let Some(number) = segment {
-                let summary = summary_anywhere(self.log, self.partition, number, end - start).await;
+                let summary = summary_anywhere(self.log, self.partition, number, end - start, Needs::Times).await;
                 for (block, max_ms) in summary.time_blocks() {
                     self.add(start + block.start..start + block.end, max_ms, None);
                 }

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::GroupError;
-use super::records::STRING_BYTES_MAX;
 use crate::config::Config;
 
 /// Maximum length of a protocol type or name. A group keeps them after its members have left.
@@ -38,9 +37,6 @@ impl JoinRequest {
         let allowed_ms = config.group_min_session_timeout_ms..=config.group_max_session_timeout_ms;
         if !allowed_ms.contains(&(self.session.as_millis() as u64)) {
             return Err(GroupError::InvalidSessionTimeout);
-        }
-        if self.instance_id.as_ref().is_some_and(|id| id.len() > STRING_BYTES_MAX) {
-            return Err(GroupError::TooManyMembers);
         }
         let mut names = self.protocols.iter().map(|(name, _)| name).chain([&self.protocol_type]);
         if names.any(|name| name.len() > PROTOCOL_NAME_BYTES_MAX) { Err(GroupError::NoCommonProtocol) } else { Ok(()) }

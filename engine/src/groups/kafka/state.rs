@@ -12,7 +12,7 @@ use walrus_common::records::kafka::Entry;
 use walrus_metadata::Metadata;
 
 use super::rebalance::Group;
-use super::records::{Event, LegacyEvent, STRING_BYTES_MAX, StoredOffset, TopicPartition};
+use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
 use super::{GroupError, Positions};
 use crate::log::state_log::StateMachine;
 use crate::memory::MemoryBudget;
@@ -62,7 +62,7 @@ impl State {
             offset_bytes(name, partition, offset.as_ref()).saturating_sub(replaced)
         };
         let bytes = group.map_or(GROUP_BYTES + name.len(), |_| 0) + offsets.iter().map(growth).sum::<usize>();
-        bytes == 0 || name.len() <= STRING_BYTES_MAX && self.bytes + bytes <= self.bytes_max
+        bytes == 0 || self.bytes + bytes <= self.bytes_max
     }
 
     /// Returns the group with this name, and creates it if needed.
@@ -159,7 +159,45 @@ impl StateMachine for State {
             offset: Some(offset.clone()),
         };
         let mut events: Vec<Event> = group.offsets.iter().map(event).collect();
-        events.extend(self.membership_event(name, now));
+        let placeholder = Event::Assigned { group: name.to_owned(), assignment: group.placeholder() };
+        events.push(self.membership_event(name, now).unwrap_or(placeholder));
         events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use walrus_common::types::PartitionId;
+
+    use super::*;
+    use crate::groups::kafka::{Committed, JoinRequest};
+
+    #[test]
+    fn a_compaction_during_a_rebalance_does_not_make_the_group_look_abandoned() {
+        let (budget, now) = (Arc::new(MemoryBudget::new(0, 1 << 20)), Instant::now());
+        let [mut here, mut next] = [(); 2].map(|()| State::new(Arc::clone(&budget), 1 << 20));
+        let partition = TopicPartition { topic: "t".to_owned(), index: 0 };
+        let offset = StoredOffset::new(PartitionId(1), Committed { offset: 1, metadata: String::new() }, 100);
+        here.apply(Event::Offset { group: "g".to_owned(), partition, offset }, now);
+        let request = JoinRequest {
+            member_id: String::new(),
+            instance_id: None,
+            client_id: String::new(),
+            address: None,
+            session: Duration::from_secs(10),
+            rebalance: Duration::from_secs(10),
+            protocol_type: "consumer".to_owned(),
+            protocols: vec![("range".to_owned(), Vec::new())],
+            needs_id: false,
+        };
+        here.group("g", now).unwrap().join(&request, &budget, || "a".to_owned(), now).unwrap();
+        for event in here.events_of("g", now) {
+            here.apply(event.clone(), now);
+            next.apply(event, now);
+        }
+        assert_eq!((here.groups["g"].is_joining(), here.groups["g"].member_count()), (true, 1));
+        assert_eq!((next.groups["g"].offsets.len(), next.groups["g"].expired_offsets(200).len()), (1, 0));
     }
 }

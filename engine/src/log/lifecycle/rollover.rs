@@ -145,7 +145,7 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         next: Placement::default(),
         cursors: partition.cursors().final_positions().await,
         hands_over: is_stuck || log.shutdown.is_leaving(),
-        max_time_ms: segment.max_time_ms(count),
+        max_time_ms: Some(segment.max_time_ms(count)),
         ahead_ms: None,
         incomplete: led.map_or_else(Vec::new, |(_, leading)| leading.short_of(segment, count)),
     })

@@ -59,7 +59,11 @@ pub enum ReplicaRequest {
         count: u64,
     },
     /// Requests the [`walrus_store::Summary`] of the node's replica.
-    Summary { uid: SegmentUid },
+    Summary {
+        uid: SegmentUid,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
     /// Requests a [`NodeReport`].
     Report,
 }

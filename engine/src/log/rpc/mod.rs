@@ -122,7 +122,8 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { .. } => return records(log, &call).await,
-        ReplicaRequest::Summary { uid } => {
+        ReplicaRequest::Summary { uid, index } => {
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
             let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
             return (ReplicaResponse::Summary, local_summary(&partition, uid.number).await.encode().into());
         }

@@ -444,14 +444,15 @@ fn an_abandoned_group_expires_and_leaves_tombstones_for_readers_of_the_internal_
     assert_eq!(committed_offset(&broker), -1);
     let mut request = fetch_request("__consumer_offsets", 0, 0);
     request.topics[0].partitions[0].partition = (crc_fast::crc32_iscsi(b"g") % 16) as i32;
-    let mut stored = Vec::new();
-    eventually("all records are read", || {
-        request.topics[0].partitions[0].fetch_offset = stored.len() as i64;
-        stored.extend(records(&Client::connect(&broker).call(&request, 11).responses[0].partitions[0]));
-        stored.len() >= 5
-    });
     // The second byte of a key is 1 for an offset and 2 for a group.
-    let kinds: Vec<_> =
-        stored.iter().map(|record| (record.key.as_ref().map(|key| key[1]), record.value.is_some())).collect();
+    let mut kinds = Vec::new();
+    eventually("the group's tombstone is read", || {
+        request.topics[0].partitions[0].fetch_offset = kinds.len() as i64;
+        let stored = records(&Client::connect(&broker).call(&request, 11).responses[0].partitions[0]);
+        kinds.extend(stored.iter().map(|record| (record.key.as_ref().map(|key| key[1]), record.value.is_some())));
+        kinds.last() == Some(&(Some(2), false))
+    });
+    // The periodic maintenance may have recorded the departure too.
+    kinds.dedup();
     assert_eq!(kinds, [(Some(2), true), (Some(1), true), (Some(2), true), (Some(1), false), (Some(2), false)]);
 }

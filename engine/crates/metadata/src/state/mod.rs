@@ -108,7 +108,7 @@ pub struct SegmentInfo {
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
-    /// Upper bound of the record timestamps. `None` until the segment is sealed, and after a recovery.
+    /// Upper bound of the record timestamps. `None` until the segment is sealed, and if an earlier version sealed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_time_ms: Option<i64>,
     /// How far the record timestamps are at most ahead of the leader's clock. Earlier versions stored this instead of

@@ -1,5 +1,6 @@
 //! Estimates when segments were sealed, tolerating wrong clocks. Used for retention and for lookups by timestamp.
 
+use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::Offset;
 
 use super::{PartitionInfo, Phase};
@@ -48,11 +49,13 @@ impl SealTimes {
     }
 }
 
-/// Returns an upper bound of the record timestamps of each segment in the chain, or `None` where it is unknown.
-pub fn max_times(info: &PartitionInfo, now_ms: u64) -> impl Iterator<Item = Option<i64>> {
-    let sealed_ms = SealTimes::of(info, now_ms, u64::MAX).ended.into_iter().map(|(_, ms)| Some(ms)).chain([None]);
-    info.segments.iter().zip(sealed_ms).map(|(segment, sealed_ms)| {
-        let by_seal_time = || Some((sealed_ms? + segment.ahead_ms? + SKEW_MS_MAX + SET_BACK_MS) as i64);
-        segment.max_time_ms.or_else(by_seal_time)
-    })
+/// Returns an upper bound of the record timestamps of each segment in the chain.
+pub fn max_times(info: &PartitionInfo, now_ms: u64) -> impl Iterator<Item = i64> {
+    let sealed = info.segments.iter().zip(SealTimes::of(info, now_ms, u64::MAX).ended);
+    let max_times = sealed.map(|(segment, (_, sealed_ms))| {
+        // Earlier versions accepted timestamps only up to a fixed time ahead of the clock.
+        let ahead_ms = segment.ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
+        segment.max_time_ms.unwrap_or((sealed_ms + ahead_ms + SKEW_MS_MAX + SET_BACK_MS) as i64)
+    });
+    max_times.chain([i64::MAX])
 }

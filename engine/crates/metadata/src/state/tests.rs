@@ -99,10 +99,10 @@ fn segments_of_earlier_versions_have_their_timestamps_bounded_by_their_seal_time
         let (state, _) = run(&[create("t"), Command::SealAndOpen { closings, at_ms }]);
         seal_times::max_times(state.named("t"), 9_000_000).collect::<Vec<_>>()
     };
-    assert_eq!(max_times(1_000_000, Some(7), None), [Some(7), None]);
-    assert_eq!(max_times(1_000_000, None, Some(5)), [Some(1_070_005), None], "the clocks may have differed");
-    assert_eq!(max_times(1_000_000, None, None), [None, None]);
-    assert_eq!(max_times(u64::MAX / 2, None, Some(0)), [Some(9_070_000), None], "the seal time is implausible");
+    assert_eq!(max_times(1_000_000, Some(7), None), [7, i64::MAX]);
+    assert_eq!(max_times(1_000_000, None, Some(5)), [1_070_005, i64::MAX], "the clocks may have differed");
+    assert_eq!(max_times(1_000_000, None, None), [4_670_000, i64::MAX]);
+    assert_eq!(max_times(u64::MAX / 2, None, Some(0)), [9_070_000, i64::MAX], "the seal time is implausible");
 }
 
 #[test]

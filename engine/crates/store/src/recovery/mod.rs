@@ -210,7 +210,10 @@ pub(crate) fn load_if_sealed(segment: &Inner) -> Result<(), StoreError> {
         }
         _ => {
             tracing::info!(segment = %segment.spec.uid, "no valid footer; scanning");
-            scan(&file, shared, &segment.spec, count, |_| {}).map_err(failed)?.into_state()
+            let mut summarizer = Summarizer::new(&shared.summary_budget);
+            let scan = scan(&file, shared, &segment.spec, count, |batch| summarizer.add([batch])).map_err(failed)?;
+            *segment.summarizer.lock() = summarizer;
+            scan.into_state()
         }
     };
     let mut state = segment.state.lock();

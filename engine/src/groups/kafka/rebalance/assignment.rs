@@ -60,6 +60,13 @@ impl Group {
         matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
     }
 
+    /// Returns what a compaction stores for a group that is rebalancing: no members, as of now. Without it, the next
+    /// coordinator would take the group for long abandoned and expire its offsets before the members return.
+    pub(in crate::groups::kafka) fn placeholder(&self) -> Assignment {
+        let (generation, protocol_type) = (self.generation, self.protocol_type.clone());
+        Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
+    }
+
     /// Applies an assignment from the log. The sessions of members that were unknown here start now.
     pub(in crate::groups::kafka) fn assign(
         &mut self,
@@ -67,6 +74,10 @@ impl Group {
         budget: &Arc<MemoryBudget>,
         now: Instant,
     ) {
+        if assignment.members.is_empty() && matches!(self.phase, Phase::Joining { .. } | Phase::Syncing) {
+            // A placeholder is meant only for the next coordinator.
+            return;
+        }
         self.complete_pending(now);
         let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
         (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);

@@ -348,7 +348,8 @@ impl Group {
         if left && !self.is_joining() {
             self.begin_rebalance(now, Duration::ZERO);
         } else if self.next_deadline() < deadline
-            && let Some(waiter) = self.members.iter().find_map(|(_, member)| member.waiter.as_ref())
+            && let Some(waiter) =
+                self.members.iter().find_map(|(_, member)| member.waiter.as_ref().filter(|waiter| !waiter.is_closed()))
         {
             // The pending requests sleep until the previous deadline. One of them is enough to end the phase in time.
             waiter.send_replace(());

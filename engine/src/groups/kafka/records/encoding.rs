@@ -14,7 +14,7 @@ use walrus_common::types::PartitionId;
 use super::{Assigned, Assignment, Committed, Event, StoredOffset, TopicPartition};
 
 /// Maximum length of a string in a record.
-pub(in crate::groups::kafka) const STRING_BYTES_MAX: usize = i16::MAX as usize;
+const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
 const OFFSET_KEY: i16 = 1;
 const GROUP_KEY: i16 = 2;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::State;
 
-pub(super) use self::encoding::{STRING_BYTES_MAX, subscribed_topics};
+pub(super) use self::encoding::subscribed_topics;
 pub(super) use self::legacy::LegacyEvent;
 
 /// A durable change to a group. Each is one record.

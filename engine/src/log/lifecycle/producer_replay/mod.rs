@@ -20,7 +20,7 @@ use crate::log::Log;
 use crate::log::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::log::partition::reader::{Limits, read};
 use crate::log::partition::{Partition, Route, SegmentEntry};
-use crate::log::read::{offset_after_corruption, read_anywhere, summary_anywhere};
+use crate::log::read::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
@@ -197,7 +197,7 @@ async fn from_summary(log: &Arc<Log>, partition: &Partition, offset: Offset, con
     if std::mem::replace(consulted, number) == number {
         return None;
     }
-    let summary = summary_anywhere(log, partition, number, count).await;
+    let summary = summary_anywhere(log, partition, number, count, Needs::Producers).await;
     let listed = summary.producer_batches().filter(|_| summary.end() == count)?.iter();
     let batches = listed.map(|batch| (base_offset + batch.index, batch.stamp));
     let batches = batches.filter(|(first, stamp)| *first + stamp.count() > offset).collect();

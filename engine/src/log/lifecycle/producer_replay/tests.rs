@@ -148,3 +148,20 @@ fn producer_state_is_loaded_without_reading_records() {
     let nodes = [Running::start(1, dir.path(), &[])];
     assert_eq!(produce_to_leader(&nodes, last - 4), i64::from(last - 4), "a retry is deduplicated");
 }
+
+/// With one replica and rotating leaders, a new leader has no replica of the previous segment.
+#[test]
+fn a_node_without_a_replica_gets_the_summary_from_another_node() {
+    let dirs = [(); 2].map(|()| tempdir().expect("a directory"));
+    let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    nodes[0].client().call_raw(b"REGISTER t replicas=1 rotate=always").expect("registered");
+    (0..=RECORDS as i32).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
+    for node in &nodes {
+        let partition = eventually("it knows the seal", || {
+            node.log().partitions.get("t").filter(|partition| partition.chain().last().number > 1)
+        });
+        let stretch = node.runtime.block_on(from_summary(node.log(), &partition, Offset(0), &mut 0));
+        let last = stretch.expect("a summary").batches.pop().map(|(offset, stamp)| (offset, stamp.last));
+        assert_eq!(last, Some((Offset(RECORDS - 1), RECORDS as i32 - 1)));
+    }
+}

@@ -439,7 +439,11 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
 /// epoch, so the proposal is safe to repeat.
 fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut JoinSet<TaskResult>) -> bool {
     let decided = states.values().filter_map(|state| match &state.progress {
-        Progress::Decided(closing) => Some(closing.clone()),
+        Progress::Decided(closing) => {
+            let replica = log.replicas.get(closing.segment.uid);
+            let max_time_ms = replica.map_or(i64::MAX, |replica| replica.segment.max_time_ms(closing.count));
+            Some(Closing { max_time_ms: Some(max_time_ms), ..closing.clone() })
+        }
         _ => None,
     });
     let closings: Vec<Closing> = decided.take(CLOSINGS_MAX).collect();

@@ -21,7 +21,7 @@ use crate::{Segment, StoreError, recovery};
 /// Size at which a time block ends. A search reads about this much.
 const BLOCK_BYTES: u64 = if cfg!(feature = "sim") { 256 } else { 256 << 10 };
 /// Number of producer batches that a summary may list without a share of the budget.
-const FREE_BATCHES: usize = 32;
+const FREE_BATCHES: usize = 64;
 
 /// Consecutive batches, up to the next block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -259,7 +259,8 @@ impl<'a, I: Iterator<Item = &'a [u8]>> Pieces<'a, I> {
 
 impl Segment {
     /// Returns the summary of the committed records. It describes fewer or none of them if this replica is incomplete
-    /// or corrupt, or if its footer was written without a summary. Blocks to read the footer.
+    /// or corrupt, or if its footer was written without a summary. Blocks to read the footer, or to
+    /// scan a sealed file that has none.
     pub fn summary(&self) -> Result<Summary, StoreError> {
         let (inner, count) = (self.inner(), self.acknowledged_end());
         // The footer is written before the summary is dropped from memory, so look at them in the opposite order.
@@ -269,16 +270,20 @@ impl Segment {
         }
         let stored = recovery::footer::read_summary(inner)
             .map_err(|error| StoreError::io(format!("reading the summary of segment {}", inner.spec.uid), error))?;
-        let mut summary = stored.filter(|stored| stored.end > in_memory.end).unwrap_or(in_memory);
-        summary.cut(count);
-        Ok(summary)
+        if let Some(mut stored) = stored {
+            stored.cut(count);
+            return Ok(stored);
+        }
+        recovery::load_if_sealed(inner)?;
+        Ok(inner.summarizer.lock().summary(count))
     }
 
-    /// Returns an upper bound of the timestamps of the first `count` records, if it is known without I/O.
-    pub fn max_time_ms(&self, count: u64) -> Option<i64> {
+    /// Returns an upper bound of the timestamps of the first `count` records, or `i64::MAX` if none is known without
+    /// I/O.
+    pub fn max_time_ms(&self, count: u64) -> i64 {
         let summarizer = self.inner().summarizer.lock();
         let summary = &summarizer.summary;
-        summary.blocks.iter().map(|block| block.max_ms).max().filter(|_| summary.end >= count)
+        summary.blocks.iter().map(|block| block.max_ms).max().filter(|_| summary.end >= count).unwrap_or(i64::MAX)
     }
 }
 

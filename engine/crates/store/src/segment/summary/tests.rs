@@ -121,17 +121,18 @@ fn appending_scanning_and_reading_the_footer_give_the_same_summary() {
     let appended = contents(segment.summary().unwrap());
     assert_eq!(appended.0.as_ref().unwrap()[&1], [199, 196, 193, 190, 187]);
     assert!(appended.1.len() > 3 && appended.1.iter().all(|(range, max_ms)| *max_ms as u64 == range.end - 1));
-    assert_eq!((segment.max_time_ms(200), segment.max_time_ms(201)), (Some(199), None));
+    assert_eq!((segment.max_time_ms(200), segment.max_time_ms(201)), (199, i64::MAX));
     store.shutdown();
     drop((segment, store));
 
     let store = open();
+    assert_eq!(contents(store.sealed(SPEC, 200).summary().unwrap()), appended, "there is no footer yet");
     let (segment, _) = store.recover(SPEC).unwrap();
     assert_eq!(contents(segment.summary().unwrap()), appended);
     segment.seal(200).unwrap();
     let mut finished = Box::pin(segment.finished());
     assert!(block_on(|cx| finished.as_mut().poll(cx)));
-    assert_eq!(segment.max_time_ms(200), None, "the memory is released");
+    assert_eq!(segment.max_time_ms(200), i64::MAX, "the memory is released");
     assert_eq!(contents(segment.summary().unwrap()), appended);
 
     let file = store.running.shared.files.get(SPEC.uid).unwrap();
