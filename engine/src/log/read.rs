@@ -150,7 +150,7 @@ pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64
         summary.cut(count);
         if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
     };
-    let mut best = usable(local_summary(partition, number).await);
+    let mut best = usable(partition.summary(number).await);
     let (uid, index) = (SegmentUid { partition_id: partition.id, number }, *log.metadata.applied().borrow());
     let mut has_source = partition.segment(number).is_some();
     // A slow node is worth waiting for only if the records would have to come from such a node too.
@@ -173,11 +173,4 @@ pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64
         }
     }
     best
-}
-
-/// Returns the summary of the local replica of a segment. It is empty if there is no readable replica.
-pub async fn local_summary(partition: &Partition, number: u64) -> Summary {
-    let Some(segment) = partition.segment(number) else { return Summary::default() };
-    // Reading the records reports any lasting problem.
-    exec::spawn_blocking(move || segment.summary()).await.ok().and_then(Result::ok).unwrap_or_default()
 }

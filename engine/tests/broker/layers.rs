@@ -18,6 +18,7 @@ const ENGINE: &[&str] = &[
     "log/state_log",
     "log/append",
     "log/lifecycle",
+    "log/time_search",
     "log/read",
     "log/in_sync",
     "log/rpc",

@@ -13,9 +13,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
+use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
-use walrus_store::Segment;
+use walrus_store::{Segment, Summary};
 
 use self::cursors::Cursors;
 use self::producer_state::{Opened, Producers};
@@ -336,6 +337,13 @@ impl Partition {
     pub fn segment(&self, number: u64) -> Option<Segment> {
         let chain = self.chain();
         chain.segments[chain.segments.binary_search_by_key(&number, |entry| entry.number).ok()?].segment.clone()
+    }
+
+    /// Returns the summary of the local replica of a segment. It is empty if there is no readable replica.
+    pub async fn summary(&self, number: u64) -> Summary {
+        let Some(segment) = self.segment(number) else { return Summary::default() };
+        // Reading the records reports any lasting problem.
+        exec::spawn_blocking(move || segment.summary()).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     fn chain_mut(&self) -> RwLockWriteGuard<'_, Chain> {

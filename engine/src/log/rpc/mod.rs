@@ -27,7 +27,6 @@ use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, 
 pub use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
-use super::read::local_summary;
 use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
 use crate::error::BrokerError;
@@ -125,7 +124,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::Summary { uid, index } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
             let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
-            return (ReplicaResponse::Summary, local_summary(&partition, uid.number).await.encode().into());
+            return (ReplicaResponse::Summary, partition.summary(uid.number).await.encode().into());
         }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
