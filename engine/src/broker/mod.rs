@@ -15,6 +15,7 @@ mod golden;
 mod group_admin;
 mod partition_limit;
 mod partitions;
+pub mod reassign;
 mod replica_states;
 pub mod route_appends;
 pub mod status;

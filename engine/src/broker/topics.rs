@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, REPLICAS_DEFAULT, Rotation, TopicSettings};
+use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, PartitionId, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_metadata::lease;
 use walrus_metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
 
@@ -178,9 +178,15 @@ pub async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError>
     // The topic may have been deleted and recreated, so the local id may be stale.
     broker.log.catch_up().await?;
     let topic = broker.log.partitions.get(name).ok_or_else(|| BrokerError::unknown_topic(name))?;
+    delete_by_id(broker, name, topic.id).await
+}
+
+/// Like [`delete`], but fails if the name belongs to a topic with another id.
+pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> Result<(), BrokerError> {
+    reject_internal(name)?;
     // Logged before the proposal, which may take effect even if this node never learns its outcome.
     tracing::info!(topic = name, "deleting a topic at a client's request");
-    let command = Command::DeleteTopic { name: name.to_owned(), id: topic.id };
+    let command = Command::DeleteTopic { name: name.to_owned(), id };
     let Outcome::Deleted { leaders } = broker.log.metadata.propose(command).await? else {
         return Err(BrokerError::unknown_topic(name));
     };

@@ -26,6 +26,7 @@ mod controller;
 mod error;
 mod identity;
 pub mod lease;
+mod quorum;
 mod raft;
 mod rpc;
 #[cfg(feature = "sim")]
@@ -43,6 +44,7 @@ use self::bootstrap::Started;
 pub use self::bootstrap::{ELECTION_MS, Setup};
 pub use self::error::MetadataError;
 use self::lease::Lease;
+pub use self::quorum::{QuorumMember, QuorumStatus};
 use self::raft::RaftNode;
 pub use self::raft::types::{RaftMetrics, node_of};
 use self::state::{Command, Outcome, State};
@@ -98,6 +100,11 @@ impl Metadata {
     /// Returns the `host:port` at which other nodes reach this one.
     pub fn peer_address(&self) -> String {
         self.raft_node.info.peer_address.clone()
+    }
+
+    /// Returns the random id that the cluster's first node drew.
+    pub fn cluster_id(&self) -> u128 {
+        self.raft_node.cluster_id
     }
 
     /// Returns this node's cluster id and generation.

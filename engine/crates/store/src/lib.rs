@@ -401,6 +401,11 @@ impl Store {
         std::fs::metadata(self.running.shared.files.path(uid)).map_or(0, |file| file.len())
     }
 
+    /// Returns the size of the segments' file system in bytes, if it is known.
+    pub fn total_bytes(&self) -> Option<u64> {
+        rustix::fs::statvfs(self.running.shared.files.dir()).ok().map(|stats| stats.f_blocks * stats.f_frsize)
+    }
+
     /// Returns the free bytes on the segments' file system, or 0 if unknown.
     pub fn free_bytes(&self) -> u64 {
         disk::segment_files::free_bytes(self.running.shared.files.dir())

@@ -70,6 +70,7 @@ impl Coordinator {
         &self,
         name: &str,
         (member_id, instance_id, generation): (&str, Option<&str>, i32),
+        protocol: (Option<&str>, Option<&str>),
         assignments: &HashMap<String, Vec<u8>>,
     ) -> Result<Vec<u8>, GroupError> {
         self.state
@@ -79,6 +80,7 @@ impl Coordinator {
                 if group.is_joining() {
                     return Err(GroupError::Rebalancing);
                 }
+                group.check_protocol(protocol)?;
                 if !group.awaits_assignment_from(member_id) {
                     group.record_sync(member_id);
                     return Ok((Vec::new(), ()));

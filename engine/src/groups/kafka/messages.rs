@@ -56,6 +56,8 @@ pub struct Joined {
     pub member_id: String,
     /// The id, instance id and metadata of every member. Empty unless the recipient is the leader.
     pub members: Vec<(String, Option<String>, Vec<u8>)>,
+    /// The recipient is a restarted leader. The group keeps its assignment, so the leader need not compute one.
+    pub keeps_assignment: bool,
 }
 
 /// A group as `DescribeGroups` reports it.

@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
+use walrus_metadata::QuorumStatus;
 use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
@@ -60,6 +61,8 @@ pub enum ReplicaRequest {
     },
     /// Requests a [`NodeReport`].
     Report,
+    /// Asks the Raft leader for the progress of the Raft group.
+    Quorum,
 }
 
 /// The state of one node's replicas: see [`crate::log::in_sync`].
@@ -125,6 +128,8 @@ pub enum ReplicaResponse {
     Held(u64),
     /// The response to [`ReplicaRequest::Report`].
     Report(NodeReport),
+    /// The response to [`ReplicaRequest::Quorum`], or `None` if the node is not the Raft leader.
+    Quorum(Option<QuorumStatus>),
     /// The request failed.
     Failed { reason: String },
 }

@@ -122,6 +122,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { .. } => return records(log, &call).await,
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
+        ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.metadata.quorum_status()), Bytes::new()),
         // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
@@ -131,9 +132,10 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     }
     let (log, batches) = (Arc::clone(log), batches.clone());
     let answered = exec::spawn_blocking(move || match call {
-        ReplicaRequest::Follow { .. } | ReplicaRequest::Records { .. } | ReplicaRequest::Report => {
-            Ok((ReplicaResponse::Pong, Bytes::new()))
-        }
+        ReplicaRequest::Follow { .. }
+        | ReplicaRequest::Records { .. }
+        | ReplicaRequest::Report
+        | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
         ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
         ReplicaRequest::Ping => log

@@ -1,16 +1,21 @@
 //! Maps Walrus settings to Kafka configs: `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`. Also rejects
 //! `DescribeAcls`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
-use bytes::BufMut;
 use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::REPLICAS_DEFAULT;
 use walrus_metadata::state::{ConfigChange, TopicConfig};
 
-use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code, api_error};
-use super::wire::{Encoding, Reader, begin_reply, end_reply, put_count, put_null_string, put_string};
+use super::connection::{Connection, Header, Request};
+use super::errors::{ApiError, Code, api_error, code_and_message};
+use super::messages::configs::{
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeAclsRequest, DescribeAclsResponse,
+    DescribeConfigsRequest, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
+    IncrementalAlterConfigsRequest,
+};
+use super::messages::topics::CreatableTopicConfigs;
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
 
@@ -157,45 +162,43 @@ type Altered<'a> = (i8, &'a str, Vec<(&'a str, i8, Option<&'a str>)>);
 
 impl Connection {
     pub(super) async fn describe_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let requested = body.list(|body| Ok((body.i8()?, body.string()?, body.nullable_list(Reader::string)?)))?;
+        let DescribeConfigsRequest { mut resources, .. } = request.decode()?;
+        // Repeating a resource must not multiply the size of the response.
+        let mut seen = HashSet::new();
+        resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name)));
         let broker = Arc::clone(&self.channel.broker);
-        let mut all = Vec::with_capacity(requested.len());
-        for (kind, name, _) in &requested {
-            all.push(match *kind {
+        let mut results = Vec::with_capacity(resources.len());
+        for resource in resources {
+            let found = match resource.resource_type {
                 TOPIC => {
-                    let topic = self.channel.send_while(Box::pin(broker.log.partition(name))).await?;
+                    let topic = self.channel.send_while(Box::pin(broker.log.partition(resource.resource_name))).await?;
                     topic.ok().map(|topic| topic_configs(&broker, &topic.config()))
                 }
                 NODE => Some(broker_configs(&broker)),
                 _ => None,
+            };
+            let is_wanted = |setting: &Setting| {
+                resource.configuration_keys.as_ref().is_none_or(|keys| keys.contains(&setting.name))
+            };
+            results.push(DescribeConfigsResult {
+                error_code: if found.is_some() { Code::None } else { Code::UnknownTopicOrPartition },
+                error_message: None,
+                resource_type: resource.resource_type,
+                resource_name: resource.resource_name,
+                configs: found.into_iter().flatten().filter(is_wanted).map(describe).collect(),
             });
         }
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        out.put_i32(0);
-        put_count(out, requested.len());
-        for ((kind, name, wanted), found) in requested.iter().zip(all) {
-            out.put_i16(if found.is_some() { Code::None } else { Code::UnknownTopicOrPartition } as i16);
-            put_null_string(out);
-            out.put_i8(*kind);
-            put_string(out, name);
-            let mut found = found.unwrap_or_default();
-            found.retain(|setting| wanted.as_ref().is_none_or(|wanted| wanted.contains(&setting.name)));
-            put_count(out, found.len());
-            found.iter().for_each(|setting| put_setting(out, setting, version));
-        }
-        end_reply(out, start, 0);
+        self.respond(request.header, &DescribeConfigsResponse { results, ..Default::default() });
         Ok(())
     }
 
     /// Replaces the configs of each topic: those that the request omits are reset to their defaults.
     pub(super) async fn alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let mut body = request.body;
-        let mut all: Vec<Altered<'_>> = body.list(|body| {
-            let (kind, name) = (body.i8()?, body.string()?);
-            Ok((kind, name, body.list(|body| Ok((body.string()?, SET, body.nullable_string()?)))?))
-        })?;
+        let AlterConfigsRequest { resources, validate_only } = request.decode()?;
+        let all = resources.into_iter().map(|it| {
+            (it.resource_type, it.resource_name, it.configs.iter().map(|it| (it.name, SET, it.value)).collect())
+        });
+        let mut all: Vec<Altered<'_>> = all.collect();
         for (_, _, changes) in &mut all {
             for name in ["retention.ms", "retention.bytes", "segment.bytes", "cleanup.policy"] {
                 if changes.iter().all(|(named, ..)| *named != name) {
@@ -203,38 +206,28 @@ impl Connection {
                 }
             }
         }
-        let validate_only = body.bool()?;
-        self.alter(request.correlation_id, all, validate_only).await
+        self.alter(request.header, all, validate_only).await
     }
 
     pub(super) async fn incremental_alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let mut body = request.body;
-        let all: Vec<Altered<'_>> = body.list(|body| {
-            let (kind, name) = (body.i8()?, body.string()?);
-            Ok((kind, name, body.list(|body| Ok((body.string()?, body.i8()?, body.nullable_string()?)))?))
-        })?;
-        let validate_only = body.bool()?;
-        self.alter(request.correlation_id, all, validate_only).await
+        let IncrementalAlterConfigsRequest { resources, validate_only } = request.decode()?;
+        let all = resources.into_iter().map(|it| {
+            let changes = it.configs.iter().map(|it| (it.name, it.config_operation, it.value));
+            (it.resource_type, it.resource_name, changes.collect())
+        });
+        self.alter(request.header, all.collect(), validate_only).await
     }
 
-    async fn alter(&mut self, correlation_id: i32, all: Vec<Altered<'_>>, validate_only: bool) -> Result<(), Close> {
+    async fn alter(&mut self, header: Header, all: Vec<Altered<'_>>, validate_only: bool) -> Result<(), Close> {
         let broker = Arc::clone(&self.channel.broker);
-        let mut done = Vec::with_capacity(all.len());
-        for altered in &all {
-            done.push(self.channel.send_while(Box::pin(alter_one(&broker, altered, validate_only))).await?);
+        let mut responses = Vec::with_capacity(all.len());
+        for altered @ (resource_type, resource_name, _) in &all {
+            let done = self.channel.send_while(Box::pin(alter_one(&broker, altered, validate_only))).await?;
+            let (error_code, error_message) = code_and_message(done);
+            let resource_type = *resource_type;
+            responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
         }
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        out.put_i32(0);
-        put_count(out, all.len());
-        for ((kind, name, _), done) in all.iter().zip(done) {
-            let (code, text) = done.err().unwrap_or((Code::None, String::new()));
-            out.put_i16(code as i16);
-            put_string(out, &text);
-            out.put_i8(*kind);
-            put_string(out, name);
-        }
-        end_reply(out, start, 0);
+        self.respond(header, &AlterConfigsResponse { responses, ..Default::default() });
         Ok(())
     }
 }
@@ -268,45 +261,33 @@ async fn alter_one(broker: &Broker, (kind, name, changes): &Altered<'_>, validat
 
 impl Connection {
     /// Responds as Kafka does without an authorizer, so that tools that mirror ACLs do not retry.
-    pub(super) fn describe_acls(&mut self, correlation_id: i32) {
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        out.put_i32(0);
-        out.put_i16(Code::SecurityDisabled as i16);
-        put_string(out, "this broker has no access control lists");
-        put_count(out, 0);
-        end_reply(out, start, 0);
+    pub(super) fn describe_acls(&mut self, request: Request<'_>) -> Result<(), Close> {
+        request.decode::<DescribeAclsRequest<'_>>()?;
+        let (error_code, error_message) = (Code::SecurityDisabled, "this broker has no access control lists");
+        self.respond(request.header, &DescribeAclsResponse { error_code, error_message, ..Default::default() });
+        Ok(())
     }
 }
 
-/// Writes a topic's configs in a `CreateTopics` response. They match those of `DescribeConfigs`.
-pub(super) fn put_settings(out: &mut Vec<u8>, broker: &Broker, config: &TopicConfig, encoding: Encoding) {
-    let settings = topic_configs(broker, config);
-    encoding.put_count(out, settings.len());
-    for setting in &settings {
-        encoding.put_string(out, setting.name);
-        encoding.put_string(out, &setting.value);
-        out.put_u8(u8::from(setting.is_read_only));
-        out.put_i8(setting.source);
-        // `is_sensitive`
-        out.put_u8(0);
-        encoding.put_end(out);
-    }
+/// Returns a topic's configs for a `CreateTopics` response. They match those of `DescribeConfigs`.
+pub(super) fn created_configs(broker: &Broker, config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static>> {
+    let describe = |Setting { name, value, source, is_read_only }| CreatableTopicConfigs {
+        name,
+        value,
+        read_only: is_read_only,
+        config_source: source,
+        is_sensitive: false,
+    };
+    topic_configs(broker, config).into_iter().map(describe).collect()
 }
 
-fn put_setting(out: &mut Vec<u8>, setting: &Setting, version: i16) {
-    put_string(out, setting.name);
-    put_string(out, &setting.value);
-    out.put_u8(u8::from(setting.is_read_only));
-    if version == 0 {
-        out.put_u8(u8::from(setting.source == DEFAULT_CONFIG));
-    } else {
-        out.put_i8(setting.source);
-    }
-    // `is_sensitive`
-    out.put_u8(0);
-    if version >= 1 {
-        // No synonyms.
-        put_count(out, 0);
+fn describe(setting: Setting) -> DescribeConfigsResourceResult<'static> {
+    DescribeConfigsResourceResult {
+        name: setting.name,
+        value: setting.value,
+        read_only: setting.is_read_only,
+        is_default: setting.source == DEFAULT_CONFIG,
+        config_source: setting.source,
+        ..Default::default()
     }
 }

@@ -9,10 +9,10 @@ use walrus_common::records::PREFIX_BYTES;
 
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
-use super::produce_order::{LeaderDeadline, PendingRetries};
-use super::validation::Validator;
-use super::versions::{Api, put_versions};
-use super::wire::{Malformed, Reader};
+use super::produce::order::{LeaderDeadline, PendingRetries};
+use super::produce::validation::Validator;
+use super::versions::Api;
+use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
 use super::{frame_bytes, frame_bytes_max};
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::{Channel, Close, End, Event};
@@ -23,22 +23,50 @@ use crate::server::input::Input;
 /// size. Committing the offsets of 10,000 partitions needs about a fifth of it.
 const NON_PRODUCE_BYTES_MAX: usize = 1 << 20;
 
+/// The part of a request's header that its response depends on.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Header {
+    api: Api,
+    pub(super) version: i16,
+    encoding: Encoding,
+    correlation_id: i32,
+}
+
+impl Header {
+    /// Appends a response with its length prefix and header. Returns the gaps for its records: see
+    /// [`Writer::into_gaps`].
+    pub(super) fn put_response(self, out: &mut Vec<u8>, response: &dyn Encode) -> Vec<(usize, usize)> {
+        let start = out.len();
+        out.extend_from_slice(&[0; PREFIX_BYTES]);
+        let mut writer = Writer::new(out, self.version, self.encoding);
+        self.correlation_id.encode(&mut writer);
+        // A client reads the header of `ApiVersions` before it knows the version of the response.
+        if self.api != Api::Versions {
+            writer.end(&[]);
+        }
+        response.encode(&mut writer);
+        let gaps = writer.into_gaps();
+        let length = out.len() - start - PREFIX_BYTES + gaps.iter().map(|(_, bytes)| bytes).sum::<usize>();
+        out[start..start + PREFIX_BYTES].copy_from_slice(&(length as i32).to_be_bytes());
+        gaps
+    }
+}
+
 /// A parsed request header and the unparsed body.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request<'a> {
-    pub(super) api: Api,
-    pub(super) version: i16,
-    /// Echoed in the response.
-    pub(super) correlation_id: i32,
+    pub(super) header: Header,
     pub(super) client_id: Option<&'a str>,
-    pub(super) body: Reader<'a>,
+    body: Reader<'a>,
 }
 
 impl<'a> Request<'a> {
     fn parse(bytes: &'a [u8]) -> Result<Self, Close> {
         let mut body = Reader::new(bytes);
-        let (key, version, correlation_id) = (body.i16()?, body.i16()?, body.i32()?);
-        let (api, encoding) = Api::find(key, version).ok_or_else(|| {
+        let (key, version, correlation_id): (i16, i16, i32) = (body.read()?, body.read()?, body.read()?);
+        // Every version of `ApiVersions` gets a response.
+        let negotiation = (key == Api::Versions as i16).then_some((Api::Versions, Encoding::Plain));
+        let (api, encoding) = Api::find(key, version).or(negotiation).ok_or_else(|| {
             Close::Rejected(BrokerError::new(
                 ErrorKind::BadRequest,
                 format!("unsupported request: API key {key}, version {version}"),
@@ -48,10 +76,16 @@ impl<'a> Request<'a> {
             let text = format!("requests other than Produce are limited to {NON_PRODUCE_BYTES_MAX} bytes");
             return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));
         }
-        let client_id = body.nullable_string()?;
-        body.encoding = encoding;
+        // The client id always has the plain encoding.
+        let client_id = body.read()?;
+        (body.version, body.encoding) = (version, encoding);
         body.end()?;
-        Ok(Request { api, version, correlation_id, client_id, body })
+        Ok(Request { header: Header { api, version, encoding, correlation_id }, client_id, body })
+    }
+
+    /// Decodes the body. Trailing bytes are ignored, as in Kafka; librdkafka sends some after a `Metadata` request.
+    pub(super) fn decode<T: Decode<'a>>(mut self) -> Result<T, Malformed> {
+        self.body.read()
     }
 }
 
@@ -107,6 +141,12 @@ impl Connection {
         }
     }
 
+    /// Queues a response without records.
+    pub(super) fn respond(&mut self, header: Header, response: &dyn Encode) {
+        let gaps = header.put_response(&mut self.channel.output.small, response);
+        assert!(gaps.is_empty(), "records are sent with `send_parts`");
+    }
+
     async fn serve(&mut self) -> Result<End, Close> {
         let mut stopping = Box::pin(self.channel.broker.log.shutdown.stopping());
         self.handle_input().await?;
@@ -133,10 +173,10 @@ impl Connection {
             any = true;
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
-            if request.api != Api::Versions && self.channel.broker.log.lease.is_isolated() {
+            if request.header.api != Api::Versions && self.channel.broker.log.lease.is_isolated() {
                 return Err(Close::Isolated);
             }
-            if request.api == Api::Produce {
+            if request.header.api == Api::Produce {
                 self.produce(request).await?;
                 input.consume(end);
             } else {
@@ -182,14 +222,11 @@ impl Connection {
     }
 
     async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
-        if request.api != Api::Versions {
+        if request.header.api != Api::Versions {
             self.pass_gate().await?;
         }
-        match request.api {
-            Api::Versions => {
-                put_versions(&mut self.channel.output.small, request.correlation_id, request.version);
-                Ok(())
-            }
+        match request.header.api {
+            Api::Versions => self.api_versions(request),
             Api::Metadata => self.metadata(request).await,
             Api::ListOffsets => self.list_offsets(request).await,
             Api::CreateTopics => self.create_topics(request).await,
@@ -199,10 +236,7 @@ impl Connection {
             Api::JoinGroup => self.join_group(request).await,
             Api::SyncGroup => self.sync_group(request).await,
             Api::Heartbeat => self.heartbeat(request).await,
-            Api::ConsumerGroupHeartbeat => {
-                self.consumer_group_heartbeat(request.correlation_id);
-                Ok(())
-            }
+            Api::ConsumerGroupHeartbeat => self.consumer_group_heartbeat(request),
             Api::LeaveGroup => self.leave_group(request).await,
             Api::OffsetCommit => self.offset_commit(request).await,
             Api::OffsetFetch => self.offset_fetch(request).await,
@@ -211,15 +245,17 @@ impl Connection {
             Api::DescribeGroups => self.describe_groups(request).await,
             Api::DeleteGroups => self.delete_groups(request).await,
             Api::DeleteRecords => self.delete_records(request).await,
-            Api::DescribeAcls => {
-                self.describe_acls(request.correlation_id);
-                Ok(())
-            }
+            Api::DescribeAcls => self.describe_acls(request),
             Api::DescribeConfigs => self.describe_configs(request).await,
             Api::AlterConfigs => self.alter_configs(request).await,
             Api::IncrementalAlterConfigs => self.incremental_alter_configs(request).await,
             Api::CreatePartitions => self.create_partitions(request).await,
             Api::DescribeLogDirs => self.describe_log_dirs(request),
+            Api::DescribeCluster => self.describe_cluster(request).await,
+            Api::DescribeQuorum => self.describe_quorum(request).await,
+            Api::ElectLeaders => self.elect_leaders(request).await,
+            Api::AlterPartitionReassignments => self.alter_reassignments(request).await,
+            Api::ListPartitionReassignments => self.list_reassignments(request),
             Api::Fetch => self.fetch(request).await,
             // `handle_frames` has already handled it.
             Api::Produce => Ok(()),

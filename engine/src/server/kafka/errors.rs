@@ -2,13 +2,15 @@
 
 use walrus_common::records::kafka::BadBatch;
 
+use super::wire::{Encode, Writer};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::GroupError;
 
 /// A Kafka error code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(i16)]
 pub(super) enum Code {
+    #[default]
     None = 0,
     OffsetOutOfRange = 1,
     CorruptMessage = 2,
@@ -33,6 +35,7 @@ pub(super) enum Code {
     TopicAlreadyExists = 36,
     InvalidPartitions = 37,
     InvalidReplicationFactor = 38,
+    InvalidReplicaAssignment = 39,
     InvalidConfig = 40,
     NotController = 41,
     InvalidRequest = 42,
@@ -46,14 +49,32 @@ pub(super) enum Code {
     GroupIdNotFound = 69,
     UnsupportedCompressionType = 76,
     MemberIdRequired = 79,
+    PreferredLeaderNotAvailable = 80,
     GroupMaxSizeReached = 81,
     FencedInstanceId = 82,
+    EligibleLeadersNotAvailable = 83,
+    ElectionNotNeeded = 84,
+    NoReassignmentInProgress = 85,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    UnknownTopicId = 100,
+    MismatchedEndpointType = 114,
+    RebootstrapRequired = 129,
+}
+
+impl Encode for Code {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        (*self as i16).encode(writer);
+    }
 }
 
 /// An error code with its human-readable message.
 pub(super) type ApiError = (Code, String);
+
+/// Returns the `error_code` and `error_message` fields for a result.
+pub(super) fn code_and_message(result: Result<(), ApiError>) -> (Code, Option<String>) {
+    result.map_or_else(|(code, text)| (code, Some(text)), |()| (Code::None, None))
+}
 
 /// Converts the error of a request that changes topics or configs. See [`admin_code`].
 pub(super) fn api_error(rejection: &BrokerError) -> ApiError {

@@ -1,254 +1,231 @@
 //! The consumer group APIs: `FindCoordinator`, group membership, and listing, describing and deleting groups.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-
-use bytes::BufMut;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::init_producer_id::NO_TRANSACTIONS;
-use super::metadata::address_of;
-use super::wire::{
-    Encoding, Malformed, Reader, begin_reply, broker_id, end_reply, put_bytes, put_count, put_null_string, put_string,
+use super::messages::groups::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, Coordinator, DeletableGroupResult,
+    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
+    DescribedGroupMember, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
+    JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember, LeaveGroupRequest, LeaveGroupResponse,
+    ListGroupsRequest, ListGroupsResponse, ListedGroup, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
+use super::metadata::address_of;
+use super::wire::broker_id;
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
-use crate::groups::kafka::{Description, GroupError, JoinRequest, Joined};
+use crate::groups::kafka::{Description, GroupError, JoinRequest};
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
 /// An empty assignment in the consumer protocol. Some clients cannot parse a zero-length one.
 const NO_PARTITIONS: &[u8] = b"\0\0\0\0\0\0\xff\xff\xff\xff";
-/// The `FindCoordinator` key type for consumer groups.
+/// The `FindCoordinator` key types.
 const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+/// The only type of group. The others belong to newer protocols.
+const CLASSIC: &str = "classic";
 
-/// A member's id, instance id and generation.
-type Member<'a> = (&'a str, Option<&'a str>, i32);
-
-fn member<'a>(body: &mut Reader<'a>, has_instance: bool) -> Result<Member<'a>, Malformed> {
-    let (generation, id) = (body.i32()?, body.string()?);
-    Ok((id, if has_instance { body.nullable_string()? } else { None }, generation))
-}
-
-fn code<T>(result: &Result<T, GroupError>) -> i16 {
-    result.as_ref().err().map_or(Code::None, Code::from) as i16
+pub(super) fn code<T>(result: &Result<T, GroupError>) -> Code {
+    result.as_ref().err().map_or(Code::None, Code::from)
 }
 
 impl Connection {
     pub(super) async fn find_coordinator(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let group = body.string()?;
-        let is_group = version == 0 || body.i8()? == GROUP_KEY;
+        let FindCoordinatorRequest { key, key_type, coordinator_keys } = request.decode()?;
+        let is_batched = request.header.version >= 4;
         let broker = Arc::clone(&self.channel.broker);
-        let found = if is_group {
-            self.channel.send_while(Box::pin(coordinator_of(&broker, group))).await?
-        } else {
-            Err(NO_TRANSACTIONS)
+        let (usable, error_message) = match key_type {
+            GROUP_KEY => (self.channel.send_while(Box::pin(create_offsets_topic(&broker))).await?, None),
+            TRANSACTION_KEY => (Err(NO_TRANSACTIONS), Some("Walrus has no transactions yet")),
+            _ => (Err(Code::InvalidRequest), Some("Walrus has coordinators only for consumer groups")),
         };
-        let (node_id, host, port) = found.clone().unwrap_or((-1, String::new(), -1));
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 1 {
-            out.put_i32(0);
+        let mut coordinators = Vec::new();
+        for key in if is_batched { coordinator_keys } else { vec![key] } {
+            let found = match usable {
+                Ok(()) => self.channel.send_while(Box::pin(coordinator_of(&broker, key))).await?,
+                Err(code) => Err(code),
+            };
+            let error_code = found.as_ref().err().copied().unwrap_or_default();
+            let (node_id, host, port) = found.unwrap_or((-1, String::new(), -1));
+            coordinators.push(Coordinator { key, node_id, host, port, error_code, error_message });
         }
-        out.put_i16(found.err().unwrap_or(Code::None) as i16);
-        if version >= 1 {
-            put_string(out, if is_group { "" } else { "Walrus has no transactions yet" });
-        }
-        out.put_i32(node_id);
-        put_string(out, &host);
-        out.put_i32(port);
-        end_reply(out, start, 0);
+        let response = match coordinators.pop_if(|_| !is_batched) {
+            Some(Coordinator { node_id, host, port, error_code, error_message, .. }) => {
+                FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() }
+            }
+            None => FindCoordinatorResponse { coordinators, ..Default::default() },
+        };
+        self.respond(request.header, &response);
         Ok(())
     }
 
     pub(super) async fn join_group(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, client_id, .. } = request;
-        let (group, session_ms) = (body.string()?, body.i32()?);
-        let rebalance_ms = if version >= 1 { body.i32()? } else { session_ms };
-        let member_id = body.string()?.to_owned();
-        let instance_id = if version >= 5 { body.nullable_string()?.map(str::to_owned) } else { None };
+        let sent: JoinGroupRequest<'_> = request.decode()?;
+        let (session_ms, rebalance_ms) = (sent.session_timeout_ms.max(0), sent.rebalance_timeout_ms);
         let joining = JoinRequest {
-            member_id,
-            instance_id,
-            client_id: client_id.unwrap_or("consumer").to_owned(),
+            member_id: sent.member_id.to_owned(),
+            instance_id: sent.group_instance_id.map(str::to_owned),
+            client_id: request.client_id.unwrap_or("consumer").to_owned(),
             address: self.channel.client_address(),
-            session: Duration::from_millis(session_ms.max(0) as u64),
-            rebalance: Duration::from_millis(if rebalance_ms > 0 { rebalance_ms } else { session_ms.max(0) } as u64),
-            protocol_type: body.string()?.to_owned(),
-            protocols: body.list(|body| Ok((body.string()?.to_owned(), body.bytes()?.to_vec())))?,
-            needs_id: version >= 4,
+            session: Duration::from_millis(session_ms as u64),
+            rebalance: Duration::from_millis(if rebalance_ms > 0 { rebalance_ms } else { session_ms } as u64),
+            protocol_type: sent.protocol_type.to_owned(),
+            protocols: sent.protocols.iter().map(|it| (it.name.to_owned(), it.metadata.to_vec())).collect(),
+            needs_id: request.header.version >= 4,
         };
-        let coordinator = self.channel.broker.consumers.of(group);
-        let joined = match coordinator {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.join(group, &joining))).await?,
+        tracing::debug!(group = ?sent.group_id, member = ?sent.member_id, reason = ?sent.reason, "a member is joining");
+        let joined = match self.channel.broker.consumers.of(sent.group_id) {
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.join(sent.group_id, &joining))).await?,
             Err(error) => Err(error),
         };
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 2 {
-            out.put_i32(0);
-        }
-        out.put_i16(code(&joined));
-        let joined = joined.unwrap_or_else(|error| Joined {
-            generation: -1,
-            protocol: String::new(),
-            leader: String::new(),
-            member_id: if let GroupError::MemberIdRequired(id) = error { id } else { joining.member_id },
-            members: Vec::new(),
-        });
-        out.put_i32(joined.generation);
-        put_string(out, &joined.protocol);
-        put_string(out, &joined.leader);
-        put_string(out, &joined.member_id);
-        put_count(out, joined.members.len());
-        for (id, instance_id, metadata) in &joined.members {
-            put_string(out, id);
-            if version >= 5 {
-                put_instance(out, instance_id.as_deref());
+        let response = match &joined {
+            Ok(joined) => {
+                let members = joined.members.iter().map(|(member_id, instance_id, metadata)| JoinGroupResponseMember {
+                    member_id,
+                    group_instance_id: instance_id.as_deref(),
+                    metadata,
+                });
+                JoinGroupResponse {
+                    generation_id: joined.generation,
+                    protocol_type: Some(sent.protocol_type),
+                    protocol_name: &joined.protocol,
+                    leader: &joined.leader,
+                    skip_assignment: joined.keeps_assignment,
+                    member_id: &joined.member_id,
+                    members: members.collect(),
+                    ..Default::default()
+                }
             }
-            put_bytes(out, metadata);
-        }
-        end_reply(out, start, 0);
+            Err(error) => {
+                let member_id = if let GroupError::MemberIdRequired(id) = error { id.as_str() } else { sent.member_id };
+                JoinGroupResponse { error_code: error.into(), member_id, ..Default::default() }
+            }
+        };
+        self.respond(request.header, &response);
         Ok(())
     }
 
     pub(super) async fn sync_group(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let (group, member) = (body.string()?, member(&mut body, version >= 3)?);
-        let assignments = body.list(|body| Ok((body.string()?.to_owned(), body.bytes()?.to_vec())))?;
-        let assignments: HashMap<String, Vec<u8>> = assignments.into_iter().collect();
-        let synced = match self.channel.broker.consumers.of(group) {
+        let sent: SyncGroupRequest<'_> = request.decode()?;
+        let member = (sent.member_id, sent.group_instance_id, sent.generation_id);
+        let protocol = (sent.protocol_type, sent.protocol_name);
+        let assignments: HashMap<String, Vec<u8>> =
+            sent.assignments.iter().map(|it| (it.member_id.to_owned(), it.assignment.to_vec())).collect();
+        let synced = match self.channel.broker.consumers.of(sent.group_id) {
             Ok(coordinator) => {
-                self.channel.send_while(Box::pin(coordinator.sync_group(group, member, &assignments))).await?
+                let syncing = coordinator.sync_group(sent.group_id, member, protocol, &assignments);
+                self.channel.send_while(Box::pin(syncing)).await?
             }
             Err(error) => Err(error),
         };
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 1 {
-            out.put_i32(0);
-        }
-        out.put_i16(code(&synced));
-        let partitions = synced.ok().filter(|partitions| !partitions.is_empty());
-        put_bytes(out, partitions.as_deref().unwrap_or(NO_PARTITIONS));
-        end_reply(out, start, 0);
+        // After a success, the coordinator has checked that this is the group's protocol.
+        let (protocol_type, protocol_name) = if synced.is_ok() { protocol } else { (None, None) };
+        let response = SyncGroupResponse {
+            error_code: code(&synced),
+            protocol_type,
+            protocol_name,
+            assignment: synced.as_deref().ok().filter(|partitions| !partitions.is_empty()).unwrap_or(NO_PARTITIONS),
+            ..Default::default()
+        };
+        self.respond(request.header, &response);
         Ok(())
     }
 
     pub(super) async fn heartbeat(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let (group, member) = (body.string()?, member(&mut body, version >= 3)?);
-        let alive = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.heartbeat(group, member))).await?,
+        let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request.decode()?;
+        let member = (member_id, group_instance_id, generation_id);
+        let alive = match self.channel.broker.consumers.of(group_id) {
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.heartbeat(group_id, member))).await?,
             Err(error) => Err(error),
         };
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 1 {
-            out.put_i32(0);
-        }
-        out.put_i16(code(&alive));
-        end_reply(out, start, 0);
+        self.respond(request.header, &HeartbeatResponse { error_code: code(&alive), ..Default::default() });
         Ok(())
     }
 
     /// Rejects the consumer group protocol of KIP-848, as Kafka does when only classic groups are enabled.
-    pub(super) fn consumer_group_heartbeat(&mut self, correlation_id: i32) {
-        let (out, encoding) = (&mut self.channel.output.small, Encoding::Compact);
-        let start = begin_reply(out, correlation_id);
-        encoding.put_end(out);
-        out.put_i32(0);
-        out.put_i16(Code::UnsupportedVersion as i16);
-        encoding.put_string(out, "Walrus does not support group.protocol=consumer; use group.protocol=classic");
-        // No member id, member epoch, heartbeat interval or assignment.
-        encoding.put_null_string(out);
-        out.put_i32(0);
-        out.put_i32(0);
-        out.put_i8(-1);
-        encoding.put_end(out);
-        end_reply(out, start, 0);
+    pub(super) fn consumer_group_heartbeat(&mut self, request: Request<'_>) -> Result<(), Close> {
+        request.decode::<ConsumerGroupHeartbeatRequest<'_>>()?;
+        let response = ConsumerGroupHeartbeatResponse {
+            error_code: Code::UnsupportedVersion,
+            error_message: Some("Walrus does not support group.protocol=consumer; use group.protocol=classic"),
+            ..Default::default()
+        };
+        self.respond(request.header, &response);
+        Ok(())
     }
 
     pub(super) async fn leave_group(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let group = body.string()?;
-        let members = if version >= 3 {
-            body.list(|body| Ok((body.string()?, body.nullable_string()?)))?
+        let LeaveGroupRequest { group_id, member_id, members } = request.decode()?;
+        // Before version 3 a request has one member, whose error is the error of the whole response.
+        let is_batched = request.header.version >= 3;
+        for member in &members {
+            tracing::debug!(group = ?group_id, member = ?member.member_id, reason = ?member.reason, "a member is leaving");
+        }
+        let members: Vec<(&str, Option<&str>)> = if is_batched {
+            members.iter().map(|member| (member.member_id, member.group_instance_id)).collect()
         } else {
-            vec![(body.string()?, None)]
+            vec![(member_id, None)]
         };
-        let left = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.leave(group, &members))).await?,
+        let left = match self.channel.broker.consumers.of(group_id) {
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.leave(group_id, &members))).await?,
             Err(error) => Err(error),
         };
-        // Before version 3 a request has one member, whose error is the error of the whole response.
-        let left =
-            left.and_then(|left| if version < 3 && !left[0] { Err(GroupError::UnknownMember) } else { Ok(left) });
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 1 {
-            out.put_i32(0);
-        }
-        out.put_i16(code(&left));
-        if version >= 3 {
-            put_count(out, members.len());
-            let left = left.unwrap_or_else(|_| vec![false; members.len()]);
-            for ((id, instance_id), left) in members.iter().zip(left) {
-                put_string(out, id);
-                put_instance(out, *instance_id);
-                out.put_i16(if left { Code::None } else { Code::UnknownMemberId } as i16);
-            }
-        }
-        end_reply(out, start, 0);
+        let left = left.and_then(|left| if is_batched || left[0] { Ok(left) } else { Err(GroupError::UnknownMember) });
+        let error_code = code(&left);
+        let left = left.unwrap_or_else(|_| vec![false; members.len()]);
+        let members = members.into_iter().zip(left).map(|((member_id, group_instance_id), left)| MemberResponse {
+            member_id,
+            group_instance_id,
+            error_code: if left { Code::None } else { Code::UnknownMemberId },
+        });
+        let response = LeaveGroupResponse { error_code, members: members.collect(), ..Default::default() };
+        self.respond(request.header, &response);
         Ok(())
     }
 
     pub(super) async fn list_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let encoding = body.encoding;
-        let states = if version >= 4 { body.list(Reader::string)? } else { Vec::new() };
+        let ListGroupsRequest { states_filter, types_filter } = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
         let mut all = Vec::new();
         // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
         // trusting a partial list.
         let is_changing =
             broker.consumers.partitions().iter().any(|partition| partition.chain().route() == Route::Wait);
-        let mut complete = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
+        let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
         for coordinator in broker.consumers.here() {
             match self.channel.send_while(Box::pin(coordinator.list())).await? {
                 Ok(listed) => all.extend(listed),
-                Err(_) => complete = Code::CoordinatorNotAvailable,
+                Err(_) => error_code = Code::CoordinatorNotAvailable,
             }
         }
-        all.retain(|(_, described)| states.is_empty() || states.contains(&described.state));
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        encoding.put_end(out);
-        if version >= 1 {
-            out.put_i32(0);
-        }
-        out.put_i16(complete as i16);
-        encoding.put_count(out, all.len());
-        for (name, described) in &all {
-            encoding.put_string(out, name);
-            encoding.put_string(out, &described.protocol_type);
-            if version >= 4 {
-                encoding.put_string(out, described.state);
-            }
-            encoding.put_end(out);
-        }
-        encoding.put_end(out);
-        end_reply(out, start, 0);
+        let passes = |filter: &[&str], value: &str| {
+            filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+        };
+        all.retain(|(_, described)| passes(&states_filter, described.state) && passes(&types_filter, CLASSIC));
+        let groups = all.iter().map(|(group_id, described)| ListedGroup {
+            group_id,
+            protocol_type: &described.protocol_type,
+            group_state: described.state,
+            group_type: CLASSIC,
+        });
+        self.respond(
+            request.header,
+            &ListGroupsResponse { error_code, groups: groups.collect(), ..Default::default() },
+        );
         Ok(())
     }
 
     pub(super) async fn describe_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let names = body.list(Reader::string)?;
+        let DescribeGroupsRequest { groups: mut names, .. } = request.decode()?;
+        // Repeating a large group must not multiply the size of the response.
+        let mut seen = HashSet::new();
+        names.retain(|name| seen.insert(*name));
         let mut all = Vec::with_capacity(names.len());
         for name in &names {
             all.push(match self.channel.broker.consumers.of(name) {
@@ -256,24 +233,15 @@ impl Connection {
                 Err(error) => Err(error),
             });
         }
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 1 {
-            out.put_i32(0);
-        }
-        put_count(out, names.len());
-        for (name, described) in names.iter().zip(all) {
-            put_group(out, name, &described, version);
-        }
-        end_reply(out, start, 0);
+        let groups = names.iter().zip(&all).map(|(name, found)| describe(name, found, request.header.version));
+        self.respond(request.header, &DescribeGroupsResponse { groups: groups.collect(), ..Default::default() });
         Ok(())
     }
 
     pub(super) async fn delete_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { correlation_id, mut body, .. } = request;
-        let names = body.list(Reader::string)?;
-        let mut codes = Vec::with_capacity(names.len());
-        for name in &names {
+        let DeleteGroupsRequest { groups_names } = request.decode()?;
+        let mut results = Vec::with_capacity(groups_names.len());
+        for name in groups_names {
             let deleted = match self.channel.broker.consumers.of(name) {
                 Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.delete(name))).await?,
                 Err(error) => Err(error),
@@ -281,65 +249,56 @@ impl Connection {
             if deleted.is_ok() {
                 tracing::info!(group = ?name, "deleted a consumer group at a client's request");
             }
-            codes.push(code(&deleted));
+            results.push(DeletableGroupResult { group_id: name, error_code: code(&deleted), error_message: None });
         }
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        out.put_i32(0);
-        put_count(out, names.len());
-        for (name, code) in names.iter().zip(codes) {
-            put_string(out, name);
-            out.put_i16(code);
-        }
-        end_reply(out, start, 0);
+        self.respond(request.header, &DeleteGroupsResponse { results, ..Default::default() });
         Ok(())
     }
 }
 
-fn put_instance(out: &mut Vec<u8>, instance_id: Option<&str>) {
-    match instance_id {
-        Some(id) => put_string(out, id),
-        None => put_null_string(out),
-    }
-}
-
-fn put_group(out: &mut Vec<u8>, name: &str, described: &Result<Description, GroupError>, version: i16) {
-    // Clients expect an unknown group to be reported as `Dead`, without an error.
-    let is_unknown = matches!(described, Err(GroupError::UnknownMember));
-    out.put_i16(if is_unknown { Code::None as i16 } else { code(described) });
-    put_string(out, name);
-    let none =
-        Description { state: "Dead", protocol_type: String::new(), protocol: String::new(), members: Vec::new() };
-    let described = described.as_ref().unwrap_or(&none);
-    put_string(out, described.state);
-    put_string(out, &described.protocol_type);
-    put_string(out, &described.protocol);
-    put_count(out, described.members.len());
-    for member in &described.members {
-        put_string(out, &member.id);
-        if version >= 4 {
-            put_instance(out, member.instance_id.as_deref());
+fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, version: i16) -> DescribedGroup<'a> {
+    let dead = DescribedGroup { group_id, group_state: "Dead", ..Default::default() };
+    let group = match found {
+        Ok(group) => group,
+        // Before version 6, an unknown group is not an error.
+        Err(GroupError::UnknownMember) if version < 6 => return dead,
+        Err(GroupError::UnknownMember) => {
+            let error_message = Some("the group does not exist");
+            return DescribedGroup { error_code: Code::GroupIdNotFound, error_message, ..dead };
         }
-        put_string(out, &member.client_id);
+        Err(error) => return DescribedGroup { error_code: error.into(), ..dead },
+    };
+    let members = group.members.iter().map(|member| DescribedGroupMember {
+        member_id: &member.id,
+        group_instance_id: member.instance_id.as_deref(),
+        client_id: &member.client_id,
         // Formatted like a Java `InetAddress` without a host name.
-        put_string(out, &member.address.map(|address| format!("/{address}")).unwrap_or_default());
-        put_bytes(out, &member.metadata);
-        put_bytes(out, &member.partitions);
-    }
-    if version >= 3 {
-        // `authorized_operations`: not reported.
-        out.put_i32(i32::MIN);
+        client_host: member.address.map(|address| format!("/{address}")).unwrap_or_default(),
+        member_metadata: &member.metadata,
+        member_assignment: &member.partitions,
+    });
+    DescribedGroup {
+        group_state: group.state,
+        protocol_type: &group.protocol_type,
+        protocol_data: &group.protocol,
+        members: members.collect(),
+        ..dead
     }
 }
 
-/// Returns the node id, host and port of a group's coordinator. Creates `__consumer_offsets` on first use.
-async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
-    if broker.consumers.partition_of(group).is_err() {
+/// Creates `__consumer_offsets` on first use.
+async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
+    if broker.log.partitions.get(kafka::TOPIC).is_none() {
         let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings()).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }
     }
+    Ok(())
+}
+
+/// Returns the node id, host and port of a group's coordinator.
+async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
     let partition = broker.consumers.partition_of(group).map_err(|error| Code::from(&error))?;
     let node_id = match partition.chain().route() {
         Route::Here => broker.log.config.node_id,

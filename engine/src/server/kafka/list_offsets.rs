@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BufMut;
-
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::internal_name;
 use super::leader_wait::LeaderWait;
-use super::wire::{begin_reply, end_reply, put_count, put_string};
+use super::messages::records::{
+    ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse,
+};
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
@@ -23,63 +23,39 @@ const EARLIEST: i64 = -2;
 
 impl Connection {
     pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let _replica_id = body.i32()?;
-        if version >= 2 {
-            // Without transactions, both isolation levels see the same records.
-            let _isolation_level = body.i8()?;
-        }
-        let requested = body.list(|body| {
-            let name = body.string()?;
-            let partitions = body.list(|body| {
-                let index = body.i32()?;
-                let _leader_epoch = if version >= 4 { body.i32()? } else { -1 };
-                Ok((index, body.i64()?))
-            })?;
-            Ok((name, partitions))
-        })?;
+        // Without transactions, both isolation levels see the same records.
+        let ListOffsetsRequest { topics, .. } = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
-        let found = self.channel.send_while(Box::pin(find_all(&broker, &requested))).await?;
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 2 {
-            out.put_i32(0);
-        }
-        put_count(out, requested.len());
-        let mut found = found.into_iter();
-        for (name, partitions) in &requested {
-            put_string(out, name);
-            put_count(out, partitions.len());
-            for ((index, _), found) in partitions.iter().zip(found.by_ref()) {
-                let (code, (time_ms, offset)) = found.map_or_else(|code| (code, (-1, -1)), |found| (Code::None, found));
-                out.put_i32(*index);
-                out.put_i16(code as i16);
-                out.put_i64(time_ms);
-                out.put_i64(offset);
-                if version >= 4 {
-                    out.put_i32(-1);
-                }
-            }
-        }
-        end_reply(out, start, 0);
+        let topics = self.channel.send_while(Box::pin(find_all(&broker, &topics))).await?;
+        self.respond(request.header, &ListOffsetsResponse { topics, ..Default::default() });
         Ok(())
     }
 }
 
 type OffsetLookup = Result<(i64, i64), Code>;
 
-async fn find_all(broker: &Arc<Broker>, requested: &[(&str, Vec<(i32, i64)>)]) -> Vec<OffsetLookup> {
+async fn find_all<'a>(broker: &Arc<Broker>, requested: &[ListOffsetsTopic<'a>]) -> Vec<ListOffsetsTopicResponse<'a>> {
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = Duration::from_millis(broker.log.config.request_timeout_ms);
-    let deadline = LeaderWait::new(timeout, requested.iter().map(|(_, partitions)| partitions.len()).sum());
+    let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut all = Vec::new();
-    for (name, partitions) in requested {
-        for (index, time_ms) in partitions {
-            all.push(match internal_name(name, *index) {
-                Some(name) => find(broker, &name, *time_ms, deadline).await,
+    for topic in requested {
+        let mut partitions = Vec::new();
+        for wanted in &topic.partitions {
+            let found = match internal_name(topic.name, wanted.partition_index) {
+                Some(name) => find(broker, &name, wanted.timestamp, deadline).await,
                 None => Err(Code::UnknownTopicOrPartition),
+            };
+            let (timestamp, offset) = found.unwrap_or((-1, -1));
+            partitions.push(ListOffsetsPartitionResponse {
+                partition_index: wanted.partition_index,
+                error_code: found.err().unwrap_or_default(),
+                timestamp,
+                offset,
+                ..Default::default()
             });
         }
+        all.push(ListOffsetsTopicResponse { name: topic.name, partitions });
     }
     all
 }

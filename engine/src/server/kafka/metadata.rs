@@ -1,96 +1,68 @@
 //! `Metadata`: describes the brokers, the topics, and the leader and replicas of each partition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use bytes::BufMut;
-use walrus_common::types::{NodeId, Rotation, TopicSettings, partition_name};
+use walrus_common::types::{NodeId, Rotation, TopicSettings};
 use walrus_metadata::state::{PartitionInfo, State};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::messages::topics::{
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
+    MetadataResponseTopic,
+};
+use super::topic_ids::{find_topic, topic_id};
 use super::topics::check_name;
-use super::wire::{Encoding, begin_reply, broker_id, end_reply};
+use super::wire::{Malformed, Uuid, broker_id};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
+use crate::log::Log;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::Route;
 use crate::server::connection::Close;
 
-/// The value of `authorized_operations` that means "not reported".
-const NO_OPERATIONS: i32 = i32::MIN;
-/// The first version that has topic ids.
-const TOPIC_ID_VERSION: i16 = 10;
+/// From this version on, a request may name topics by id.
+const TOPIC_ID_VERSION: i16 = 12;
 
-/// One topic of the response.
-struct TopicMetadata {
-    name: String,
-    code: Code,
-    partitions: Vec<PartitionMetadata>,
+/// A topic of the request.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Wanted<'a> {
+    Name(&'a str),
+    Id(Uuid),
 }
 
-struct PartitionMetadata {
-    /// The leader's node id, or [`NodeId::NONE`] if there is no reachable leader.
-    leader: NodeId,
-    replicas: Vec<NodeId>,
-    /// The ISR: see [`crate::log::in_sync`].
-    in_sync: Vec<NodeId>,
-    /// The replicas on unreachable nodes.
-    offline: Vec<NodeId>,
+impl<'a> Wanted<'a> {
+    fn new(topic: &MetadataRequestTopic<'a>, version: i16) -> Result<Self, Malformed> {
+        if version >= TOPIC_ID_VERSION && topic.topic_id != 0 {
+            return Ok(Wanted::Id(topic.topic_id));
+        }
+        topic.name.map(Wanted::Name).ok_or(Malformed)
+    }
 }
 
 impl Connection {
     pub(super) async fn metadata(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let encoding = body.encoding;
-        let names = body.nullable_list(|body| {
-            if version >= TOPIC_ID_VERSION {
-                body.uuid()?;
-            }
-            let name = body.string()?;
-            body.end()?;
-            Ok(name)
-        })?;
+        let MetadataRequest { topics, allow_auto_topic_creation: may_create, .. } = request.decode()?;
+        let version = request.header.version;
         // In version 0, an empty list requests all topics.
-        let names = names.filter(|names| version > 0 || !names.is_empty());
-        let may_create = if version >= 4 { body.bool()? } else { true };
+        let topics = topics.filter(|topics| version > 0 || !topics.is_empty());
+        let wanted =
+            topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
         let broker = Arc::clone(&self.channel.broker);
         let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
-        let described =
-            self.channel.send_while(Box::pin(describe_all(&broker, names, may_create, &unreachable))).await?;
-        // Omit unreachable nodes, so that clients do not try to connect to them.
-        let nodes = broker.log.metadata.view(|state| nodes(state, &unreachable));
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        encoding.put_end(out);
-        if version >= 3 {
-            out.put_i32(0);
-        }
-        encoding.put_count(out, nodes.len());
-        for (node_id, host, port) in &nodes {
-            out.put_i32(*node_id);
-            encoding.put_string(out, host);
-            out.put_i32(*port);
-            if version >= 1 {
-                // No rack.
-                encoding.put_null_string(out);
-            }
-            encoding.put_end(out);
-        }
-        if version >= 2 {
-            encoding.put_string(out, &broker.log.metadata.member().cluster_id);
-        }
-        if version >= 1 {
-            out.put_i32(broker.log.metadata.leader().map_or(-1, broker_id));
-        }
-        encoding.put_count(out, described.len());
-        described.iter().for_each(|topic| put_topic(out, topic, version, encoding));
-        if version >= 8 {
-            out.put_i32(NO_OPERATIONS);
-        }
-        encoding.put_end(out);
-        end_reply(out, start, 0);
+        let topics = self.channel.send_while(Box::pin(describe_all(&broker, wanted, may_create, &unreachable))).await?;
+        let nodes = broker.log.metadata.view(nodes).into_iter();
+        let response = MetadataResponse {
+            // Omit unreachable nodes, so that clients do not try to connect to them.
+            brokers: nodes.filter(|(id, _)| !unreachable.contains(id)).map(|(_, node)| node).collect(),
+            cluster_id: broker.log.metadata.member().cluster_id,
+            controller_id: controller_id(&broker.log, &unreachable),
+            topics,
+            ..Default::default()
+        };
+        self.respond(request.header, &response);
         Ok(())
     }
 }
@@ -101,49 +73,79 @@ pub(super) fn address_of(address: &str) -> (String, i32) {
     (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
 }
 
-/// Returns the id, client host and client port of each reachable node.
-fn nodes(state: &State, unreachable: &BTreeSet<NodeId>) -> Vec<(i32, String, i32)> {
-    let answering = state.nodes.iter().filter(|(node_id, _)| !unreachable.contains(node_id));
-    let nodes = answering.map(|(node_id, node)| (broker_id(*node_id), address_of(&node.client_address)));
-    nodes.map(|(node_id, (host, port))| (node_id, host, port)).collect()
+/// Returns all nodes with the addresses for clients.
+pub(super) fn nodes(state: &State) -> Vec<(NodeId, MetadataResponseBroker)> {
+    let nodes = state.nodes.iter().map(|(node_id, node)| {
+        let (host, port) = address_of(&node.client_address);
+        (*node_id, MetadataResponseBroker { node_id: broker_id(*node_id), host, port, rack: None })
+    });
+    nodes.collect()
 }
 
-/// Describes the named topics, or all topics if `names` is `None`. Creates missing topics if auto-creation is allowed.
+/// Returns the node to which clients send admin requests. That is the Raft leader, but any node can serve them.
+pub(super) fn controller_id(log: &Log, unreachable: &BTreeSet<NodeId>) -> i32 {
+    let usable = |leader| if unreachable.contains(&leader) { log.config.node_id } else { leader };
+    log.metadata.leader().map(usable).map_or(-1, broker_id)
+}
+
+/// Describes the wanted topics, or all topics if `wanted` is `None`.
 async fn describe_all(
     broker: &Arc<Broker>,
-    names: Option<Vec<&str>>,
+    wanted: Option<Vec<Wanted<'_>>>,
     may_create: bool,
     unreachable: &BTreeSet<NodeId>,
-) -> Vec<TopicMetadata> {
+) -> Vec<MetadataResponseTopic> {
     let states = broker.recent_replica_states().await;
-    let Some(names) = names else {
+    let Some(mut wanted) = wanted else {
         let all: Vec<String> = broker.log.metadata.view(|state| state.topics.keys().cloned().collect());
-        return all.iter().map(|name| describe(broker, name, unreachable, &states)).collect();
+        return all.iter().filter_map(|name| describe(broker, name, unreachable, &states)).collect();
     };
-    let mut described = Vec::with_capacity(names.len());
-    for name in names {
-        if check_name(name).is_err() {
-            described.push(TopicMetadata { name: name.to_owned(), code: Code::InvalidTopic, partitions: Vec::new() });
-            continue;
-        }
-        let found = match broker.log.partition(name).await {
-            Err(rejection)
-                if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
-            {
-                create(broker, name).await
+    // Repeating a large topic must not multiply the size of the response.
+    let mut seen = HashSet::new();
+    wanted.retain(|topic| seen.insert(*topic));
+    let mut described = Vec::with_capacity(wanted.len());
+    for topic in wanted {
+        described.push(match topic {
+            Wanted::Name(name) => {
+                let found = find_or_create(broker, name, may_create).await;
+                let found = found
+                    .and_then(|()| describe(broker, name, unreachable, &states).ok_or(Code::UnknownTopicOrPartition));
+                found.unwrap_or_else(|error_code| MetadataResponseTopic {
+                    error_code,
+                    name: Some(name.to_owned()),
+                    ..Default::default()
+                })
             }
-            found => found.map(drop).map_err(|rejection| code_of(rejection.kind)),
-        };
-        described.push(match found {
-            Ok(()) => describe(broker, name, unreachable, &states),
-            Err(code) => TopicMetadata { name: name.to_owned(), code, partitions: Vec::new() },
+            Wanted::Id(topic_id) => {
+                let found = match find_topic(&broker.log, topic_id).await {
+                    Ok(first) => Ok(describe(broker, &first.name, unreachable, &states)),
+                    Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Ok(None),
+                    Err(rejection) => Err(code_of(rejection.kind)),
+                };
+                // The name may belong to a newer topic by now.
+                let found =
+                    found.and_then(|topic| topic.filter(|it| it.topic_id == topic_id).ok_or(Code::UnknownTopicId));
+                found.unwrap_or_else(|error_code| MetadataResponseTopic { error_code, topic_id, ..Default::default() })
+            }
         });
     }
     described
 }
 
-async fn create(broker: &Broker, name: &str) -> Result<(), Code> {
+/// Checks that a topic exists. Creates it if both the client and the broker allow that.
+async fn find_or_create(broker: &Broker, name: &str, may_create: bool) -> Result<(), Code> {
     check_name(name).map_err(|(code, _)| code)?;
+    match broker.log.partition(name).await {
+        Err(rejection)
+            if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
+        {
+            create(broker, name).await
+        }
+        found => found.map(drop).map_err(|rejection| code_of(rejection.kind)),
+    }
+}
+
+async fn create(broker: &Broker, name: &str) -> Result<(), Code> {
     let (partitions, rotation) = (Some(broker.log.config.kafka_partitions), Some(Rotation::Balance));
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
     match topics::register(broker, name, settings).await {
@@ -162,79 +164,61 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-fn describe(broker: &Broker, name: &str, unreachable: &BTreeSet<NodeId>, states: &ReplicaStates) -> TopicMetadata {
-    let mut partitions: Vec<PartitionMetadata> = broker.log.metadata.view(|state| {
+/// Returns the replicas of a partition's open segment, starting with its leader. If the segment has too few, the list
+/// is padded with other nodes, which appear as out of sync.
+pub(super) fn replicas_of(state: &State, info: &PartitionInfo) -> Vec<NodeId> {
+    let mut replicas: Vec<NodeId> = info.last().replicas.iter().map(|replica| replica.node_id).collect();
+    let lacking = state.target_replicas(&state.topic_of(info).config).saturating_sub(replicas.len());
+    let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied();
+    let others: Vec<NodeId> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
+    replicas.extend(others);
+    replicas
+}
+
+/// Returns `None` if the topic does not exist.
+fn describe(
+    broker: &Broker,
+    name: &str,
+    unreachable: &BTreeSet<NodeId>,
+    states: &ReplicaStates,
+) -> Option<MetadataResponseTopic> {
+    let (first, found) = broker.log.metadata.view(|state| {
         let describe = |info: &PartitionInfo| {
-            let last = info.last();
-            let mut replicas: Vec<NodeId> = last.replicas.iter().map(|replica| replica.node_id).collect();
-            // If the segment has too few replicas, pad the list with other nodes, which appear as out of sync.
-            let lacking = state.target_replicas(&state.topic_of(info).config).saturating_sub(replicas.len());
-            let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied();
-            let others: Vec<NodeId> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
-            replicas.extend(others);
-            let reachable = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
-            let in_sync = reachable.collect();
-            let offline = replicas.iter().copied().filter(|id| unreachable.contains(id)).collect();
-            PartitionMetadata { leader: last.leader, replicas, in_sync, offline }
+            let replicas = replicas_of(state, info);
+            let in_sync = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
+            let offline = replicas.iter().copied().filter(|id| unreachable.contains(id));
+            let described = MetadataResponsePartition {
+                partition_index: info.index as i32,
+                isr_nodes: in_sync.map(broker_id).collect(),
+                offline_replicas: offline.map(broker_id).collect(),
+                replica_nodes: replicas.into_iter().map(broker_id).collect(),
+                ..Default::default()
+            };
+            (info.id, info.last().leader, described)
         };
-        state.partitions_of(name).map(describe).collect()
-    });
-    for (number, partition) in partitions.iter_mut().enumerate() {
-        let route = broker.log.partitions.get(&partition_name(name, number as u32)).map(|topic| topic.chain().route());
-        match route {
-            Some(Route::Here) => partition.leader = broker.log.config.node_id,
-            Some(Route::Node(node_id)) => partition.leader = node_id,
+        Some((state.topics.get(name)?.id, state.partitions_of(name).map(describe).collect::<Vec<_>>()))
+    })?;
+    let partitions = found.into_iter().map(|(id, last_leader, described)| {
+        let route = broker.log.partitions.by_id(id).map(|partition| partition.chain().route());
+        let leader = match route {
+            Some(Route::Here) => broker.log.config.node_id,
+            Some(Route::Node(node_id)) => node_id,
             // Keep the last leader, which will redirect the client once there is a new one.
-            Some(Route::Wait | Route::Deleted) | None => {}
+            Some(Route::Wait | Route::Deleted) | None => last_leader,
+        };
+        if leader == NodeId::NONE || unreachable.contains(&leader) {
+            MetadataResponsePartition { error_code: Code::LeaderNotAvailable, leader_id: -1, ..described }
+        } else {
+            MetadataResponsePartition { leader_id: broker_id(leader), ..described }
         }
-        if unreachable.contains(&partition.leader) {
-            partition.leader = NodeId::NONE;
-        }
-    }
-    let code = if partitions.is_empty() { Code::UnknownTopicOrPartition } else { Code::None };
-    TopicMetadata { name: name.to_owned(), code, partitions }
-}
-
-fn put_topic(out: &mut Vec<u8>, topic: &TopicMetadata, version: i16, encoding: Encoding) {
-    out.put_i16(topic.code as i16);
-    encoding.put_string(out, &topic.name);
-    if version >= TOPIC_ID_VERSION {
-        // Topic ids are not exposed to clients.
-        out.put_u128(0);
-    }
-    if version >= 1 {
-        out.put_u8(u8::from(topic.name == kafka::TOPIC));
-    }
-    encoding.put_count(out, topic.partitions.len());
-    for (index, partition) in topic.partitions.iter().enumerate() {
-        put_partition(out, index as i32, partition, version, encoding);
-    }
-    if version >= 8 {
-        out.put_i32(NO_OPERATIONS);
-    }
-    encoding.put_end(out);
-}
-
-fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId], encoding: Encoding) {
-    encoding.put_count(out, nodes.len());
-    nodes.iter().for_each(|node_id| out.put_i32(broker_id(*node_id)));
-}
-
-fn put_partition(out: &mut Vec<u8>, index: i32, partition: &PartitionMetadata, version: i16, encoding: Encoding) {
-    let has_leader = partition.leader != NodeId::NONE;
-    out.put_i16(if has_leader { Code::None } else { Code::LeaderNotAvailable } as i16);
-    out.put_i32(index);
-    out.put_i32(if has_leader { broker_id(partition.leader) } else { -1 });
-    if version >= 7 {
-        // Leader epochs are not exposed to clients.
-        out.put_i32(-1);
-    }
-    put_nodes(out, &partition.replicas, encoding);
-    put_nodes(out, &partition.in_sync, encoding);
-    if version >= 5 {
-        put_nodes(out, &partition.offline, encoding);
-    }
-    encoding.put_end(out);
+    });
+    Some(MetadataResponseTopic {
+        name: Some(name.to_owned()),
+        topic_id: topic_id(&broker.log, first),
+        is_internal: name == kafka::TOPIC,
+        partitions: partitions.collect(),
+        ..Default::default()
+    })
 }
 
 #[cfg(test)]

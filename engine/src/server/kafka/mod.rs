@@ -5,26 +5,27 @@
 //!    ▲                   └─▶ all other APIs, once earlier `Produce` requests have completed ──▶ broker, groups
 //!    └──── responses, in request order ◀── produce::PendingProduces ◀── high watermarks
 //! ```
-//! `wire` encodes and decodes the primitive types. There is no generated message layer: the messages are few and small,
-//! and mostly served in the oldest versions that current clients support, so each handler parses its own request.
-//! Walrus has no quotas, so the `throttle_time_ms` field at the start or end of most responses is always 0.
+//! `versions` lists the APIs, and `messages` declares their fields with the macro of `wire`. A handler decodes its
+//! request and fills in a response, and looks at the version only where the semantics differ. Walrus has no quotas, so
+//! `throttle_time_ms` is always 0.
 
+mod cluster;
 mod configs;
 mod connection;
 mod errors;
 mod fetch;
-mod fetch_wait;
 mod groups;
 mod init_producer_id;
 mod leader_wait;
 mod list_offsets;
+mod messages;
 mod metadata;
 mod offset_commit;
 mod partition_admin;
 mod produce;
-mod produce_order;
+mod reassignments;
+mod topic_ids;
 mod topics;
-mod validation;
 mod versions;
 mod wire;
 

@@ -1,14 +1,21 @@
 //! The APIs for a group's committed offsets: `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use bytes::BufMut;
 use walrus_common::types::{PartitionId, split_partition};
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::groups::code;
 use super::internal_name;
-use super::wire::{Reader, begin_reply, end_reply, put_count, put_string};
+use super::messages::offsets::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+    OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse, OffsetFetchResponseGroup,
+    OffsetFetchResponsePartition, OffsetFetchResponseTopic,
+};
+use super::wire::Reader;
 use crate::groups::kafka::{Committed, Description, GroupError};
 use crate::server::connection::Close;
 
@@ -17,154 +24,121 @@ const METADATA_BYTES_MAX: usize = 4096;
 
 impl Connection {
     pub(super) async fn offset_commit(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let (group, generation, member_id) = (body.string()?, body.i32()?, body.string()?);
-        let instance_id = if version >= 7 { body.nullable_string()? } else { None };
-        if (2..=4).contains(&version) {
-            // Ignored: `--group-retention-ms` decides how long offsets are kept.
-            let _retention_ms = body.i64()?;
+        // `retention_time_ms` is ignored: the broker's flags decide how long offsets are kept.
+        let sent: OffsetCommitRequest<'_> = request.decode()?;
+        let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+        for topic in &sent.topics {
+            let partitions = topic.partitions.iter().map(|partition| {
+                let metadata = partition.committed_metadata.unwrap_or_default();
+                let error_code = match self.partition_id(topic.name, partition.partition_index) {
+                    None => Code::UnknownTopicOrPartition,
+                    Some(_) if metadata.len() > METADATA_BYTES_MAX => Code::OffsetMetadataTooLarge,
+                    Some(id) => {
+                        offsets.push((id, Committed { offset: partition.committed_offset, metadata: metadata.into() }));
+                        Code::None
+                    }
+                };
+                OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
+            });
+            topics.push(OffsetCommitResponseTopic { name: topic.name, partitions: partitions.collect() });
         }
-        let sent = body.list(|body| {
-            let topic = body.string()?;
-            let partitions = body.list(|body| {
-                let (index, offset) = (body.i32()?, body.i64()?);
-                let _leader_epoch = if version >= 6 { body.i32()? } else { -1 };
-                let _time_ms = if version == 1 { body.i64()? } else { -1 };
-                let metadata = body.nullable_string()?.unwrap_or_default().to_owned();
-                Ok((index, Committed { offset, metadata }))
-            })?;
-            Ok((topic, partitions))
-        })?;
-        let ids: Vec<Option<PartitionId>> = sent
-            .iter()
-            .flat_map(|(topic, all)| all.iter().map(|(index, _)| self.partition_id(topic, *index)))
-            .collect();
-        let committed = sent.iter().flat_map(|(_, all)| all.iter().map(|(_, committed)| committed));
-        let offsets: Vec<(PartitionId, Committed)> = ids
-            .iter()
-            .zip(committed)
-            .filter(|(_, committed)| committed.metadata.len() <= METADATA_BYTES_MAX)
-            .filter_map(|(id, committed)| Some(((*id)?, committed.clone())))
-            .collect();
+        let (group, member_id, generation) = (sent.group_id, sent.member_id, sent.generation_id_or_member_epoch);
         // A consumer that assigns partitions manually commits without being a member.
-        let member = (generation >= 0 || !member_id.is_empty()).then_some((member_id, instance_id, generation));
+        let member =
+            (generation >= 0 || !member_id.is_empty()).then_some((member_id, sent.group_instance_id, generation));
         let done = match self.channel.broker.consumers.of(group) {
             Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.commit(group, member, &offsets))).await?,
             Err(error) => Err(error),
         };
-        let code = done.err().map_or(Code::None, |error| Code::from(&error));
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 3 {
-            out.put_i32(0);
-        }
-        put_count(out, sent.len());
-        let mut ids = ids.into_iter();
-        for (topic, partitions) in &sent {
-            put_string(out, topic);
-            put_count(out, partitions.len());
-            for ((index, committed), id) in partitions.iter().zip(ids.by_ref()) {
-                out.put_i32(*index);
-                out.put_i16(match id {
-                    None => Code::UnknownTopicOrPartition,
-                    Some(_) if committed.metadata.len() > METADATA_BYTES_MAX => Code::OffsetMetadataTooLarge,
-                    Some(_) => code,
-                } as i16);
-            }
-        }
-        end_reply(out, start, 0);
+        let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+        partitions.filter(|valid| valid.error_code == Code::None).for_each(|valid| valid.error_code = code(&done));
+        self.respond(request.header, &OffsetCommitResponse { topics, ..Default::default() });
         Ok(())
     }
 
+    /// Without transactions, all offsets are stable. Only groups of KIP-848 check the member id and epoch.
     pub(super) async fn offset_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let encoding = body.encoding;
-        let group = body.string()?;
-        let requested = body.nullable_list(|body| {
-            let requested = (body.string()?, body.list(Reader::i32)?);
-            body.end()?;
-            Ok(requested)
-        })?;
-        let found = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.offsets(group))).await?,
+        let OffsetFetchRequest { group_id, topics, groups, .. } = request.decode()?;
+        let mut response = OffsetFetchResponse::default();
+        if request.header.version < 8 {
+            let group = self.offsets_of(group_id, topics).await?;
+            (response.topics, response.error_code) = (group.topics, group.error_code);
+        }
+        // Repeating a large group must not multiply the size of the response.
+        let mut seen = HashSet::new();
+        for group in groups {
+            if seen.insert(group.group_id) {
+                response.groups.push(self.offsets_of(group.group_id, group.topics).await?);
+            }
+        }
+        self.respond(request.header, &response);
+        Ok(())
+    }
+
+    /// Returns a group's offsets in the requested partitions, or all its offsets.
+    async fn offsets_of<'a>(
+        &mut self,
+        group_id: &'a str,
+        requested: Option<Vec<OffsetFetchRequestTopic<'a>>>,
+    ) -> Result<OffsetFetchResponseGroup<'a>, Close> {
+        let found = match self.channel.broker.consumers.of(group_id) {
+            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.offsets(group_id))).await?,
             // Java consumers rediscover the coordinator after this error, but give up on `COORDINATOR_NOT_AVAILABLE`.
             Err(_) => Err(GroupError::NotCoordinator),
         };
-        let code = found.as_ref().err().map_or(Code::None, |error: &GroupError| Code::from(error));
+        let error_code = code(&found);
         let found = found.unwrap_or_default();
-        let requested: Vec<(String, Vec<i32>)> = match requested {
-            Some(requested) => {
-                requested.into_iter().map(|(topic, partitions)| (topic.to_owned(), partitions)).collect()
-            }
-            None => self.partitions_in(&found),
+        let requested: Vec<(Cow<'a, str>, Vec<i32>)> = match requested {
+            Some(topics) => topics.into_iter().map(|topic| (topic.name.into(), topic.partition_indexes)).collect(),
+            None => self.partitions_in(&found).into_iter().map(|(name, indexes)| (name.into(), indexes)).collect(),
         };
-        let offsets: Vec<Vec<Option<&Committed>>> = requested
-            .iter()
-            .map(|(topic, all)| all.iter().map(|index| found.get(&self.partition_id(topic, *index)?)).collect())
-            .collect();
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        encoding.put_end(out);
-        if version >= 3 {
-            out.put_i32(0);
-        }
-        encoding.put_count(out, requested.len());
-        for ((topic, partitions), offsets) in requested.iter().zip(offsets) {
-            encoding.put_string(out, topic);
-            encoding.put_count(out, partitions.len());
-            for (index, committed) in partitions.iter().zip(offsets) {
-                out.put_i32(*index);
-                out.put_i64(committed.map_or(-1, |committed| committed.offset));
-                if version >= 5 {
-                    // Leader epochs are not exposed to clients.
-                    out.put_i32(-1);
+        // Repeating a partition with large metadata must not multiply the size of the response.
+        let mut seen = HashSet::new();
+        let topics = requested.into_iter().map(|(name, mut indexes)| {
+            indexes.retain(|index| self.partition_id(&name, *index).is_none_or(|id| seen.insert(id)));
+            let partitions = indexes.into_iter().map(|partition_index| {
+                let committed = self.partition_id(&name, partition_index).and_then(|id| found.get(&id));
+                OffsetFetchResponsePartition {
+                    partition_index,
+                    committed_offset: committed.map_or(-1, |committed| committed.offset),
+                    metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
+                    error_code,
+                    ..Default::default()
                 }
-                encoding.put_string(out, committed.map_or("", |committed| &committed.metadata));
-                out.put_i16(code as i16);
-                encoding.put_end(out);
-            }
-            encoding.put_end(out);
-        }
-        if version >= 2 {
-            out.put_i16(code as i16);
-        }
-        encoding.put_end(out);
-        end_reply(out, start, 0);
-        Ok(())
+            });
+            OffsetFetchResponseTopic { partitions: partitions.collect(), name }
+        });
+        Ok(OffsetFetchResponseGroup { group_id, topics: topics.collect(), error_code })
     }
 
     pub(super) async fn offset_delete(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { correlation_id, mut body, .. } = request;
-        let group = body.string()?;
-        let requested = body.list(|body| Ok((body.string()?, body.list(Reader::i32)?)))?;
+        let OffsetDeleteRequest { group_id: group, topics } = request.decode()?;
         let mut subscribed = None;
         let deleted = match self.channel.broker.consumers.of(group) {
             Ok(coordinator) => {
                 let described = self.channel.send_while(Box::pin(coordinator.describe(group))).await?;
                 subscribed = described.ok().and_then(|described| subscriptions(&described));
-                let unread = requested.iter().filter(|(topic, _)| !is_subscribed(subscribed.as_ref(), topic));
-                let ids =
-                    unread.flat_map(|(topic, all)| all.iter().filter_map(|index| self.partition_id(topic, *index)));
-                let ids: Vec<PartitionId> = ids.collect();
+                let mut ids = Vec::new();
+                for topic in topics.iter().filter(|topic| !is_subscribed(subscribed.as_ref(), topic.name)) {
+                    ids.extend(
+                        topic.partitions.iter().filter_map(|it| self.partition_id(topic.name, it.partition_index)),
+                    );
+                }
                 self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids, subscribed.is_some()))).await?
             }
             Err(error) => Err(error),
         };
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        out.put_i16(deleted.err().map_or(Code::None, |error| Code::from(&error)) as i16);
-        out.put_i32(0);
-        put_count(out, requested.len());
-        for (topic, partitions) in &requested {
-            put_string(out, topic);
-            put_count(out, partitions.len());
-            for index in partitions {
-                out.put_i32(*index);
-                let is_subscribed = is_subscribed(subscribed.as_ref(), topic);
-                out.put_i16(if is_subscribed { Code::GroupSubscribedToTopic } else { Code::None } as i16);
-            }
-        }
-        end_reply(out, start, 0);
+        let topics = topics.iter().map(|topic| {
+            let is_subscribed = is_subscribed(subscribed.as_ref(), topic.name);
+            let partitions = topic.partitions.iter().map(|partition| OffsetDeleteResponsePartition {
+                partition_index: partition.partition_index,
+                error_code: if is_subscribed { Code::GroupSubscribedToTopic } else { Code::None },
+            });
+            OffsetDeleteResponseTopic { name: topic.name, partitions: partitions.collect() }
+        });
+        let response =
+            OffsetDeleteResponse { error_code: code(&deleted), topics: topics.collect(), ..Default::default() };
+        self.respond(request.header, &response);
         Ok(())
     }
 
@@ -196,8 +170,8 @@ fn subscriptions(group: &Description) -> Option<HashSet<String>> {
     for member in &group.members {
         // A subscription begins with a version and the list of topics.
         let mut subscription = Reader::new(&member.metadata);
-        subscription.i16().ok()?;
-        all.extend(subscription.list(Reader::string).ok()?.into_iter().map(str::to_owned));
+        subscription.read::<i16>().ok()?;
+        all.extend(subscription.read::<Vec<&str>>().ok()?.into_iter().map(str::to_owned));
     }
     Some(all)
 }

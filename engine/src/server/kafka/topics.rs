@@ -1,70 +1,46 @@
 //! `CreateTopics` and `DeleteTopics`.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::BufMut;
 use walrus_client::protocol::valid_name;
 use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
 use walrus_metadata::state::{ConfigChange, TopicConfig};
 
-use super::configs::{change, put_settings};
+use super::configs::{change, created_configs};
 use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code, admin_code, api_error};
-use super::wire::{Encoding, Malformed, Reader, begin_reply, end_reply, put_count, put_string};
+use super::errors::{ApiError, Code, api_error, code_and_message};
+use super::messages::topics::{
+    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
+    DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
+};
+use super::topic_ids::{find_topic, topic_id};
+use super::wire::Uuid;
 use crate::broker::{Broker, topics};
+use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
 
-/// The first version of `CreateTopics` whose response includes the topic's configs.
-const CONFIG_VERSION: i16 = 5;
-/// The first version of `CreateTopics` whose response includes the topic id.
-const TOPIC_ID_VERSION: i16 = 7;
-
-/// One topic of a `CreateTopics` request.
-struct NewTopic<'a> {
-    name: &'a str,
-    partitions: i32,
-    replicas: i16,
-    /// Kafka config names and values.
-    configs: Vec<(&'a str, Option<&'a str>)>,
-}
-
-impl<'a> NewTopic<'a> {
-    fn parse(body: &mut Reader<'a>) -> Result<Self, Malformed> {
-        let (name, partitions, replicas) = (body.string()?, body.i32()?, body.i16()?);
-        // The cluster places replicas itself, so manual assignments only determine the number of partitions.
-        let assigned = body.list(|body| {
-            let assigned = (body.i32()?, body.list(Reader::i32)?);
-            body.end()?;
-            Ok(assigned)
-        })?;
-        let partitions = if assigned.is_empty() { partitions } else { assigned.len() as i32 };
-        let configs = body.list(|body| {
-            let config = (body.string()?, body.nullable_string()?);
-            body.end()?;
-            Ok(config)
-        })?;
-        body.end()?;
-        Ok(NewTopic { name, partitions, replicas, configs })
-    }
-
+impl CreatableTopic<'_> {
     fn settings(&self, broker: &Broker) -> Result<TopicSettings, ApiError> {
-        let partitions = match self.partitions {
+        // The cluster places replicas itself, so manual assignments only determine the number of partitions.
+        let partitions = if self.assignments.is_empty() { self.num_partitions } else { self.assignments.len() as i32 };
+        let partitions = match partitions {
             -1 => broker.log.config.kafka_partitions,
             number => u32::try_from(number).unwrap_or(0),
         };
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
             return Err((Code::InvalidPartitions, format!("a topic must have 1 to {PARTITIONS_MAX} partitions")));
         }
-        let replicas = match self.replicas {
+        let replicas = match self.replication_factor {
             -1 => None,
-            1.. => Some(self.replicas as u32),
+            1.. => Some(self.replication_factor as u32),
             _ => return Err((Code::InvalidReplicationFactor, "the replication factor must be at least 1".into())),
         };
         let rotation = Some(Rotation::Balance);
         let mut settings =
             TopicSettings { partitions: Some(partitions), rotation, replicas, ..TopicSettings::default() };
-        for (name, value) in &self.configs {
-            match change(broker, name, *value)? {
+        for config in &self.configs {
+            match change(broker, config.name, config.value)? {
                 Some(ConfigChange::RetentionMs(limit)) => settings.retention_ms = limit,
                 Some(ConfigChange::RetentionBytes(limit)) => settings.retention_bytes = limit,
                 Some(ConfigChange::SegmentBytes(bytes)) => settings.segment_bytes = Some(bytes),
@@ -78,94 +54,63 @@ impl<'a> NewTopic<'a> {
 
 impl Connection {
     pub(super) async fn create_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let encoding = body.encoding;
-        let all = body.list(NewTopic::parse)?;
-        let (_timeout_ms, validate_only) = (body.i32()?, version >= 1 && body.bool()?);
+        let CreateTopicsRequest { topics: all, validate_only, .. } = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
-        let mut created = Vec::with_capacity(all.len());
+        let mut topics = Vec::with_capacity(all.len());
         for wanted in &all {
-            let creating = Box::pin(create(&broker, wanted, validate_only));
-            created.push(self.channel.send_while(creating).await?);
+            topics.push(match self.channel.send_while(Box::pin(create(&broker, wanted, validate_only))).await? {
+                Ok((topic_id, config)) => CreatableTopicResult {
+                    name: wanted.name,
+                    topic_id,
+                    num_partitions: config.partitions as i32,
+                    // As in `Metadata`, the replication factor is capped at the number of nodes.
+                    replication_factor: broker.log.metadata.view(|state| state.target_replicas(&config)) as i16,
+                    configs: created_configs(&broker, &config),
+                    ..Default::default()
+                },
+                Err((error_code, text)) => CreatableTopicResult {
+                    name: wanted.name,
+                    error_code,
+                    error_message: Some(text),
+                    ..Default::default()
+                },
+            });
         }
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        encoding.put_end(out);
-        if version >= 2 {
-            out.put_i32(0);
-        }
-        encoding.put_count(out, all.len());
-        for (wanted, created) in all.iter().zip(&created) {
-            encoding.put_string(out, wanted.name);
-            put_created(out, &broker, created, version, encoding);
-        }
-        encoding.put_end(out);
-        end_reply(out, start, 0);
+        self.respond(request.header, &CreateTopicsResponse { topics, ..Default::default() });
         Ok(())
     }
 
     pub(super) async fn delete_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        let (names, _timeout_ms) = (body.list(Reader::string)?, body.i32()?);
+        let DeleteTopicsRequest { mut topics, topic_names, .. } = request.decode()?;
+        topics.extend(topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: 0 }));
         let broker = Arc::clone(&self.channel.broker);
-        let mut codes = Vec::with_capacity(names.len());
-        for name in &names {
-            let deleted = self.channel.send_while(Box::pin(delete(&broker, name))).await?;
-            codes.push(deleted.err().unwrap_or(Code::None));
+        let mut responses = Vec::with_capacity(topics.len());
+        for DeleteTopicState { name, topic_id } in topics {
+            let deleted = match (name, topic_id) {
+                (Some(name), 0) => {
+                    self.channel.send_while(Box::pin(delete(&broker, name))).await?.map(|()| name.into())
+                }
+                (None, 1..) => {
+                    self.channel.send_while(Box::pin(delete_by_id(&broker, topic_id))).await?.map(Cow::Owned)
+                }
+                _ => Err((Code::InvalidRequest, "give either the name or the id of a topic".into())),
+            };
+            let name = deleted.as_ref().ok().cloned().or(name.map(Cow::Borrowed));
+            let (error_code, error_message) = code_and_message(deleted.map(drop));
+            responses.push(DeletableTopicResult { name, topic_id, error_code, error_message });
         }
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, correlation_id);
-        if version >= 1 {
-            out.put_i32(0);
-        }
-        put_count(out, names.len());
-        for (name, code) in names.iter().zip(codes) {
-            put_string(out, name);
-            out.put_i16(code as i16);
-        }
-        end_reply(out, start, 0);
+        self.respond(request.header, &DeleteTopicsResponse { responses, ..Default::default() });
         Ok(())
     }
 }
 
-/// Writes the fields that follow a topic's name in a `CreateTopics` response.
-fn put_created(
-    out: &mut Vec<u8>,
+/// Creates a topic, or only validates the request. Returns the topic's id, if any, and the config that it has or would
+/// have.
+async fn create(
     broker: &Broker,
-    created: &Result<TopicConfig, ApiError>,
-    version: i16,
-    encoding: Encoding,
-) {
-    if version >= TOPIC_ID_VERSION {
-        // Topic ids are not exposed to clients.
-        out.put_u128(0);
-    }
-    let (code, text) = created.as_ref().err().map_or((Code::None, ""), |(code, text)| (*code, text.as_str()));
-    out.put_i16(code as i16);
-    if version >= 1 {
-        encoding.put_string(out, text);
-    }
-    if version >= CONFIG_VERSION {
-        put_config(out, broker, created.as_ref().ok(), encoding);
-    }
-    encoding.put_end(out);
-}
-
-/// Writes a topic's partition count, replication factor and configs, or placeholders if it was not created.
-fn put_config(out: &mut Vec<u8>, broker: &Broker, config: Option<&TopicConfig>, encoding: Encoding) {
-    let Some(config) = config else {
-        out.put_i32(-1);
-        out.put_i16(-1);
-        return encoding.put_count(out, 0);
-    };
-    out.put_i32(config.partitions as i32);
-    // As in `Metadata`, the replication factor is capped at the number of nodes.
-    out.put_i16(broker.log.metadata.view(|state| state.target_replicas(config)) as i16);
-    put_settings(out, broker, config, encoding);
-}
-
-/// Creates a topic, or only validates the request. Returns the config that the topic has or would have.
-async fn create(broker: &Broker, wanted: &NewTopic<'_>, validate_only: bool) -> Result<TopicConfig, ApiError> {
+    wanted: &CreatableTopic<'_>,
+    validate_only: bool,
+) -> Result<(Uuid, TopicConfig), ApiError> {
     check_name(wanted.name)?;
     let settings = wanted.settings(broker)?;
     // Unlike `REGISTER`, this fails if the topic exists, even with the same settings.
@@ -177,12 +122,13 @@ async fn create(broker: &Broker, wanted: &NewTopic<'_>, validate_only: bool) -> 
     if validate_only {
         let checked = topics::check_partition_limit(broker, wanted.name, config.partitions).await;
         checked.map_err(|rejection| api_error(&rejection))?;
-        return Ok(config);
+        return Ok((0, config));
     }
     topics::register(broker, wanted.name, settings).await.map_err(|rejection| api_error(&rejection))?;
     // Return the actual config, because `__consumer_offsets` ignores the requested one. Fall back to the requested
     // config if the topic has already been deleted again.
-    Ok(broker.log.partitions.get(wanted.name).map_or(config, |topic| Arc::unwrap_or_clone(topic.config())))
+    let created = broker.log.metadata.view(|state| state.topics.get(wanted.name).map(|it| (it.id, it.config.clone())));
+    Ok(created.map_or((0, config), |(first, config)| (topic_id(&broker.log, first), config)))
 }
 
 /// Rejects invalid topic names.
@@ -193,7 +139,18 @@ pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
     Err((Code::InvalidTopic, "a topic name must have 1 to 249 of the characters A-Z a-z 0-9 . _ -".into()))
 }
 
-async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), Code> {
-    check_name(name).map_err(|_| Code::UnknownTopicOrPartition)?;
-    topics::delete(broker, name).await.map_err(|rejection| admin_code(rejection.kind))
+async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), ApiError> {
+    check_name(name).map_err(|(_, text)| (Code::UnknownTopicOrPartition, text))?;
+    topics::delete(broker, name).await.map_err(|rejection| api_error(&rejection))
+}
+
+/// Deletes a topic and returns its name.
+async fn delete_by_id(broker: &Arc<Broker>, id: Uuid) -> Result<String, ApiError> {
+    let error = |rejection: BrokerError| match rejection.kind {
+        ErrorKind::UnknownTopic => (Code::UnknownTopicId, rejection.text.to_string()),
+        _ => api_error(&rejection),
+    };
+    let first = find_topic(&broker.log, id).await.map_err(error)?;
+    topics::delete_by_id(broker, &first.name, first.id).await.map_err(error)?;
+    Ok(first.name.to_string())
 }

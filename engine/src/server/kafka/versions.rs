@@ -1,138 +1,110 @@
-//! The supported APIs and versions, and the `ApiVersions` response.
+//! The supported APIs and versions, and `ApiVersions`.
 //!
-//! Walrus advertises the oldest versions with which current clients can use all supported features, because old
-//! versions differ least from one another. Some clients ignore the minimum version, so none is dropped merely for its
-//! age.
+//! A version is listed only if Walrus has its semantics. Some clients ignore the minimum version, so none is dropped
+//! merely for its age.
 
-use bytes::BufMut;
+use std::ops::RangeInclusive;
 
+use super::connection::{Connection, Request};
 use super::errors::Code;
-use super::wire::{Encoding, begin_reply, end_reply, put_count};
+use super::messages::cluster::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
+use super::wire::{Encoding, broker_id};
+use crate::server::connection::Close;
 
-/// A Kafka API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Api {
-    Produce,
-    Fetch,
-    ListOffsets,
-    Metadata,
-    CreateTopics,
-    DeleteTopics,
-    InitProducerId,
-    FindCoordinator,
-    JoinGroup,
-    SyncGroup,
-    Heartbeat,
-    LeaveGroup,
-    OffsetCommit,
-    OffsetFetch,
-    OffsetDelete,
-    ListGroups,
-    DescribeGroups,
-    DeleteGroups,
-    DeleteRecords,
-    DescribeAcls,
-    DescribeConfigs,
-    AlterConfigs,
-    DescribeLogDirs,
-    CreatePartitions,
-    IncrementalAlterConfigs,
-    /// Always rejected. It is announced because librdkafka otherwise waits for it without reporting an error.
-    ConsumerGroupHeartbeat,
-    /// `ApiVersions`.
-    Versions,
+/// An API with its supported versions.
+pub(super) struct Served {
+    pub(super) api: Api,
+    pub(super) versions: RangeInclusive<i16>,
+    /// The first version that uses [`Encoding::Compact`].
+    pub(super) first_flexible: i16,
 }
 
-/// The advertised APIs, as (API, key, minimum version, maximum version). `Produce` is advertised from version 0
-/// although versions below 3 are rejected, because some clients otherwise disable compression.
-const SERVED: [(Api, i16, i16, i16); 27] = [
-    (Api::Produce, 0, 0, 8),
-    (Api::Fetch, 1, 4, 11),
-    (Api::ListOffsets, 2, 1, 5),
-    (Api::Metadata, 3, 0, 8),
-    (Api::OffsetCommit, 8, 2, 7),
-    (Api::OffsetFetch, 9, 1, 5),
-    (Api::FindCoordinator, 10, 0, 2),
-    (Api::JoinGroup, 11, 0, 5),
-    (Api::Heartbeat, 12, 0, 3),
-    (Api::LeaveGroup, 13, 0, 3),
-    (Api::SyncGroup, 14, 0, 3),
-    (Api::DescribeGroups, 15, 0, 4),
-    (Api::ListGroups, 16, 0, 2),
-    (Api::Versions, 18, 0, 3),
-    (Api::CreateTopics, 19, 2, 4),
-    (Api::DeleteTopics, 20, 1, 3),
-    (Api::DeleteRecords, 21, 0, 1),
-    (Api::InitProducerId, 22, 0, 1),
-    (Api::DescribeAcls, 29, 0, 1),
-    (Api::DescribeConfigs, 32, 0, 2),
-    (Api::AlterConfigs, 33, 0, 1),
-    (Api::DescribeLogDirs, 35, 0, 1),
-    (Api::CreatePartitions, 37, 0, 1),
-    (Api::DeleteGroups, 42, 0, 1),
-    (Api::IncrementalAlterConfigs, 44, 0, 0),
-    (Api::OffsetDelete, 47, 0, 0),
-    (Api::ConsumerGroupHeartbeat, 68, 0, 1),
-];
+macro_rules! apis {
+    ($($(#[$doc:meta])* $api:ident = $key:literal, versions $versions:expr, flexible from $flexible:expr;)*) => {
+        /// A Kafka API. The discriminant is its key.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[repr(i16)]
+        pub(super) enum Api {
+            $($(#[$doc])* $api = $key,)*
+        }
 
-/// Higher maximum versions that admin tools need, all in the compact encoding. They add group states to `ListGroups`
-/// and the resulting configs to `CreateTopics`.
-const NEWER: [(Api, i16); 2] = [(Api::ListGroups, 4), (Api::CreateTopics, 7)];
+        pub(super) const SERVED: &[Served] =
+            &[$(Served { api: Api::$api, versions: $versions, first_flexible: $flexible },)*];
+    };
+}
 
-/// Higher maximum versions that are served but not advertised. Some clients, such as Sarama before 1.46, choose
-/// versions from their configured Kafka release instead of `ApiVersions`.
-const UNADVERTISED: [(Api, i16); 3] = [(Api::Metadata, 10), (Api::OffsetFetch, 7), (Api::InitProducerId, 4)];
-
-/// Lower minimum versions that are served but not advertised. Sarama used this `OffsetCommit` until 1.41, and kafka-go
-/// used this `CreateTopics` and `DeleteTopics` until 0.4.48.
-const OLDER: [(Api, i16); 3] = [(Api::OffsetCommit, 1), (Api::CreateTopics, 0), (Api::DeleteTopics, 0)];
-
-/// The first version of `ApiVersions` that uses the compact encoding.
-const COMPACT: i16 = 3;
+apis! {
+    /// Versions below 3 are rejected, but some clients disable compression unless they are listed. Version 12 tells
+    /// clients that `Produce` adds a partition to a transaction.
+    Produce = 0, versions 0..=11, flexible from 9;
+    Fetch = 1, versions 4..=18, flexible from 12;
+    ListOffsets = 2, versions 1..=6, flexible from 6;
+    Metadata = 3, versions 0..=13, flexible from 9;
+    OffsetCommit = 8, versions 1..=9, flexible from 8;
+    OffsetFetch = 9, versions 1..=9, flexible from 6;
+    FindCoordinator = 10, versions 0..=5, flexible from 3;
+    JoinGroup = 11, versions 0..=9, flexible from 6;
+    Heartbeat = 12, versions 0..=4, flexible from 4;
+    LeaveGroup = 13, versions 0..=5, flexible from 4;
+    SyncGroup = 14, versions 0..=5, flexible from 4;
+    DescribeGroups = 15, versions 0..=6, flexible from 5;
+    ListGroups = 16, versions 0..=5, flexible from 3;
+    /// `ApiVersions`.
+    Versions = 18, versions 0..=5, flexible from 3;
+    CreateTopics = 19, versions 0..=7, flexible from 5;
+    DeleteTopics = 20, versions 0..=6, flexible from 4;
+    DeleteRecords = 21, versions 0..=2, flexible from 2;
+    InitProducerId = 22, versions 0..=5, flexible from 2;
+    DescribeAcls = 29, versions 0..=3, flexible from 2;
+    DescribeConfigs = 32, versions 0..=4, flexible from 4;
+    AlterConfigs = 33, versions 0..=2, flexible from 2;
+    DescribeLogDirs = 35, versions 0..=5, flexible from 2;
+    CreatePartitions = 37, versions 0..=3, flexible from 2;
+    DeleteGroups = 42, versions 0..=3, flexible from 2;
+    ElectLeaders = 43, versions 0..=2, flexible from 2;
+    IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1;
+    AlterPartitionReassignments = 45, versions 0..=1, flexible from 0;
+    ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
+    OffsetDelete = 47, versions 0..=0, flexible from i16::MAX;
+    DescribeQuorum = 55, versions 0..=2, flexible from 0;
+    DescribeCluster = 60, versions 0..=2, flexible from 0;
+    /// Always rejected. It is listed because librdkafka otherwise waits for it without reporting an error.
+    ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
+}
 
 impl Api {
-    /// Returns the API and encoding for a key and version, or `None` if they are not supported. Every version of
-    /// `ApiVersions` is accepted; see [`put_versions`].
+    /// Returns the API and encoding for a key and version, or `None` if they are not supported.
     pub(super) fn find(key: i16, version: i16) -> Option<(Self, Encoding)> {
-        let (api, _, oldest, newest) = SERVED.iter().copied().find(|(_, served, ..)| *served == key)?;
-        let oldest = OLDER.iter().find(|(older, _)| *older == api).map_or(oldest, |(_, first)| *first);
-        if api == Api::Versions || (oldest..=newest).contains(&version) {
-            let is_compact = api == Api::ConsumerGroupHeartbeat;
-            return Some((api, if is_compact { Encoding::Compact } else { Encoding::Plain }));
-        }
-        let is_served = |(newer, last): &(Api, i16)| *newer == api && (newest..=*last).contains(&version);
-        NEWER.iter().chain(&UNADVERTISED).any(is_served).then_some((api, Encoding::Compact))
+        let served = SERVED.iter().find(|served| served.api as i16 == key && served.versions.contains(&version))?;
+        Some((served.api, if version >= served.first_flexible { Encoding::Compact } else { Encoding::Plain }))
     }
 }
 
-/// Writes the `ApiVersions` response. A request that is too new gets a version 0 response with `UNSUPPORTED_VERSION`
-/// and the same list, so that the client can retry with a supported version.
-pub(super) fn put_versions(out: &mut Vec<u8>, correlation_id: i32, version: i16) {
-    let start = begin_reply(out, correlation_id);
-    let is_known = SERVED.iter().any(|(api, _, _, newest)| *api == Api::Versions && version <= *newest);
-    let (code, version) = if is_known { (Code::None, version) } else { (Code::UnsupportedVersion, 0) };
-    out.put_i16(code as i16);
-    if version >= COMPACT {
-        out.put_u8(SERVED.len() as u8 + 1);
-    } else {
-        put_count(out, SERVED.len());
+impl Connection {
+    /// Lists the APIs. A request that is too new gets a version 0 response with `UNSUPPORTED_VERSION` and the same
+    /// list, so that the client can retry with a supported version.
+    pub(super) fn api_versions(&mut self, mut request: Request<'_>) -> Result<(), Close> {
+        let error_code = if Api::find(Api::Versions as i16, request.header.version).is_some() {
+            self.check_address(&request.decode()?)
+        } else {
+            request.header.version = 0;
+            Code::UnsupportedVersion
+        };
+        let describe = |served: &Served| ApiVersion {
+            api_key: served.api as i16,
+            min_version: *served.versions.start(),
+            max_version: *served.versions.end(),
+        };
+        let api_keys = SERVED.iter().map(describe).collect();
+        self.respond(request.header, &ApiVersionsResponse { error_code, api_keys, ..Default::default() });
+        Ok(())
     }
-    for (api, key, oldest, newest) in SERVED {
-        let newest = NEWER.iter().find(|(newer, _)| *newer == api).map_or(newest, |(_, last)| *last);
-        out.put_i16(key);
-        out.put_i16(oldest);
-        out.put_i16(newest);
-        if version >= COMPACT {
-            // No tagged fields.
-            out.put_u8(0);
-        }
+
+    /// Checks that the client has reached the node that it expects. Another one may have taken over the address.
+    fn check_address(&self, request: &ApiVersionsRequest<'_>) -> Code {
+        let log = &self.channel.broker.log;
+        let is_other_cluster = request.cluster_id.is_some_and(|id| id != log.metadata.member().cluster_id);
+        let is_other_node = request.node_id >= 0 && request.node_id != broker_id(log.config.node_id);
+        if is_other_cluster || is_other_node { Code::RebootstrapRequired } else { Code::None }
     }
-    if version >= 1 {
-        // `throttle_time_ms`
-        out.put_i32(0);
-    }
-    if version >= COMPACT {
-        out.put_u8(0);
-    }
-    end_reply(out, start, 0);
 }

@@ -131,8 +131,10 @@ fn describe_log_dirs_reports_partition_sizes() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t");
     broker.client().call("PUT t x");
-    let found = Client::connect(&broker).call(&DescribeLogDirsRequest::default().with_topics(None), 1);
-    assert!(found.results[0].topics[0].partitions[0].partition_size > 0);
+    let found = Client::connect(&broker).call(&DescribeLogDirsRequest::default().with_topics(None), 4);
+    let directory = &found.results[0];
+    assert!(directory.topics[0].partitions[0].partition_size > 0);
+    assert!((1..=directory.total_bytes).contains(&directory.usable_bytes));
 }
 
 #[test]

@@ -1,12 +1,13 @@
 //! A minimal Kafka client on one connection.
 
 use std::io::{Read, Write};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::produce_response::PartitionProduceResponse;
-use kafka_protocol::messages::{FetchRequest, ResponseHeader};
+use kafka_protocol::messages::{ApiVersionsRequest, FetchRequest, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
 use walrus_testkit::frames::{frame, name, produce_request};
@@ -66,6 +67,13 @@ impl Client {
 
     pub fn receive<R: Request>(&mut self, version: i16) -> R::Response {
         self.receive_earlier::<R>(version, 0)
+    }
+
+    /// Returns the versions of a request that both the broker and the library support.
+    pub fn versions<R: Request>(&mut self) -> RangeInclusive<i16> {
+        let offered = self.call(&ApiVersionsRequest::default(), 0).api_keys;
+        let served = offered.iter().find(|served| served.api_key == R::KEY).expect("the API is offered");
+        served.min_version.max(R::VERSIONS.min)..=served.max_version.min(R::VERSIONS.max)
     }
 
     /// Produces one batch to partition 0.

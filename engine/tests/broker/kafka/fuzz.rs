@@ -8,11 +8,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{panic, thread};
 
+use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::{
-    ApiVersionsRequest, CreateTopicsRequest, DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest,
+    AlterPartitionReassignmentsRequest, ApiVersionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
+    DescribeGroupsRequest, ElectLeadersRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest,
     InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListGroupsRequest, MetadataRequest,
     OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest,
 };
@@ -39,6 +43,8 @@ fn corpus() -> Vec<Vec<u8>> {
     let protocol = JoinGroupRequestProtocol::default().with_name(StrBytes::from_static_str("range"));
     let topic = MetadataRequestTopic::default().with_name(Some(name("t")));
     let created = CreatableTopic::default().with_name(name("u")).with_num_partitions(2).with_replication_factor(1);
+    let partition = ReassignablePartition::default().with_replicas(Some(vec![1.into()]));
+    let reassigned = ReassignableTopic::default().with_name(name("t")).with_partitions(vec![partition]);
     let mut corpus = vec![
         frame(&ApiVersionsRequest::default(), 3, 1),
         frame(&MetadataRequest::default().with_topics(Some(vec![topic])), 8, 1),
@@ -54,11 +60,16 @@ fn corpus() -> Vec<Vec<u8>> {
         frame(&OffsetFetchRequest::default().with_group_id(group()), 5, 1),
         frame(&DescribeGroupsRequest::default().with_groups(vec![group()]), 4, 1),
         frame(&ListGroupsRequest::default(), 2, 1),
+        frame(&MetadataRequest::default().with_topics(Some(vec![MetadataRequestTopic::default()])), 13, 1),
+        frame(&OffsetFetchRequest::default().with_groups(vec![OffsetFetchRequestGroup::default()]), 9, 1),
+        frame(&DeleteTopicsRequest::default().with_topics(vec![DeleteTopicState::default()]), 6, 1),
+        frame(&ElectLeadersRequest::default().with_topic_partitions(None), 2, 1),
+        frame(&AlterPartitionReassignmentsRequest::default().with_topics(vec![reassigned]), 1, 1),
     ];
     // Give more weight to Fetch and Produce.
     for _ in 0..5 {
-        corpus.push(frame(&fetch_request("t", 0, 0), 11, 1));
-        corpus.push(frame(&produce_request("t", idempotent_batch(&["a", "b"], (7, 0, 0)), -1), 8, 1));
+        corpus.extend([11, 12, 18].map(|version| frame(&fetch_request("t", 0, 0), version, 1)));
+        corpus.push(frame(&produce_request("t", idempotent_batch(&["a", "b"], (7, 0, 0)), -1), 11, 1));
         corpus.push(frame(&produce_request("t", batch(&["a", "b", "c"], Compression::Gzip), 1), 7, 1));
     }
     corpus

@@ -4,6 +4,7 @@
 mod admin;
 mod bad_requests;
 mod client;
+mod cluster;
 mod compression;
 mod fetch;
 mod fuzz;

@@ -1,11 +1,14 @@
-//! `CreateTopics` and `DeleteTopics`, and requests that span several partitions.
+//! `CreateTopics`, `DeleteTopics`, topic ids, and requests that span several partitions.
 
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::produce_request::PartitionProduceData;
-use kafka_protocol::messages::{CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, MetadataRequest};
+use kafka_protocol::messages::{
+    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, FetchRequest, MetadataRequest,
+};
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
 use walrus_testkit::frames::{batch, name, produce_request};
@@ -79,8 +82,8 @@ fn create_topics_v5_and_later_returns_the_topic_configs() {
         let creation = creation(&topic, 2);
         let checked = client.call(&creation.clone().with_validate_only(true), version);
         let created = client.call(&creation, version);
-        assert_eq!(checked, created, "version {version}");
         let created = &created.topics[0];
+        assert_eq!(&checked.topics[0].clone().with_topic_id(created.topic_id), created, "version {version}");
         let made = (created.error_code, created.num_partitions, created.replication_factor);
         assert_eq!(made, (0, 2, 1), "there is one node");
         let resource = DescribeConfigsResource::default()
@@ -99,4 +102,46 @@ fn create_topics_v5_and_later_returns_the_topic_configs() {
         let again = &client.call(&creation, version).topics[0];
         assert_eq!((again.error_code, again.num_partitions), (36, -1), "TOPIC_ALREADY_EXISTS");
     }
+}
+
+#[test]
+fn a_topic_id_never_refers_to_a_later_topic_of_the_same_name() {
+    let mut broker = TestBroker::start();
+    let mut client = Client::connect(&broker);
+    let first = client.call(&creation("t", 2), 7).topics[0].topic_id;
+    let describe = |client: &mut Client, id| {
+        let topic = MetadataRequestTopic::default().with_name(None).with_topic_id(id);
+        let found = client.call(&MetadataRequest::default().with_topics(Some(vec![topic])), 12).topics.remove(0);
+        (found.error_code, found.name, found.partitions.len())
+    };
+    let delete = |client: &mut Client, id| {
+        let topic = DeleteTopicState::default().with_topic_id(id);
+        client.call(&DeleteTopicsRequest::default().with_topics(vec![topic]), 6).responses[0].error_code
+    };
+    let fetch = |id, wait_ms| {
+        let mut request = fetch_request("", 0, wait_ms);
+        request.topics[0].topic_id = id;
+        request
+    };
+    assert_eq!(describe(&mut client, first), (0, Some(name("t")), 2));
+    let of_partition_1 = first.as_u128() + 1;
+    let of_another_cluster = first.as_u128() ^ (1 << 100);
+    for wrong in [of_partition_1, of_another_cluster] {
+        let wrong = format!("{wrong:032x}").parse().expect("a UUID");
+        assert_eq!(describe(&mut client, wrong), (100, None, 0), "UNKNOWN_TOPIC_ID");
+    }
+
+    // This fetch waits while the topic is replaced.
+    let mut consumer = Client::connect(&broker);
+    consumer.call(&fetch(first, 0), 13);
+    consumer.send(&fetch(first, 20_000), 13);
+    assert_eq!(delete(&mut client, first), 0);
+    let second = client.call(&creation("t", 1), 7).topics[0].topic_id;
+    client.produce("t", batch(&["new"], Compression::None));
+    assert_eq!(consumer.receive::<FetchRequest>(13).responses[0].partitions[0].error_code, 100);
+    assert_eq!(consumer.call(&fetch(first, 0), 13).responses[0].partitions[0].error_code, 100);
+    assert_eq!((describe(&mut client, first), delete(&mut client, first)), ((100, None, 0), 100));
+    broker.restart();
+    let fetched = Client::connect(&broker).call(&fetch(second, 20_000), 13);
+    assert_eq!(records(&fetched.responses[0].partitions[0]).len(), 1, "the id survives a restart");
 }

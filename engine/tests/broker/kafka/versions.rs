@@ -1,59 +1,79 @@
 //! API version negotiation, and the encoding of each supported version.
 
+use bytes::Bytes;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopic};
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ApiVersionsRequest, CreateTopicsRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest, ListGroupsRequest,
-    ListOffsetsRequest, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest,
+    self, ApiVersionsRequest, CreateTopicsRequest, DescribeGroupsRequest, FetchRequest, FindCoordinatorRequest,
+    GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, ListGroupsRequest, ListOffsetsRequest,
+    MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, SyncGroupRequest,
 };
-use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::Compression;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name, produce_request};
 
-use super::client::{Client, fetch_request, records};
+use super::client::{Client, fetch_request, raw_request, records};
 use crate::support::TestBroker;
 
+fn text(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
+
+fn group(name: &str) -> GroupId {
+    GroupId(text(name))
+}
+
+/// Returns a client of a broker that has a topic `t` and coordinates groups.
+fn coordinated(broker: &TestBroker) -> Client {
+    broker.client().call("REGISTER t");
+    let mut client = Client::connect(broker);
+    let find = FindCoordinatorRequest::default().with_key(text("g"));
+    eventually("there is a coordinator", || client.call(&find, 2).error_code == 0);
+    eventually("all coordinators run", || client.call(&ListGroupsRequest::default(), 2).error_code == 0);
+    client
+}
+
 #[test]
-fn advertised_versions_of_the_core_apis_work() {
+fn every_version_of_the_core_apis_works() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let offered = client.call(&ApiVersionsRequest::default(), 0).api_keys;
-    let range = |key: i16| {
-        let served = offered.iter().find(|served| served.api_key == key).expect("it is offered");
-        served.min_version..=served.max_version
-    };
-    for version in range(18) {
+    for version in client.versions::<ApiVersionsRequest>() {
         assert_eq!(client.call(&ApiVersionsRequest::default(), version).api_keys, offered, "version {version}");
     }
     let topic = MetadataRequestTopic::default().with_name(Some(name("t")));
-    for version in range(3) {
-        let request = MetadataRequest::default().with_topics(Some(vec![topic.clone()]));
-        let found = client.call(&request, version);
+    let metadata = MetadataRequest::default().with_topics(Some(vec![topic]));
+    for version in client.versions::<MetadataRequest>() {
+        let found = client.call(&metadata, version);
         assert_eq!(found.brokers[0].port, i32::from(broker.address().port()), "version {version}");
         assert_eq!((found.topics[0].error_code, *found.topics[0].partitions[0].leader_id), (0, 1), "version {version}");
     }
-    // Produce versions below 3 are advertised but rejected.
-    for (index, version) in range(0).filter(|version| *version >= 3).enumerate() {
+    assert_eq!(client.versions::<ProduceRequest>(), 3..=11, "version 12 would promise transactions");
+    for (index, version) in client.versions::<ProduceRequest>().enumerate() {
         let request = produce_request("t", batch(&["a"], Compression::None), 1);
         let answer = client.call(&request, version);
         assert_eq!(answer.responses[0].partition_responses[0].base_offset, index as i64, "version {version}");
     }
-    for version in range(1) {
-        let found = client.call(&fetch_request("t", 0, 0), version);
-        assert_eq!(records(&found.responses[0].partitions[0]).len(), 6, "version {version}");
+    let mut fetch = fetch_request("t", 0, 0);
+    fetch.topics[0].topic_id = client.call(&metadata, 12).topics[0].topic_id;
+    for version in client.versions::<FetchRequest>() {
+        let found = client.call(&fetch, version);
+        assert_eq!(records(&found.responses[0].partitions[0]).len(), 9, "version {version}");
     }
-    for version in range(2) {
+    for version in client.versions::<ListOffsetsRequest>() {
         let partition = ListOffsetsPartition::default().with_timestamp(-1);
         let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
         let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), version);
-        assert_eq!(found.topics[0].partitions[0].offset, 6, "version {version}");
+        assert_eq!(found.topics[0].partitions[0].offset, 9, "version {version}");
     }
-    assert_eq!(range(19), 2..=7);
-    for version in range(19) {
+    for version in client.versions::<CreateTopicsRequest>() {
         let topic = CreatableTopic::default().with_name(name(&format!("made-by-{version}")));
         let topic = topic.with_num_partitions(1).with_replication_factor(1);
         let made = client.call(&CreateTopicsRequest::default().with_topics(vec![topic]), version);
@@ -61,43 +81,117 @@ fn advertised_versions_of_the_core_apis_work() {
     }
 }
 
-/// Some clients skip `ApiVersions` and choose versions by the Kafka release that they are configured for.
 #[test]
-fn newer_versions_work_for_clients_that_skip_negotiation() {
+fn every_version_of_the_other_apis_gets_a_well_formed_response() {
+    fn check<R: Request + Default>(client: &mut Client) {
+        client.versions::<R>().for_each(|version| drop(client.call(&R::default(), version)));
+    }
     let broker = TestBroker::start();
-    let mut client = Client::connect(&broker);
-    let text = |text: &'static str| StrBytes::from_static_str(text);
-    let topic = MetadataRequestTopic::default().with_name(Some(name("t")));
-    for version in 9..=10 {
-        let found = client.call(&MetadataRequest::default().with_topics(Some(vec![topic.clone()])), version);
-        assert_eq!(found.brokers[0].port, i32::from(broker.address().port()), "version {version}");
-        assert_eq!((found.topics[0].error_code, *found.topics[0].partitions[0].leader_id), (0, 1), "version {version}");
-        assert_eq!(client.call(&MetadataRequest::default().with_topics(None), version).topics.len(), 1);
+    let client = &mut Client::connect(&broker);
+    check::<messages::AlterConfigsRequest>(client);
+    check::<messages::AlterPartitionReassignmentsRequest>(client);
+    check::<messages::ConsumerGroupHeartbeatRequest>(client);
+    check::<messages::CreatePartitionsRequest>(client);
+    check::<messages::DeleteGroupsRequest>(client);
+    check::<messages::DeleteRecordsRequest>(client);
+    check::<messages::DeleteTopicsRequest>(client);
+    check::<messages::DescribeAclsRequest>(client);
+    check::<messages::DescribeClusterRequest>(client);
+    check::<messages::DescribeConfigsRequest>(client);
+    check::<messages::DescribeLogDirsRequest>(client);
+    check::<messages::DescribeQuorumRequest>(client);
+    check::<messages::ElectLeadersRequest>(client);
+    check::<messages::IncrementalAlterConfigsRequest>(client);
+    check::<messages::InitProducerIdRequest>(client);
+    check::<messages::ListPartitionReassignmentsRequest>(client);
+    check::<messages::OffsetDeleteRequest>(client);
+}
+
+#[test]
+fn every_version_of_the_offset_apis_works() {
+    let broker = TestBroker::start();
+    let mut client = coordinated(&broker);
+    let port = i32::from(broker.address().port());
+    for version in client.versions::<FindCoordinatorRequest>() {
+        if version < 4 {
+            assert_eq!(client.call(&FindCoordinatorRequest::default().with_key(text("g")), version).port, port);
+        } else {
+            let find = FindCoordinatorRequest::default().with_coordinator_keys(vec![text("g"), text("h")]);
+            let found = client.call(&find, version).coordinators;
+            assert_eq!(found.iter().map(|it| (&*it.key, it.port)).collect::<Vec<_>>(), [("g", port), ("h", port)]);
+        }
     }
-    for version in 2..=4 {
-        assert_eq!(
-            client.call(&InitProducerIdRequest::default().with_transactional_id(None), version).error_code,
-            0,
-            "version {version}"
-        );
+    for version in client.versions::<OffsetCommitRequest>() {
+        let partition = OffsetCommitRequestPartition::default().with_committed_offset(version.into());
+        let topic = OffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+        let commit = OffsetCommitRequest::default().with_group_id(group("g")).with_topics(vec![topic]);
+        assert_eq!(client.call(&commit, version).topics[0].partitions[0].error_code, 0, "version {version}");
     }
-    // The first lookup creates the internal topic.
-    let find = FindCoordinatorRequest::default().with_key(text("g"));
-    eventually("there is a coordinator", || client.call(&find, 2).error_code == 0);
-    let partition = OffsetCommitRequestPartition::default().with_committed_offset(5);
-    let positions = OffsetCommitRequestTopic::default().with_name(name("t")).with_partitions(vec![partition]);
-    let commit = OffsetCommitRequest::default().with_group_id(GroupId(text("g"))).with_topics(vec![positions]);
-    eventually("the data is stored", || client.call(&commit, 7).topics[0].partitions[0].error_code == 0);
-    let topic = OffsetFetchRequestTopic::default().with_name(name("t")).with_partition_indexes(vec![0]);
-    for version in 6..=7 {
-        let request = OffsetFetchRequest::default().with_group_id(GroupId(text("g")));
-        let found = client.call(&request.with_topics(Some(vec![topic.clone()])), version);
-        assert_eq!((found.error_code, found.topics[0].partitions[0].committed_offset), (0, 5), "version {version}");
+    for version in client.versions::<OffsetFetchRequest>() {
+        if version < 8 {
+            let topic = OffsetFetchRequestTopic::default().with_name(name("t")).with_partition_indexes(vec![0]);
+            let request = OffsetFetchRequest::default().with_group_id(group("g")).with_topics(Some(vec![topic]));
+            assert_eq!(client.call(&request, version).topics[0].partitions[0].committed_offset, 9, "version {version}");
+        } else {
+            let all = |name| OffsetFetchRequestGroup::default().with_group_id(group(name)).with_topics(None);
+            let request = OffsetFetchRequest::default().with_groups(vec![all("h"), all("g"), all("g")]);
+            let found = client.call(&request, version).groups;
+            assert_eq!((found.len(), found[0].topics.len()), (2, 0), "version {version}");
+            assert_eq!(found[1].topics[0].partitions[0].committed_offset, 9, "version {version}");
+        }
     }
-    for (version, state, count) in [(3, None, 1), (4, Some("Empty"), 1), (4, Some("Stable"), 0)] {
-        let request = ListGroupsRequest::default().with_states_filter(state.into_iter().map(text).collect());
-        assert_eq!(client.call(&request, version).groups.len(), count, "version {version}, {state:?}");
+    for (state, kind, count) in
+        [("Empty", "classic", 1), ("EMPTY", "Classic", 1), ("Stable", "classic", 0), ("Empty", "share", 0)]
+    {
+        let request = ListGroupsRequest::default().with_states_filter(vec![text(state)]);
+        let listed = client.call(&request.with_types_filter(vec![text(kind)]), 5).groups;
+        assert_eq!(listed.len(), count, "{state}, {kind}");
+        assert!(listed.iter().all(|group| &*group.group_type == "classic"));
     }
+    let unknown = DescribeGroupsRequest::default().with_groups(vec![group("h")]);
+    assert_eq!(
+        [5, 6].map(|version| client.call(&unknown, version).groups[0].error_code),
+        [0, 69],
+        "GROUP_ID_NOT_FOUND"
+    );
+}
+
+#[test]
+fn the_newest_membership_versions_check_the_protocol_and_keep_a_static_leaders_assignment() {
+    let broker = TestBroker::start();
+    let mut client = coordinated(&broker);
+    let join = JoinGroupRequest::default()
+        .with_group_id(group("g"))
+        .with_session_timeout_ms(60_000)
+        .with_group_instance_id(Some(text("static")))
+        .with_protocol_type(text("consumer"))
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("range"))]);
+    let joined = client.call(&join, 9);
+    assert_eq!(
+        (joined.error_code, joined.protocol_type.as_deref(), joined.skip_assignment),
+        (0, Some("consumer"), false)
+    );
+    let assignment = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
+    let sync = SyncGroupRequest::default()
+        .with_group_id(group("g"))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id)
+        .with_protocol_type(Some(text("consumer")))
+        .with_assignments(vec![assignment.with_assignment(Bytes::from("mine"))]);
+    let wrong = client.call(&sync.clone().with_protocol_name(Some(text("sticky"))), 5);
+    assert_eq!(wrong.error_code, 23, "INCONSISTENT_GROUP_PROTOCOL");
+    let synced = client.call(&sync.with_protocol_name(Some(text("range"))), 5);
+    assert_eq!((synced.protocol_name.as_deref(), &synced.assignment[..]), (Some("range"), &b"mine"[..]));
+
+    let restarted = client.call(&join, 9);
+    assert_eq!((restarted.generation_id, restarted.skip_assignment), (joined.generation_id, true));
+    let heartbeat = HeartbeatRequest::default().with_group_id(group("g")).with_generation_id(restarted.generation_id);
+    assert_eq!(client.call(&heartbeat.with_member_id(restarted.member_id.clone()), 4).error_code, 0);
+    let described = client.call(&DescribeGroupsRequest::default().with_groups(vec![group("g")]), 6);
+    assert_eq!(described.groups[0].members[0].member_assignment, "mine");
+    let member = MemberIdentity::default().with_member_id(restarted.member_id).with_reason(Some(text("closing")));
+    let leave = LeaveGroupRequest::default().with_group_id(group("g")).with_members(vec![member]);
+    assert_eq!(client.call(&leave, 5).members[0].error_code, 0);
 }
 
 /// Sarama until 1.41 (offset commits) and kafka-go until 0.4.48 (creating and deleting topics) hard-code versions that
@@ -127,11 +221,24 @@ fn old_versions_work_for_clients_that_hard_code_them() {
 fn an_unsupported_api_versions_request_gets_the_supported_range() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
-    client.send(&ApiVersionsRequest::default(), 4);
+    client.send_raw(&raw_request(18, 99, 0, &[]));
     let answer = client.receive::<ApiVersionsRequest>(0);
     assert_eq!(answer.error_code, 35, "UNSUPPORTED_VERSION");
-    assert!(answer.api_keys.iter().any(|served| served.api_key == 18 && served.max_version == 3));
+    assert!(answer.api_keys.iter().any(|served| served.api_key == 18 && served.max_version == 5));
     assert_eq!(client.call(&ApiVersionsRequest::default(), 3).error_code, 0, "on the same connection");
+}
+
+#[test]
+fn a_client_that_expects_another_node_or_cluster_must_bootstrap_again() {
+    let broker = TestBroker::start();
+    let mut client = Client::connect(&broker);
+    let own = client.call(&MetadataRequest::default(), 12).cluster_id.expect("a cluster id");
+    for (cluster_id, node_id, code) in [(&*own, 1, 0i16), (&*own, 2, 129), ("other", 1, 129)] {
+        // The header's tagged fields, and an empty software name and version.
+        let start = [0, 1, 1, cluster_id.len() as u8 + 1];
+        let body = [&start[..], cluster_id.as_bytes(), &i32::to_be_bytes(node_id), &[0]].concat();
+        assert_eq!(client.call_raw(18, 5, &body)[..2], code.to_be_bytes(), "node {node_id} of {cluster_id}");
+    }
 }
 
 #[test]

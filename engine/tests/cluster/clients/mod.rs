@@ -2,5 +2,6 @@
 
 mod any_node;
 mod fetch;
+mod kafka_admin;
 mod original_clients;
 mod rotation;

@@ -13,6 +13,16 @@ use crate::groups::kafka::records::{Assigned, Assignment};
 use crate::memory::MemoryBudget;
 
 impl Group {
+    /// Checks the protocol type and name of a `SyncGroup` request. Older requests have neither.
+    pub(in crate::groups::kafka) fn check_protocol(
+        &self,
+        (protocol_type, name): (Option<&str>, Option<&str>),
+    ) -> Result<(), GroupError> {
+        let is_same = protocol_type.is_none_or(|protocol_type| protocol_type == self.protocol_type)
+            && name.is_none_or(|name| name == self.protocol);
+        if is_same { Ok(()) } else { Err(GroupError::NoCommonProtocol) }
+    }
+
     /// Checks that the assignments that the leader sent, by member id, fit the budget.
     pub(in crate::groups::kafka) fn check_assignment(
         &self,

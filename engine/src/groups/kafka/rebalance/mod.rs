@@ -289,6 +289,7 @@ impl Group {
             leader: self.leader.clone(),
             member_id: member_id.to_owned(),
             members: if is_leader { all().collect() } else { Vec::new() },
+            keeps_assignment: is_leader && self.phase == Phase::Stable,
         }))
     }
 

@@ -1,21 +1,28 @@
 //! `Fetch`: reads record batches from several partitions, and waits for new records if there are too few.
 
+mod wait;
+
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BufMut;
+use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::records::RecordFormat;
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_store::RecordBytes;
 
-use super::connection::{Connection, Request};
+use self::wait::{Unread, wait_for_bytes, wait_for_data};
+use super::connection::{Connection, Header, Request};
 use super::errors::Code;
-use super::fetch_wait::{Unread, wait_for_bytes, wait_for_data};
 use super::internal_name;
 use super::leader_wait::LeaderWait;
-use super::wire::{Malformed, begin_reply, end_reply, put_count, put_string};
+use super::messages::records::{
+    FetchRequest, FetchResponse, FetchTopic, FetchablePartitionResponse, FetchableTopicResponse,
+};
+use super::topic_ids::{find_topic, first_partition_id};
+use super::wire::Records;
 use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
 use crate::error::ErrorKind;
@@ -30,10 +37,15 @@ const ROLLOVER_TIMEOUT: Duration = Duration::from_millis(200);
 /// While reply memory is scarce, a reply of this size takes no further partitions: a slow client would only release
 /// them.
 const SCARCE_REPLY_BYTES: usize = 512 << 10;
+/// From this version on, a request has topic ids instead of names.
+const TOPIC_ID_VERSION: i16 = 13;
 
 /// One partition of the request.
 struct FetchPartition<'a> {
-    topic: &'a str,
+    /// The topic's name, or the error for an id that could not be resolved.
+    topic: Result<&'a str, Code>,
+    /// The id of the topic's partition 0, if the request names the topic by id.
+    topic_id: Option<PartitionId>,
     index: i32,
     offset: i64,
     max_bytes: usize,
@@ -42,7 +54,7 @@ struct FetchPartition<'a> {
 impl FetchPartition<'_> {
     /// Starts to count the requested bytes. Returns `None` if only a read can tell what the response should be.
     fn unread(&self, broker: &Broker) -> Option<Unread> {
-        let partition = broker.log.partitions.get(&internal_name(self.topic, self.index)?)?;
+        let partition = broker.log.partitions.get(&internal_name(self.topic.ok()?, self.index)?)?;
         Unread::new(partition, Offset(u64::try_from(self.offset).ok()?), self.max_bytes)
     }
 }
@@ -51,8 +63,7 @@ struct Fetch<'a> {
     wait: Duration,
     min_bytes: usize,
     max_bytes: usize,
-    /// The topic names in request order, each with its number of entries in `partitions`.
-    topics: Vec<(&'a str, usize)>,
+    /// The partitions of all topics, in request order.
     partitions: Vec<FetchPartition<'a>>,
 }
 
@@ -112,40 +123,40 @@ impl PartitionData {
 }
 
 impl<'a> Fetch<'a> {
-    fn parse(request: Request<'a>) -> Result<Self, Malformed> {
-        let Request { version, mut body, .. } = request;
-        let _replica_id = body.i32()?;
-        let (wait_ms, min_bytes, max_bytes) = (body.i32()?, body.i32()?, body.i32()?);
-        let _isolation_level = body.i8()?;
-        if version >= 7 {
-            // Fetch sessions are not supported, so every request lists all its partitions.
-            let (_session_id, _session_epoch) = (body.i32()?, body.i32()?);
+    /// `names` are the resolved topic ids. It is empty if the request has names itself.
+    fn new(request: &FetchRequest<'a>, names: &'a [Result<Arc<str>, Code>]) -> Self {
+        let mut partitions = Vec::new();
+        for (position, topic) in request.topics.iter().enumerate() {
+            let (name, topic_id) = match names.get(position) {
+                None => (Ok(topic.topic), None),
+                Some(Ok(name)) => (Ok(&**name), Some(first_partition_id(topic.topic_id))),
+                Some(Err(code)) => (Err(*code), None),
+            };
+            partitions.extend(topic.partitions.iter().map(|wanted| FetchPartition {
+                topic: name,
+                topic_id,
+                index: wanted.partition,
+                offset: wanted.fetch_offset,
+                max_bytes: wanted.partition_max_bytes.max(0) as usize,
+            }));
         }
-        let sent = body.list(|body| {
-            let topic = body.string()?;
-            let partitions = body.list(|body| {
-                let index = body.i32()?;
-                let _leader_epoch = if version >= 9 { body.i32()? } else { -1 };
-                let offset = body.i64()?;
-                let _log_start_offset = if version >= 5 { body.i64()? } else { -1 };
-                Ok(FetchPartition { topic, index, offset, max_bytes: body.i32()?.max(0) as usize })
-            })?;
-            Ok((topic, partitions))
-        })?;
-        Ok(Fetch {
-            wait: Duration::from_millis(wait_ms.max(0) as u64),
-            min_bytes: min_bytes.max(0) as usize,
-            max_bytes: max_bytes.max(0) as usize,
-            topics: sent.iter().map(|(topic, partitions)| (*topic, partitions.len())).collect(),
-            partitions: sent.into_iter().flat_map(|(_, partitions)| partitions).collect(),
-        })
+        Fetch {
+            wait: Duration::from_millis(request.max_wait_ms.max(0) as u64),
+            min_bytes: request.min_bytes.max(0) as usize,
+            max_bytes: request.max_bytes.max(0) as usize,
+            partitions,
+        }
     }
 }
 
 impl Connection {
+    /// Fetch sessions are not supported: the response has session id 0, so every request lists all its partitions.
     pub(super) async fn fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let fetch = Fetch::parse(request)?;
+        let sent: FetchRequest<'_> = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
+        let by_id = if request.header.version >= TOPIC_ID_VERSION { &sent.topics[..] } else { &[] };
+        let names = self.channel.send_while(pin!(names_of(&broker, by_id))).await?;
+        let fetch = Fetch::new(&sent, &names);
         let longest = Duration::from_millis(broker.log.config.max_fetch_wait_ms);
         let mut deadline = Instant::now() + fetch.wait.min(longest);
         // A request reserves no reply memory while it waits for records.
@@ -190,60 +201,54 @@ impl Connection {
                 }
                 continue;
             }
-            let parts = self.put_fetched(request, &fetch, found);
+            let parts = encode(request.header, &sent.topics, found);
             return self.channel.send_parts(parts, memory).await;
         }
     }
-
-    /// Writes the start of the reply and returns the rest.
-    fn put_fetched(&mut self, request: Request<'_>, fetch: &Fetch<'_>, found: Vec<PartitionData>) -> Vec<Part> {
-        let version = request.version;
-        let out = &mut self.channel.output.small;
-        let start = begin_reply(out, request.correlation_id);
-        // `throttle_time_ms`
-        out.put_i32(0);
-        if version >= 7 {
-            out.put_i16(Code::None as i16);
-            // `session_id`: none.
-            out.put_i32(0);
-        }
-        put_count(out, fetch.topics.len());
-        // Records are sent without copying. The headers between them become separate parts.
-        let (mut pieces, mut between) = (Vec::new(), Vec::new());
-        let mut all = fetch.partitions.iter().zip(found);
-        for (name, count) in &fetch.topics {
-            put_string(&mut between, name);
-            put_count(&mut between, *count);
-            for (wanted, found) in all.by_ref().take(*count) {
-                put_partition_head(&mut between, wanted.index, &found, version);
-                if let Some(source) = found.source {
-                    pieces.push(Part::literal(std::mem::take(&mut between).into()));
-                    pieces.push(Part::records(found.records, 0, source));
-                }
-            }
-        }
-        pieces.push(Part::literal(between.into()));
-        end_reply(out, start, pieces.iter().map(Part::unsent_bytes).sum());
-        pieces
-    }
 }
 
-fn put_partition_head(out: &mut Vec<u8>, index: i32, found: &PartitionData, version: i16) {
-    out.put_i32(index);
-    out.put_i16(found.code as i16);
-    // Without transactions, the last stable offset equals the high watermark.
-    out.put_i64(found.high_watermark);
-    out.put_i64(found.high_watermark);
-    if version >= 5 {
-        out.put_i64(found.first);
+async fn names_of(broker: &Broker, topics: &[FetchTopic<'_>]) -> Vec<Result<Arc<str>, Code>> {
+    let mut names = Vec::with_capacity(topics.len());
+    for topic in topics {
+        names.push(match find_topic(&broker.log, topic.topic_id).await {
+            Ok(first) => Ok(Arc::clone(&first.name)),
+            Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Err(Code::UnknownTopicId),
+            Err(rejection) => Err(code_of(rejection.kind)),
+        });
     }
-    // No aborted transactions.
-    put_count(out, 0);
-    if version >= 11 {
-        // No preferred read replica.
-        out.put_i32(-1);
+    names
+}
+
+/// Returns the parts of the response. The records are not copied, so the fields between them are separate parts.
+fn encode(header: Header, topics: &[FetchTopic<'_>], found: Vec<PartitionData>) -> Vec<Part> {
+    let mut unused = found.iter();
+    let responses = topics.iter().map(|topic| {
+        let partitions =
+            topic.partitions.iter().zip(unused.by_ref()).map(|(wanted, found)| FetchablePartitionResponse {
+                partition_index: wanted.partition,
+                error_code: found.code,
+                high_watermark: found.high_watermark,
+                // Without transactions, the last stable offset equals the high watermark.
+                last_stable_offset: found.high_watermark,
+                log_start_offset: found.first,
+                records: Records { bytes: found.bytes() },
+                ..Default::default()
+            });
+        FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions: partitions.collect() }
+    });
+    let response = FetchResponse { responses: responses.collect(), ..Default::default() };
+    // Usually enough for the fields, so that the buffer is allocated once.
+    let mut fields = Vec::with_capacity(64 * (1 + found.len()));
+    let gaps = header.put_response(&mut fields, &response);
+    let fields = Bytes::from(fields);
+    let (mut parts, mut start) = (Vec::with_capacity(2 * gaps.len() + 1), 0);
+    for ((position, _), found) in gaps.into_iter().zip(found.into_iter().filter(|found| found.bytes() > 0)) {
+        parts.push(Part::literal(fields.slice(start..position)));
+        parts.push(Part::records(found.records, 0, found.source.expect("a read with records has a source")));
+        start = position;
     }
-    put_count(out, found.bytes());
+    parts.push(Part::literal(fields.slice(start..)));
+    parts
 }
 
 /// Reads the partitions in order until the size limit is reached. The first batch is returned even if it exceeds the
@@ -263,6 +268,10 @@ async fn read_all(
     let mut bytes = 0;
     for wanted in &fetch.partitions {
         let mut found = read(broker, wanted, has_capacity.then_some(bytes_left), leader_wait).await;
+        let is_idle = found.code == Code::None && found.records.is_empty();
+        if !is_idle && wanted.topic_id.is_some_and(|id| !is_from_topic(broker, id, &found)) {
+            found = PartitionData::error(Code::UnknownTopicId);
+        }
         // A client that cannot receive more than it asked for would repeat the same fetch forever.
         let exceeds = bytes > 0 && bytes + found.bytes() > fetch.max_bytes;
         if !found.records.is_empty() && (exceeds || memory.grow(broker, bytes + found.bytes()).is_err()) {
@@ -283,6 +292,13 @@ async fn read_all(
     all
 }
 
+/// Returns true if a read by name reached the topic with this id, rather than an earlier or later topic of that name.
+/// Call it after the read. Ids only rise, so the partitions of an earlier topic have lower ones.
+fn is_from_topic(broker: &Broker, id: PartitionId, found: &PartitionData) -> bool {
+    found.next.as_ref().is_none_or(|(partition, _)| partition.id >= id)
+        && broker.log.metadata.view(|state| state.partition_by_id(id).is_some())
+}
+
 /// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
 async fn read(
     broker: &Arc<Broker>,
@@ -293,8 +309,10 @@ async fn read(
     let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
         return PartitionData::error(Code::OffsetOutOfRange);
     };
-    let Some(name) = internal_name(wanted.topic, wanted.index) else {
-        return PartitionData::error(Code::UnknownTopicOrPartition);
+    let name = wanted.topic.and_then(|topic| internal_name(topic, wanted.index).ok_or(Code::UnknownTopicOrPartition));
+    let name = match name {
+        Ok(name) => name,
+        Err(code) => return PartitionData::error(code),
     };
     let partition = match broker.log.partition(&name).await {
         Ok(partition) => partition,
@@ -376,7 +394,7 @@ mod tests {
         let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
         let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
         let code_of = |node: &Running| {
-            let wanted = FetchPartition { topic: "t", index: 0, offset: 0, max_bytes: 1000 };
+            let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1000 };
             let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
             node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait)).code
         };

@@ -12,7 +12,7 @@ const INLINE_OUTPUT_BYTES: usize = 512 << 10;
 
 /// The validation state of one connection.
 #[derive(Default)]
-pub(super) struct Validator {
+pub(in crate::server::kafka) struct Validator {
     /// Bytes decompressed on the connection's thread since it last yielded.
     inline_bytes: usize,
 }

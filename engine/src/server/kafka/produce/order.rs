@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::records::kafka::ProducerSequence;
 
-use super::errors::Code;
+use crate::server::kafka::errors::Code;
 
 /// Requests that arrive this soon after a leader wait expired were sent before the client could have seen the error.
 const EXPIRY_WINDOW: Duration = Duration::from_millis(500);
@@ -37,7 +37,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a wait has expired, requests that arrive within [`EXPIRY_WINDOW`] do not wait at all. If they did and a leader
 /// appeared, they would overtake the rejected request.
 #[derive(Default)]
-pub(super) struct LeaderDeadline {
+pub(in crate::server::kafka) struct LeaderDeadline {
     until: Option<Instant>,
     /// When a request was last rejected after waiting.
     expired_at: Option<Instant>,
@@ -67,7 +67,7 @@ impl LeaderDeadline {
 
 /// The earliest idempotent batch of each partition that failed with a retriable error and has not been retried yet.
 #[derive(Default)]
-pub(super) struct PendingRetries {
+pub(in crate::server::kafka) struct PendingRetries {
     /// The batch's sequence numbers and the time of its rejection, by partition name.
     rejected: HashMap<Box<str>, (ProducerSequence, Instant)>,
 }

@@ -1,23 +1,26 @@
 //! `Produce`: appends one record batch to each partition, and responds once all are committed.
 //!
-//! [`super::produce_order`] explains how an idempotent producer's batches stay in order when one of them fails.
+//! [`order`] explains how an idempotent producer's batches stay in order when one of them fails.
+
+pub(super) mod order;
+pub(super) mod validation;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::BufMut;
 use tokio::time::{Instant, timeout};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
 
-use super::connection::{Connection, Request};
+use self::order::FAILURE_WINDOW;
+use super::connection::{Connection, Header, Request};
 use super::errors::Code;
 use super::internal_name;
 use super::leader_wait::ProducedPartitions;
-use super::produce_order::FAILURE_WINDOW;
-use super::wire::{Malformed, begin_reply, end_reply, put_count, put_null_string, put_string};
+use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
+use super::wire::Malformed;
 use crate::broker::RETRY_INTERVAL;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
@@ -43,8 +46,7 @@ pub(in crate::server) struct PendingProduces {
 }
 
 struct Reply {
-    version: i16,
-    correlation_id: i32,
+    header: Header,
     /// True for `acks=0`. The client expects no response, and would match one to the wrong request.
     is_acks_zero: bool,
     /// The topic names in request order, each with its number of entries in `partitions`.
@@ -83,30 +85,23 @@ impl PartitionAppend {
 impl Connection {
     /// Appends the batches of one request and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let Request { version, correlation_id, mut body, .. } = request;
-        if version >= VERSION_MIN {
-            // The transactional id is ignored. Transactions are not supported, and transactional batches are rejected.
-            body.nullable_string()?;
-        }
-        let (acks, _timeout_ms) = (body.i16()?, body.i32()?);
-        let sent = body.list(|body| {
-            let name = body.string()?;
-            Ok((name, body.list(|body| Ok((body.i32()?, body.nullable_bytes()?.unwrap_or_default())))?))
-        })?;
+        // The transactional id is ignored. Transactions are not supported, and transactional batches are rejected.
+        let ProduceRequest { acks, topic_data, .. } = request.decode()?;
         let now = Instant::now();
         self.leader_deadline.begin_request(now);
         self.pending_retries.begin_request(now);
         self.channel.pending_responses.failed_at.take_if(|failed| now >= *failed + FAILURE_WINDOW);
-        for (name, batches) in &sent {
-            batches.iter().for_each(|(index, _)| self.produced_to.add(name, *index));
+        for topic in &topic_data {
+            topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name, sent.index));
         }
         let mut partitions = Vec::new();
-        for (name, batches) in &sent {
-            for (index, batch) in batches {
+        for topic in &topic_data {
+            for sent in &topic.partition_data {
                 let partition = if (-1..=1).contains(&acks) {
-                    self.append(name, *index, batch, version).await?
+                    self.append(topic.name, sent.index, sent.records.unwrap_or_default(), request.header.version)
+                        .await?
                 } else {
-                    PartitionAppend::rejected(*index, Code::InvalidRequiredAcks)
+                    PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks)
                 };
                 partitions.push(partition);
             }
@@ -115,10 +110,9 @@ impl Connection {
             // With `acks=0`, closing the connection is the only way to make the client refresh its metadata.
             return Err(Malformed.into());
         }
-        let topics = sent.iter().map(|(name, batches)| ((*name).into(), batches.len())).collect();
+        let topics = topic_data.iter().map(|topic| (topic.name.into(), topic.partition_data.len())).collect();
         self.channel.pending_responses.push(Reply {
-            version,
-            correlation_id,
+            header: request.header,
             is_acks_zero: acks == 0,
             topics,
             partitions,
@@ -318,37 +312,16 @@ impl Drop for PartitionAppend {
 
 impl Reply {
     fn put(&self, out: &mut Vec<u8>) {
-        let start = begin_reply(out, self.correlation_id);
-        put_count(out, self.topics.len());
-        let mut partitions = self.partitions.iter();
-        for (name, count) in &self.topics {
-            put_string(out, name);
-            put_count(out, *count);
-            partitions.by_ref().take(*count).for_each(|partition| self.put_partition(out, partition));
-        }
-        if self.version >= 1 {
-            // `throttle_time_ms`
-            out.put_i32(0);
-        }
-        end_reply(out, start, 0);
-    }
-
-    fn put_partition(&self, out: &mut Vec<u8>, partition: &PartitionAppend) {
-        out.put_i32(partition.index);
-        out.put_i16(partition.code as i16);
-        out.put_i64(partition.base_offset);
-        if self.version >= 2 {
-            // `log_append_time_ms`: records keep the client's timestamps.
-            out.put_i64(-1);
-        }
-        if self.version >= 5 {
-            // `log_start_offset`: not reported.
-            out.put_i64(-1);
-        }
-        if self.version >= 8 {
-            // `record_errors` and `error_message`
-            put_count(out, 0);
-            put_null_string(out);
-        }
+        let mut partitions = self.partitions.iter().map(|partition| PartitionProduceResponse {
+            index: partition.index,
+            error_code: partition.code,
+            base_offset: partition.base_offset,
+            ..Default::default()
+        });
+        let responses = self.topics.iter().map(|(name, count)| TopicProduceResponse {
+            name,
+            partition_responses: partitions.by_ref().take(*count).collect(),
+        });
+        self.header.put_response(out, &ProduceResponse { responses: responses.collect(), ..Default::default() });
     }
 }

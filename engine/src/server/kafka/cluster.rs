@@ -1,0 +1,124 @@
+//! The admin APIs for the cluster as a whole: `DescribeCluster` and `DescribeQuorum`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use walrus_metadata::state::State;
+use walrus_metadata::{QuorumMember, QuorumStatus};
+
+use super::connection::{Connection, Request};
+use super::errors::Code;
+use super::messages::cluster::{
+    DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeQuorumRequest,
+    DescribeQuorumResponse, QuorumListener, QuorumNode, QuorumPartition, QuorumTopic, ReplicaState,
+};
+use super::messages::topics::MetadataResponseBroker;
+use super::metadata::{address_of, controller_id, nodes};
+use super::wire::{Uuid, broker_id};
+use crate::broker::RETRY_INTERVAL;
+use crate::log::Log;
+use crate::log::rpc::call;
+use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use crate::server::connection::Close;
+
+/// The endpoint type of brokers. Kafka's other type is for dedicated controllers.
+const BROKERS: i8 = 1;
+/// Kafka's name for its metadata log, which clients send in `DescribeQuorum`.
+const METADATA_TOPIC: &str = "__cluster_metadata";
+
+impl Connection {
+    /// An unreachable node counts as fenced.
+    pub(super) async fn describe_cluster(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let DescribeClusterRequest { endpoint_type, include_fenced_brokers, .. } = request.decode()?;
+        if endpoint_type != BROKERS {
+            let response = DescribeClusterResponse {
+                error_code: Code::MismatchedEndpointType,
+                error_message: Some("Walrus has no separate controllers; connect with --bootstrap-server"),
+                ..Default::default()
+            };
+            self.respond(request.header, &response);
+            return Ok(());
+        }
+        let broker = Arc::clone(&self.channel.broker);
+        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
+        let brokers = broker.log.metadata.view(nodes).into_iter().map(|(id, node)| {
+            let MetadataResponseBroker { node_id, host, port, rack } = node;
+            DescribeClusterBroker { broker_id: node_id, host, port, rack, is_fenced: unreachable.contains(&id) }
+        });
+        let response = DescribeClusterResponse {
+            cluster_id: broker.log.metadata.member().cluster_id,
+            controller_id: controller_id(&broker.log, &unreachable),
+            brokers: brokers.filter(|node| include_fenced_brokers || !node.is_fenced).collect(),
+            ..Default::default()
+        };
+        self.respond(request.header, &response);
+        Ok(())
+    }
+
+    /// Describes the Raft group. Offsets are indices of Raft entries, and the leader epoch is the term.
+    pub(super) async fn describe_quorum(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let DescribeQuorumRequest { topics } = request.decode()?;
+        let log = Arc::clone(&self.channel.broker.log);
+        let limit = Duration::from_millis(log.config.request_timeout_ms);
+        let is_metadata_log = matches!(&topics[..], [topic] if topic.topic_name == METADATA_TOPIC
+            && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
+        let found = if is_metadata_log {
+            let found = self.channel.send_while(Box::pin(timeout(limit, ask_raft_leader(&log)))).await?;
+            found.map_err(|_| {
+                (Code::RequestTimedOut, "no Raft leader responded; check that a majority of the nodes runs")
+            })
+        } else {
+            Err((Code::UnknownTopicOrPartition, "the only quorum is partition 0 of __cluster_metadata"))
+        };
+        let response = match found {
+            Ok(status) => log.metadata.view(|state| describe(state, &status)),
+            Err((error_code, text)) => {
+                DescribeQuorumResponse { error_code, error_message: Some(text), ..Default::default() }
+            }
+        };
+        self.respond(request.header, &response);
+        Ok(())
+    }
+}
+
+/// Retries until a Raft leader responds.
+async fn ask_raft_leader(log: &Arc<Log>) -> QuorumStatus {
+    loop {
+        if let Some(leader) = log.metadata.leader()
+            && let Ok((ReplicaResponse::Quorum(Some(status)), _)) =
+                call(log, leader, ReplicaRequest::Quorum, &Bytes::new()).await
+        {
+            return status;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn describe(state: &State, status: &QuorumStatus) -> DescribeQuorumResponse<'static> {
+    let replica = |member: &QuorumMember| {
+        let disk_id = state.nodes.get(&member.node_id).and_then(|node| Uuid::from_str_radix(&node.disk_id, 16).ok());
+        ReplicaState {
+            replica_id: broker_id(member.node_id),
+            replica_directory_id: disk_id.unwrap_or_default(),
+            log_end_offset: member.log_end.map_or(-1, |end| end as i64),
+            ..Default::default()
+        }
+    };
+    let partition = QuorumPartition {
+        leader_id: broker_id(status.leader),
+        leader_epoch: i32::try_from(status.term).unwrap_or(i32::MAX),
+        high_watermark: status.committed_end as i64,
+        current_voters: status.members.iter().filter(|member| member.is_voter).map(replica).collect(),
+        observers: status.members.iter().filter(|member| !member.is_voter).map(replica).collect(),
+        ..Default::default()
+    };
+    let nodes = state.nodes.iter().map(|(node_id, node)| {
+        let (host, port) = address_of(&node.peer_address);
+        let listeners = vec![QuorumListener { name: "PEER", host, port: port as u16 }];
+        QuorumNode { node_id: broker_id(*node_id), listeners }
+    });
+    let topics = vec![QuorumTopic { topic_name: METADATA_TOPIC, partitions: vec![partition] }];
+    DescribeQuorumResponse { topics, nodes: nodes.collect(), ..Default::default() }
+}

@@ -1,0 +1,118 @@
+//! The messages for configs and ACLs.
+
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::wire::message;
+
+message! {
+    request DescribeConfigsRequest<'a> {
+        resources: Vec<DescribeConfigsResource<'a>>,
+        include_synonyms: bool [1..],
+        include_documentation: bool [3..],
+    }
+    request DescribeConfigsResource<'a> {
+        resource_type: i8,
+        resource_name: &'a str,
+        configuration_keys: Option<Vec<&'a str>>,
+    }
+    response DescribeConfigsResponse<'a> {
+        throttle_time_ms: i32,
+        results: Vec<DescribeConfigsResult<'a>>,
+    }
+    response DescribeConfigsResult<'a> {
+        error_code: Code,
+        error_message: Option<String>,
+        resource_type: i8,
+        resource_name: &'a str,
+        configs: Vec<DescribeConfigsResourceResult<'a>>,
+    }
+    response DescribeConfigsResourceResult<'a> {
+        name: &'a str,
+        value: String,
+        read_only: bool,
+        is_default: bool [..=0],
+        config_source: i8 [1..] = -1,
+        is_sensitive: bool,
+        synonyms: Vec<DescribeConfigsSynonym<'a>> [1..],
+        config_type: i8 [3..],
+        documentation: Option<&'a str> [3..],
+    }
+    response DescribeConfigsSynonym<'a> {
+        name: &'a str,
+        value: String,
+        source: i8,
+    }
+}
+
+message! {
+    request AlterConfigsRequest<'a> {
+        resources: Vec<AlterConfigsResource<'a>>,
+        validate_only: bool,
+    }
+    request AlterConfigsResource<'a> {
+        resource_type: i8,
+        resource_name: &'a str,
+        configs: Vec<AlterableConfig<'a>>,
+    }
+    request AlterableConfig<'a> {
+        name: &'a str,
+        value: Option<&'a str>,
+    }
+    /// Also the response to `IncrementalAlterConfigs`.
+    response AlterConfigsResponse<'a> {
+        throttle_time_ms: i32,
+        responses: Vec<AlterConfigsResourceResponse<'a>>,
+    }
+    response AlterConfigsResourceResponse<'a> {
+        error_code: Code,
+        error_message: Option<String>,
+        resource_type: i8,
+        resource_name: &'a str,
+    }
+}
+
+message! {
+    request IncrementalAlterConfigsRequest<'a> {
+        resources: Vec<IncrementalResource<'a>>,
+        validate_only: bool,
+    }
+    request IncrementalResource<'a> {
+        resource_type: i8,
+        resource_name: &'a str,
+        configs: Vec<IncrementalConfig<'a>>,
+    }
+    request IncrementalConfig<'a> {
+        name: &'a str,
+        config_operation: i8,
+        value: Option<&'a str>,
+    }
+}
+
+message! {
+    request DescribeAclsRequest<'a> {
+        resource_type_filter: i8,
+        resource_name_filter: Option<&'a str>,
+        pattern_type_filter: i8 [1..] = 3,
+        principal_filter: Option<&'a str>,
+        host_filter: Option<&'a str>,
+        operation: i8,
+        permission_type: i8,
+    }
+    response DescribeAclsResponse<'a> {
+        throttle_time_ms: i32,
+        error_code: Code,
+        error_message: &'a str,
+        resources: Vec<DescribeAclsResource<'a>>,
+    }
+    response DescribeAclsResource<'a> {
+        resource_type: i8,
+        resource_name: &'a str,
+        pattern_type: i8 [1..] = 3,
+        acls: Vec<AclDescription<'a>>,
+    }
+    response AclDescription<'a> {
+        principal: &'a str,
+        host: &'a str,
+        operation: i8,
+        permission_type: i8,
+    }
+}

@@ -1,0 +1,227 @@
+//! The messages of consumer group membership and administration.
+
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::wire::{Encode, Uuid, Writer, message};
+
+message! {
+    request FindCoordinatorRequest<'a> {
+        key: &'a str [..=3],
+        key_type: i8 [1..],
+        coordinator_keys: Vec<&'a str> [4..],
+    }
+    response FindCoordinatorResponse<'a> {
+        throttle_time_ms: i32 [1..],
+        error_code: Code [..=3],
+        error_message: Option<&'a str> [1..=3],
+        node_id: i32 [..=3],
+        host: String [..=3],
+        port: i32 [..=3],
+        coordinators: Vec<Coordinator<'a>> [4..],
+    }
+    response Coordinator<'a> {
+        key: &'a str,
+        node_id: i32,
+        host: String,
+        port: i32,
+        error_code: Code,
+        error_message: Option<&'a str>,
+    }
+}
+
+message! {
+    request JoinGroupRequest<'a> {
+        group_id: &'a str,
+        session_timeout_ms: i32,
+        rebalance_timeout_ms: i32 [1..] = -1,
+        member_id: &'a str,
+        group_instance_id: Option<&'a str> [5..],
+        protocol_type: &'a str,
+        protocols: Vec<JoinGroupRequestProtocol<'a>>,
+        reason: Option<&'a str> [8..],
+    }
+    request JoinGroupRequestProtocol<'a> {
+        name: &'a str,
+        metadata: &'a [u8],
+    }
+    response JoinGroupResponse<'a> {
+        throttle_time_ms: i32 [2..],
+        error_code: Code,
+        generation_id: i32 = -1,
+        protocol_type: Option<&'a str> [7..],
+        protocol_name: &'a str,
+        leader: &'a str,
+        skip_assignment: bool [9..],
+        member_id: &'a str,
+        members: Vec<JoinGroupResponseMember<'a>>,
+    }
+    response JoinGroupResponseMember<'a> {
+        member_id: &'a str,
+        group_instance_id: Option<&'a str> [5..],
+        metadata: &'a [u8],
+    }
+}
+
+message! {
+    request SyncGroupRequest<'a> {
+        group_id: &'a str,
+        generation_id: i32,
+        member_id: &'a str,
+        group_instance_id: Option<&'a str> [3..],
+        protocol_type: Option<&'a str> [5..],
+        protocol_name: Option<&'a str> [5..],
+        assignments: Vec<SyncGroupRequestAssignment<'a>>,
+    }
+    request SyncGroupRequestAssignment<'a> {
+        member_id: &'a str,
+        assignment: &'a [u8],
+    }
+    response SyncGroupResponse<'a> {
+        throttle_time_ms: i32 [1..],
+        error_code: Code,
+        protocol_type: Option<&'a str> [5..],
+        protocol_name: Option<&'a str> [5..],
+        assignment: &'a [u8],
+    }
+}
+
+message! {
+    request HeartbeatRequest<'a> {
+        group_id: &'a str,
+        generation_id: i32,
+        member_id: &'a str,
+        group_instance_id: Option<&'a str> [3..],
+    }
+    response HeartbeatResponse {
+        throttle_time_ms: i32 [1..],
+        error_code: Code,
+    }
+}
+
+message! {
+    request LeaveGroupRequest<'a> {
+        group_id: &'a str,
+        member_id: &'a str [..=2],
+        members: Vec<MemberIdentity<'a>> [3..],
+    }
+    request MemberIdentity<'a> {
+        member_id: &'a str,
+        group_instance_id: Option<&'a str>,
+        reason: Option<&'a str> [5..],
+    }
+    response LeaveGroupResponse<'a> {
+        throttle_time_ms: i32 [1..],
+        error_code: Code,
+        members: Vec<MemberResponse<'a>> [3..],
+    }
+    response MemberResponse<'a> {
+        member_id: &'a str,
+        group_instance_id: Option<&'a str>,
+        error_code: Code,
+    }
+}
+
+message! {
+    request ConsumerGroupHeartbeatRequest<'a> {
+        group_id: &'a str,
+        member_id: &'a str,
+        member_epoch: i32,
+        instance_id: Option<&'a str>,
+        rack_id: Option<&'a str>,
+        rebalance_timeout_ms: i32 = -1,
+        subscribed_topic_names: Option<Vec<&'a str>>,
+        subscribed_topic_regex: Option<&'a str> [1..],
+        server_assignor: Option<&'a str>,
+        topic_partitions: Option<Vec<OwnedPartitions>>,
+    }
+    request OwnedPartitions {
+        topic_id: Uuid,
+        partitions: Vec<i32>,
+    }
+    response ConsumerGroupHeartbeatResponse<'a> {
+        throttle_time_ms: i32,
+        error_code: Code,
+        error_message: Option<&'a str>,
+        member_id: Option<&'a str>,
+        member_epoch: i32,
+        heartbeat_interval_ms: i32,
+        assignment: Option<Assignment>,
+    }
+    response Assignment {
+        topic_partitions: Vec<AssignedPartitions>,
+    }
+    response AssignedPartitions {
+        topic_id: Uuid,
+        partitions: Vec<i32>,
+    }
+}
+
+impl Encode for Option<Assignment> {
+    /// A nullable structure begins with a byte that says whether it is present.
+    fn encode(&self, writer: &mut Writer<'_>) {
+        let presence: i8 = if self.is_some() { 1 } else { -1 };
+        presence.encode(writer);
+        self.iter().for_each(|assignment| assignment.encode(writer));
+    }
+}
+
+message! {
+    request DescribeGroupsRequest<'a> {
+        groups: Vec<&'a str>,
+        include_authorized_operations: bool [3..],
+    }
+    response DescribeGroupsResponse<'a> {
+        throttle_time_ms: i32 [1..],
+        groups: Vec<DescribedGroup<'a>>,
+    }
+    response DescribedGroup<'a> {
+        error_code: Code,
+        error_message: Option<&'a str> [6..],
+        group_id: &'a str,
+        group_state: &'a str,
+        protocol_type: &'a str,
+        protocol_data: &'a str,
+        members: Vec<DescribedGroupMember<'a>>,
+        authorized_operations: i32 [3..] = i32::MIN,
+    }
+    response DescribedGroupMember<'a> {
+        member_id: &'a str,
+        group_instance_id: Option<&'a str> [4..],
+        client_id: &'a str,
+        client_host: String,
+        member_metadata: &'a [u8],
+        member_assignment: &'a [u8],
+    }
+}
+
+message! {
+    request ListGroupsRequest<'a> {
+        states_filter: Vec<&'a str> [4..],
+        types_filter: Vec<&'a str> [5..],
+    }
+    response ListGroupsResponse<'a> {
+        throttle_time_ms: i32 [1..],
+        error_code: Code,
+        groups: Vec<ListedGroup<'a>>,
+    }
+    response ListedGroup<'a> {
+        group_id: &'a str,
+        protocol_type: &'a str,
+        group_state: &'a str [4..],
+        group_type: &'a str [5..],
+    }
+}
+
+message! {
+    request DeleteGroupsRequest<'a> {
+        groups_names: Vec<&'a str>,
+    }
+    response DeleteGroupsResponse<'a> {
+        throttle_time_ms: i32,
+        results: Vec<DeletableGroupResult<'a>>,
+    }
+    response DeletableGroupResult<'a> {
+        group_id: &'a str,
+        error_code: Code,
+        error_message: Option<&'a str> [3..],
+    }
+}

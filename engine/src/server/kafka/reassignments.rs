@@ -1,0 +1,126 @@
+//! The admin APIs that move leaders and replicas: `ElectLeaders` and partition reassignments.
+//!
+//! The cluster elects leaders and places replicas by itself. A partition has no preferred leader other than its current
+//! one, and a reassignment is complete when its request returns: see [`crate::broker::reassign`].
+
+use std::sync::Arc;
+
+use walrus_common::types::NodeId;
+use walrus_metadata::state::{PartitionInfo, Phase, State};
+
+use super::connection::{Connection, Request};
+use super::errors::{ApiError, Code, admin_code, api_error, code_and_message};
+use super::messages::partitions::{
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest, ElectLeadersResponse,
+    ElectionResult, ElectionTopic, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
+    ReassignablePartition, ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
+    ReplicaElectionResult,
+};
+use crate::broker::Broker;
+use crate::broker::reassign::{Assignment, reassign};
+use crate::error::ErrorKind;
+use crate::server::connection::Close;
+
+/// The election type that returns leadership to the first replica. The other type is an unclean election.
+const PREFERRED: i8 = 0;
+
+impl Connection {
+    /// Changes nothing, and reports for each partition whether it has a leader.
+    pub(super) async fn elect_leaders(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let ElectLeadersRequest { election_type, topic_partitions, .. } = request.decode()?;
+        let broker = Arc::clone(&self.channel.broker);
+        if let Err(rejection) = self.channel.send_while(Box::pin(broker.log.catch_up())).await? {
+            let error_code = admin_code(rejection.kind);
+            self.respond(request.header, &ElectLeadersResponse { error_code, ..Default::default() });
+            return Ok(());
+        }
+        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
+        let is_led =
+            |info: &PartitionInfo| info.last().phase == Phase::Open && !unreachable.contains(&info.last().leader);
+        let result = |partition_id, info: Option<&PartitionInfo>| {
+            let (error_code, text) = match info.map(is_led) {
+                None => (Code::UnknownTopicOrPartition, None),
+                Some(true) => (Code::ElectionNotNeeded, None),
+                Some(false) if election_type == PREFERRED => {
+                    (Code::PreferredLeaderNotAvailable, Some("a leader is elected as soon as enough replicas run"))
+                }
+                Some(false) => (
+                    Code::EligibleLeadersNotAvailable,
+                    Some("start the replicas, or remove lost nodes with `walrus-cli leave --lost`"),
+                ),
+            };
+            ElectionResult { partition_id, error_code, error_message: text }
+        };
+        let replica_election_results = broker.log.metadata.view(|state| match topic_partitions {
+            Some(topics) => {
+                let all = topics.into_iter().map(|ElectionTopic { topic, partitions }| {
+                    let results = partitions.into_iter().map(|index| result(index, find(state, topic, index)));
+                    ReplicaElectionResult { topic: topic.to_owned(), partition_result: results.collect() }
+                });
+                all.collect()
+            }
+            // As in Kafka, a request for all partitions omits those that need no election.
+            None => {
+                let all = state.topics.keys().map(|topic| {
+                    let leaderless = state.partitions_of(topic).filter(|info| !is_led(info));
+                    let results = leaderless.map(|info| result(info.index as i32, Some(info)));
+                    ReplicaElectionResult { topic: topic.clone(), partition_result: results.collect() }
+                });
+                all.filter(|topic| !topic.partition_result.is_empty()).collect()
+            }
+        });
+        self.respond(request.header, &ElectLeadersResponse { replica_election_results, ..Default::default() });
+        Ok(())
+    }
+
+    /// The assignments of a topic succeed or fail together.
+    pub(super) async fn alter_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let AlterPartitionReassignmentsRequest { allow_replication_factor_change, topics, .. } = request.decode()?;
+        let broker = Arc::clone(&self.channel.broker);
+        let mut responses = Vec::with_capacity(topics.len());
+        for topic in &topics {
+            let done =
+                self.channel.send_while(Box::pin(alter(&broker, topic, allow_replication_factor_change))).await?;
+            let (error_code, error_message) = code_and_message(done);
+            let partitions = topic.partitions.iter().map(|&ReassignablePartition { partition_index, ref replicas }| {
+                // Null cancels a reassignment.
+                let (error_code, error_message) = if replicas.is_some() {
+                    (error_code, error_message.clone())
+                } else {
+                    (Code::NoReassignmentInProgress, None)
+                };
+                ReassignablePartitionResponse { partition_index, error_code, error_message }
+            });
+            responses.push(ReassignableTopicResponse { name: topic.name, partitions: partitions.collect() });
+        }
+        let response =
+            AlterPartitionReassignmentsResponse { allow_replication_factor_change, responses, ..Default::default() };
+        self.respond(request.header, &response);
+        Ok(())
+    }
+
+    /// No reassignment is ever in progress.
+    pub(super) fn list_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
+        request.decode::<ListPartitionReassignmentsRequest<'_>>()?;
+        self.respond(request.header, &ListPartitionReassignmentsResponse::default());
+        Ok(())
+    }
+}
+
+fn find<'a>(state: &'a State, topic: &str, index: i32) -> Option<&'a PartitionInfo> {
+    state.partition(topic, index.try_into().ok()?)
+}
+
+async fn alter(broker: &Broker, topic: &ReassignableTopic<'_>, may_resize: bool) -> Result<(), ApiError> {
+    let mut assignments = Vec::with_capacity(topic.partitions.len());
+    for partition in &topic.partitions {
+        let Some(replicas) = &partition.replicas else { continue };
+        // Negative numbers become values that no partition or node has.
+        let replicas = replicas.iter().map(|id| NodeId(*id as u64)).collect();
+        assignments.push(Assignment { index: partition.partition_index as u32, replicas });
+    }
+    reassign(broker, topic.name, &assignments, may_resize).await.map_err(|rejection| match rejection.kind {
+        ErrorKind::BadRequest => (Code::InvalidReplicaAssignment, rejection.text.to_string()),
+        _ => api_error(&rejection),
+    })
+}

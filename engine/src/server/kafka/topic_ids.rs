@@ -1,0 +1,36 @@
+//! Topic ids, with which clients tell a topic from an earlier one of the same name.
+//!
+//! An id is 63 bits of the cluster id, followed by the id of the topic's partition 0, which is never reused. The first
+//! bit is zero, so that Kafka's text form of an id never begins with a dash.
+
+use std::sync::Arc;
+
+use walrus_common::types::PartitionId;
+
+use super::wire::Uuid;
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
+
+/// Returns the id of the topic whose partition 0 is `first`.
+pub(super) fn topic_id(log: &Log, first: PartitionId) -> Uuid {
+    (log.metadata.cluster_id() >> 65 << 64) | u128::from(first.0)
+}
+
+/// Returns the id of a topic's partition 0.
+pub(super) fn first_partition_id(id: Uuid) -> PartitionId {
+    PartitionId(id as u64)
+}
+
+/// Returns partition 0 of the topic with this id. Catches up with the cluster's metadata before reporting it as unknown.
+pub(super) async fn find_topic(log: &Log, id: Uuid) -> Result<Arc<Partition>, BrokerError> {
+    let find = || {
+        let partition = log.partitions.by_id(first_partition_id(id))?;
+        (!partition.name.contains('/') && topic_id(log, partition.id) == id).then_some(partition)
+    };
+    if let Some(first) = find() {
+        return Ok(first);
+    }
+    log.catch_up().await?;
+    find().ok_or_else(|| BrokerError::new(ErrorKind::UnknownTopic, "no topic has this id"))
+}

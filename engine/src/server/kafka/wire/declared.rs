@@ -1,0 +1,66 @@
+//! Exposes the declarations of `message!` as data, so that a test can compare them with Kafka's schemas.
+
+use std::borrow::Cow;
+
+use super::{Records, Uuid};
+use crate::server::kafka::errors::Code;
+
+pub(in crate::server::kafka) enum Type {
+    /// A type with this name in Kafka's schemas.
+    Named(&'static str),
+    Nullable(Box<Type>),
+    Array(Box<Type>),
+    Struct(Vec<Field>),
+}
+
+pub(in crate::server::kafka) struct Field {
+    pub name: &'static str,
+    pub kind: Type,
+    /// Returns true if a version has the field.
+    pub is_in: fn(i16) -> bool,
+    pub tag: Option<u64>,
+    /// The default of a number or boolean, and 0 for other types.
+    pub default: i64,
+}
+
+pub(in crate::server::kafka) trait Declared {
+    fn declared() -> Type;
+}
+
+macro_rules! named {
+    ($($type:ty => $name:literal,)*) => {$(
+        impl Declared for $type {
+            fn declared() -> Type {
+                Type::Named($name)
+            }
+        }
+    )*};
+}
+
+named! {
+    bool => "bool",
+    i8 => "int8",
+    i16 => "int16",
+    Code => "int16",
+    u16 => "uint16",
+    i32 => "int32",
+    i64 => "int64",
+    Uuid => "uuid",
+    &str => "string",
+    String => "string",
+    Cow<'_, str> => "string",
+    &[u8] => "bytes",
+    Records => "bytes",
+}
+
+impl<T: Declared> Declared for Option<T> {
+    fn declared() -> Type {
+        Type::Nullable(Box::new(T::declared()))
+    }
+}
+
+impl<T: Declared> Declared for Vec<T> {
+    fn declared() -> Type {
+        Type::Array(Box::new(T::declared()))
+    }
+}

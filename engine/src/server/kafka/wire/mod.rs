@@ -1,0 +1,302 @@
+//! Encodes and decodes the types from which Kafka messages are built. Integers are big-endian.
+
+#[cfg(test)]
+pub(super) mod declared;
+mod message;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+
+use bytes::BufMut;
+use walrus_common::types::NodeId;
+
+pub(super) use self::message::message;
+
+/// Maximum length of a string in bytes. The compact encoding could express more, but a string from one client, such as
+/// a group name, may be sent to another in the plain encoding.
+const STRING_BYTES_MAX: usize = i16::MAX as usize;
+/// Maximum number of elements in all arrays of a request. An element may take one byte in the request, but a hundred
+/// in the memory of the response.
+const ELEMENTS_MAX: usize = 1 << 18;
+
+/// Returns a node id as Kafka encodes it. Node ids are below 65536, so they fit.
+pub(super) fn broker_id(node_id: NodeId) -> i32 {
+    node_id.0 as i32
+}
+
+/// The encoding of strings, arrays and structures, which depends on the API version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Encoding {
+    /// Strings have an `i16` length prefix, bytes and arrays an `i32` prefix. A length of −1 means null.
+    Plain,
+    /// The encoding of Kafka's "flexible" versions. A length is a varint of the length plus one, and 0 means null. Each
+    /// structure ends with tagged fields, which are all optional.
+    Compact,
+}
+
+/// The error for a request that is truncated or contains an invalid value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the request is malformed, or has more than {} array elements", ELEMENTS_MAX)]
+pub(super) struct Malformed;
+
+/// A value in a request. It may borrow from the request's bytes.
+pub(super) trait Decode<'a>: Sized {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed>;
+}
+
+/// A value in a response.
+pub(super) trait Encode {
+    fn encode(&self, writer: &mut Writer<'_>);
+}
+
+/// A cursor over the unparsed rest of a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reader<'a> {
+    rest: &'a [u8],
+    elements_left: usize,
+    pub(super) version: i16,
+    pub(super) encoding: Encoding,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader for version 0 in the plain encoding.
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Reader { rest: bytes, elements_left: ELEMENTS_MAX, version: 0, encoding: Encoding::Plain }
+    }
+
+    pub(super) fn read<T: Decode<'a>>(&mut self) -> Result<T, Malformed> {
+        T::decode(self)
+    }
+
+    fn take(&mut self, bytes: usize) -> Result<&'a [u8], Malformed> {
+        self.rest.split_off(..bytes).ok_or(Malformed)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+        let (taken, rest) = self.rest.split_first_chunk().ok_or(Malformed)?;
+        self.rest = rest;
+        Ok(*taken)
+    }
+
+    fn varint(&mut self) -> Result<usize, Malformed> {
+        let mut value = 0;
+        for shift in (0..32).step_by(7) {
+            let [byte] = self.array()?;
+            value |= usize::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(value);
+            }
+        }
+        Err(Malformed)
+    }
+
+    /// Skips the tagged fields at the end of a structure.
+    pub(super) fn end(&mut self) -> Result<(), Malformed> {
+        if self.encoding == Encoding::Compact {
+            for _ in 0..self.varint()? {
+                let (_tag, length) = (self.varint()?, self.varint()?);
+                self.take(length)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a length prefix, which is a `P` in the plain encoding. Returns `None` for null.
+    fn length<P: Decode<'a> + Into<i32>>(&mut self) -> Result<Option<usize>, Malformed> {
+        if self.encoding == Encoding::Compact {
+            return Ok(self.varint()?.checked_sub(1));
+        }
+        let length: i32 = self.read::<P>()?.into();
+        if length == -1 { Ok(None) } else { usize::try_from(length).map(Some).map_err(|_| Malformed) }
+    }
+}
+
+/// Appends a response to a buffer.
+pub(super) struct Writer<'a> {
+    out: &'a mut Vec<u8>,
+    /// The position in `out` and the size of each non-empty [`Records`] field.
+    gaps: Vec<(usize, usize)>,
+    pub(super) version: i16,
+    encoding: Encoding,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(out: &'a mut Vec<u8>, version: i16, encoding: Encoding) -> Self {
+        Writer { out, gaps: Vec::new(), version, encoding }
+    }
+
+    /// Returns the positions in the buffer at which the caller must insert records, each with their size.
+    pub(super) fn into_gaps(self) -> Vec<(usize, usize)> {
+        self.gaps
+    }
+
+    fn varint(&mut self, mut value: usize) {
+        while value >= 0x80 {
+            self.out.put_u8(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.out.put_u8(value as u8);
+    }
+
+    /// Writes the length of an array or byte string. `None` means null.
+    fn length(&mut self, length: Option<usize>) {
+        match self.encoding {
+            Encoding::Plain => self.out.put_i32(length.map_or(-1, |length| length as i32)),
+            Encoding::Compact => self.varint(length.map_or(0, |length| length + 1)),
+        }
+    }
+
+    /// Writes a string. One that is too long, such as an error message that quotes the request, is truncated.
+    fn string(&mut self, text: Option<&str>) {
+        let text = text.map(|text| &text[..text.floor_char_boundary(STRING_BYTES_MAX)]);
+        match self.encoding {
+            Encoding::Plain => self.out.put_i16(text.map_or(-1, |text| text.len() as i16)),
+            Encoding::Compact => self.length(text.map(str::len)),
+        }
+        self.out.put_slice(text.unwrap_or_default().as_bytes());
+    }
+
+    /// Ends a structure with its tagged fields, in ascending order of tags. `None` is a field that this version lacks.
+    pub(super) fn end(&mut self, tagged: &[Option<(usize, &dyn Encode)>]) {
+        if self.encoding == Encoding::Plain {
+            return;
+        }
+        self.varint(tagged.iter().flatten().count());
+        for (tag, value) in tagged.iter().flatten() {
+            let mut bytes = Vec::new();
+            value.encode(&mut Writer::new(&mut bytes, self.version, self.encoding));
+            self.varint(*tag);
+            self.varint(bytes.len());
+            self.out.put_slice(&bytes);
+        }
+    }
+}
+
+/// Record batches in a response. Only their length is encoded, so that they can be sent without being copied: see
+/// [`Writer::into_gaps`].
+#[derive(Default)]
+pub(super) struct Records {
+    pub(super) bytes: usize,
+}
+
+impl Encode for Records {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        writer.length(Some(self.bytes));
+        if self.bytes > 0 {
+            writer.gaps.push((writer.out.len(), self.bytes));
+        }
+    }
+}
+
+/// A UUID. Zero means none.
+pub(super) type Uuid = u128;
+
+macro_rules! integers {
+    ($($type:ty),*) => {$(
+        impl Decode<'_> for $type {
+            fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+                reader.array().map(<$type>::from_be_bytes)
+            }
+        }
+
+        impl Encode for $type {
+            fn encode(&self, writer: &mut Writer<'_>) {
+                writer.out.extend_from_slice(&self.to_be_bytes());
+            }
+        }
+    )*};
+}
+
+integers!(i8, i16, u16, i32, i64, Uuid);
+
+impl Decode<'_> for bool {
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        reader.read::<i8>().map(|byte| byte != 0)
+    }
+}
+
+impl<'a> Decode<'a> for Option<&'a str> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        match reader.length::<i16>()? {
+            None => Ok(None),
+            Some(length @ ..=STRING_BYTES_MAX) => str::from_utf8(reader.take(length)?).map(Some).map_err(|_| Malformed),
+            Some(_) => Err(Malformed),
+        }
+    }
+}
+
+impl<'a> Decode<'a> for Option<&'a [u8]> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        reader.length::<i32>()?.map(|length| reader.take(length)).transpose()
+    }
+}
+
+impl<'a, T: Decode<'a>> Decode<'a> for Option<Vec<T>> {
+    /// Allocates as elements are parsed, because the declared length cannot be trusted.
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        let Some(count) = reader.length::<i32>()? else { return Ok(None) };
+        reader.elements_left = reader.elements_left.checked_sub(count).ok_or(Malformed)?;
+        let mut list = Vec::new();
+        for _ in 0..count {
+            list.push(reader.read()?);
+        }
+        Ok(Some(list))
+    }
+}
+
+impl<'a> Decode<'a> for &'a str {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        reader.read::<Option<Self>>()?.ok_or(Malformed)
+    }
+}
+
+impl<'a> Decode<'a> for &'a [u8] {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        reader.read::<Option<Self>>()?.ok_or(Malformed)
+    }
+}
+
+impl<'a, T: Decode<'a>> Decode<'a> for Vec<T> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        reader.read::<Option<Self>>()?.ok_or(Malformed)
+    }
+}
+
+impl Encode for bool {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        writer.out.put_u8(u8::from(*self));
+    }
+}
+
+macro_rules! strings {
+    ($($type:ty),*) => {$(
+        impl Encode for $type {
+            fn encode(&self, writer: &mut Writer<'_>) {
+                writer.string(Some(&**self));
+            }
+        }
+
+        impl Encode for Option<$type> {
+            fn encode(&self, writer: &mut Writer<'_>) {
+                writer.string(self.as_deref());
+            }
+        }
+    )*};
+}
+
+strings!(&str, String, Cow<'_, str>);
+
+impl Encode for &[u8] {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        writer.length(Some(self.len()));
+        writer.out.put_slice(self);
+    }
+}
+
+impl<T: Encode> Encode for Vec<T> {
+    fn encode(&self, writer: &mut Writer<'_>) {
+        writer.length(Some(self.len()));
+        self.iter().for_each(|element| element.encode(writer));
+    }
+}
