@@ -13,13 +13,15 @@ use super::messages::records::{
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
-use crate::log::time_search::first_since;
+use crate::log::time_search::{first_since, max_timestamp};
 use crate::server::connection::Close;
 
 /// The timestamp that requests the high watermark.
 const LATEST: i64 = -1;
 /// The timestamp that requests the log start offset.
 const EARLIEST: i64 = -2;
+/// The timestamp that requests the record with the maximum timestamp.
+const MAX_TIMESTAMP: i64 = -3;
 
 impl Connection {
     pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
@@ -67,13 +69,16 @@ async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWa
     match time_ms {
         EARLIEST => return Ok((-1, partition.bounds().0.0 as i64)),
         LATEST => return high_watermark(broker, &partition, deadline).await.map(|high_watermark| (-1, high_watermark)),
-        ..0 => return Err(Code::InvalidRequest),
-        _ => {}
+        MAX_TIMESTAMP | 0.. => {}
+        _ => return Err(Code::InvalidRequest),
     }
     // The search ends at the high watermark, which only the leader knows.
     high_watermark(broker, &partition, deadline).await?;
-    let found = first_since(&broker.log, &partition, time_ms).await.map_err(code)?;
-    Ok(found.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.0 as i64)))
+    let found = match time_ms {
+        MAX_TIMESTAMP => max_timestamp(&broker.log, &partition).await,
+        _ => first_since(&broker.log, &partition, time_ms).await,
+    };
+    Ok(found.map_err(code)?.map_or((-1, -1), |(time_ms, offset)| (time_ms, offset.0 as i64)))
 }
 
 async fn high_watermark(broker: &Broker, partition: &Partition, deadline: LeaderWait) -> Result<i64, Code> {

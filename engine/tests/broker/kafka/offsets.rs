@@ -11,7 +11,7 @@ use crate::support::TestBroker;
 fn find(client: &mut Client, time: i64) -> (i64, i64) {
     let partition = ListOffsetsPartition::default().with_timestamp(time);
     let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
-    let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), 5);
+    let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), 7);
     let partition = &found.topics[0].partitions[0];
     assert_eq!(partition.error_code, 0);
     (partition.offset, partition.timestamp)
@@ -31,6 +31,7 @@ fn offsets_are_found_by_position_and_by_timestamp() {
     assert_eq!(find(&mut client, 1002), (2, 1002));
     assert_eq!(find(&mut client, 1003), (6, 1003), "the first match is in the second batch");
     assert_eq!(find(&mut client, 1005), (-1, -1));
+    assert_eq!(find(&mut client, -3), (7, 1004), "the maximum timestamp");
 }
 
 /// Sarama sent such batches before version 1.45.1.
