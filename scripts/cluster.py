@@ -10,7 +10,7 @@
 
 Everything is below one directory (--dir, default .cluster): nodeN/data, nodeN/log, nodeN/pid.
 Node N has client port 9090+N, peer port 6000+N, admin port 8090+N (--port-offset adds to all).
-Node 1 bootstraps the cluster; every later start joins the existing nodes.
+All nodes get the same --seeds, which lists every node, at every start.
 """
 
 import argparse
@@ -147,18 +147,16 @@ class Cluster:
         return self.node(number)
 
     def start(self, node: Node) -> subprocess.Popen:
-        """Starts one process. Only the very first node bootstraps a cluster; all others join."""
+        """Starts one process."""
         check_ports(node)
-        others = [other for other in self.nodes() if other.number != node.number]
-        fresh_cluster = node.number == 1 and not any(other.has_data for other in others)
-        join = [f"{HOST}:{other.peer_port}" for other in others if not fresh_cluster]
+        seeds = [f"{HOST}:{seed.peer_port}" for seed in self.nodes()]
         node.dir.mkdir(parents=True, exist_ok=True)
         command = [
             str(self.walrus), "--node-id", str(node.number), "--data-dir", str(node.dir / "data"),
             "--client-host", HOST, "--client-port", str(node.client_port),
             "--raft-host", HOST, "--raft-port", str(node.peer_port),
             "--admin-host", HOST, "--admin-port", str(node.admin_port),
-            *(["--join", ",".join(join)] if join else []),
+            *(["--seeds", ",".join(seeds)] if len(seeds) > 1 else []),
         ]
         with open(node.log, "ab") as log:
             # Use a new session, so that Ctrl-C in this terminal does not stop the cluster.
@@ -242,30 +240,12 @@ def bootstrap(cluster: Cluster, count: int) -> None:
     cluster.remember_ports()
     for node in stopped:
         node.dir.mkdir(parents=True, exist_ok=True)
-    # With existing data no node bootstraps, and a quorum needs several nodes, so start them all at once.
-    again = any(node.has_data for node in nodes)
     for node in stopped:
         print(f"node {node.number}: {'starts again' if node.has_data else 'starts'}", flush=True)
         started[node] = cluster.start(node)
-        if not again and node.number == 1:
-            wait_until_serving(node, started[node])
     wait_healthy(cluster, started, nodes)
     show_status(cluster)
     print_next_steps(cluster, nodes)
-
-
-def wait_until_serving(node: Node, process: subprocess.Popen) -> None:
-    """Waits until the first node has bootstrapped the cluster, so that the others can join it."""
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while True:
-        try:
-            node.get("/readyz")
-            return
-        except OSError as error:
-            check_running(node, process)
-            if time.monotonic() > deadline:
-                raise Problem(f"node {node.number} is not ready after {START_TIMEOUT_S} s ({error}); its log: {node.log}") from None
-            time.sleep(POLL_S)
 
 
 def print_next_steps(cluster: Cluster, nodes: list[Node]) -> None:

@@ -40,6 +40,17 @@ impl UnreachableNodes {
         *last = Some((Instant::now(), Arc::clone(&unreachable)));
         unreachable
     }
+
+    /// Returns the members that a client of `listener` cannot use: the unreachable ones, and those without a listener
+    /// of that name.
+    pub async fn for_listener(&self, log: &Arc<Log>, listener: &str) -> BTreeSet<NodeId> {
+        let mut unusable = BTreeSet::clone(&*self.check(log).await);
+        log.metadata.view(|state| {
+            let lacking = state.nodes.iter().filter(|(_, node)| node.address_of(listener).is_none());
+            unusable.extend(lacking.map(|(node_id, _)| *node_id));
+        });
+        unusable
+    }
 }
 
 async fn ping_all(log: &Arc<Log>) -> BTreeSet<NodeId> {

@@ -6,6 +6,7 @@
 //!         → stop serving peers → stop the metadata → fsync the store
 //! ```
 
+mod listeners;
 #[cfg(feature = "sim")]
 pub mod probe;
 #[cfg(all(test, not(feature = "sim")))]
@@ -31,7 +32,7 @@ use crate::log::Log;
 use crate::log::lifecycle::{
     disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
-use crate::server::peers;
+use crate::server::{Listener, peers};
 use crate::{admin, broker, server};
 
 /// How long a stopping node waits for other nodes to take over its partitions.
@@ -74,7 +75,8 @@ pub enum NodeError {
 /// but no acknowledged record is lost.
 pub struct Node {
     broker: Arc<Broker>,
-    address: SocketAddr,
+    /// The bound address of each listener.
+    addresses: Vec<SocketAddr>,
     admin_address: Option<SocketAddr>,
     peer_address: String,
     /// Tasks that serve clients.
@@ -97,13 +99,10 @@ impl Node {
     /// Like [`Node::start`], but with the given disk and clock, so that tests can inject faults.
     pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
         config.validate()?;
-        let address = host_port(&config.client_host, config.client_port);
         // Bind before recovery, which may take long, so that a port conflict is reported at once. Early clients wait in
         // the listen backlog.
-        let flags = "--client-host or --client-port";
-        let listen_error = |error| NodeError::Listen { flags, address: address.clone(), error };
-        let listener = net::bind(&address).await.map_err(listen_error)?;
-        let local = listener.local_addr().map_err(listen_error)?;
+        let listeners = listeners::bind(&config).await?;
+        let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.bound).collect();
         let admin = open_admin_port(&config).await?;
         let peer_listener = bind_peers(&config).await?;
         let starting = async {
@@ -113,12 +112,12 @@ impl Node {
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, platform, local, peer_listener) => opened?,
+            opened = open(config, platform, &listeners, peer_listener) => opened?,
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
         log_limits(&broker);
-        warn_if_advertising_loopback(&broker.log.config.client_address(local), &broker.log.metadata.peer_address());
+        listeners::log(&broker.log.config, &listeners, &broker.log.metadata.peer_address());
         let mut internal = vec![
             tokio::spawn(reconciler::run(Arc::clone(&broker.log))),
             tokio::spawn(watchdog::run(Arc::clone(&broker.log))),
@@ -135,10 +134,10 @@ impl Node {
         }
         // A single node becomes ready quickly, so wait for that. A cluster member may depend on other nodes: after a
         // timeout it logs the reason and serves what it can.
-        let initialized = tokio::spawn(initialize_or_abort(Arc::clone(&broker), local));
+        let initialized = tokio::spawn(initialize_or_abort(Arc::clone(&broker), addresses[0]));
         let alone = broker.log.metadata.view(|state| match state.nodes.len() {
             // A node that has just joined has no metadata yet, not even about itself.
-            0 => broker.log.config.join.is_empty(),
+            0 => !broker.log.config.has_peers(),
             nodes => nodes == 1,
         });
         let timeout = if alone { Duration::MAX } else { READY_TIMEOUT };
@@ -149,7 +148,7 @@ impl Node {
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
-            tokio::spawn(server::run(listener, Arc::clone(&broker))),
+            tokio::spawn(server::run(listeners, Arc::clone(&broker))),
             tokio::spawn(Committer::run(Arc::clone(&broker.groups))),
             tokio::spawn(retention::run(Arc::clone(&broker.log))),
             tokio::spawn(expiry::run(Arc::clone(&broker.log))),
@@ -157,12 +156,17 @@ impl Node {
             tokio::spawn(producer_replay::run(Arc::clone(&broker.log))),
         ];
         let peer_address = broker.log.metadata.peer_address();
-        Ok(Node { broker, address: local, admin_address, peer_address, tasks, internal })
+        Ok(Node { broker, addresses, admin_address, peer_address, tasks, internal })
     }
 
-    /// Returns the bound address of the client port, which is useful with port 0.
+    /// Returns the bound address of the first listener, which is useful with port 0.
     pub fn client_address(&self) -> SocketAddr {
-        self.address
+        self.addresses[0]
+    }
+
+    /// Returns the bound addresses of all listeners, in the order of the configuration.
+    pub fn client_addresses(&self) -> &[SocketAddr] {
+        &self.addresses
     }
 
     /// Returns the bound address of the admin port, if it is enabled.
@@ -267,20 +271,6 @@ fn log_limits(broker: &Broker) {
     }
 }
 
-/// Warns if a node that peers reach over the network advertises a loopback address, which Kafka clients would use.
-fn warn_if_advertising_loopback(address: &str, peer_address: &str) {
-    let is_local = |address: &str| {
-        address.starts_with("localhost:") || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
-    };
-    if is_local(address) && !is_local(peer_address) {
-        tracing::warn!(
-            address,
-            "the advertised client address is loopback, so Kafka clients on other machines cannot connect; \
-             set --client-host to 0.0.0.0 or to an address of this machine"
-        );
-    }
-}
-
 async fn open_admin_port(config: &Config) -> Result<Option<(TcpListener, SocketAddr)>, NodeError> {
     let Some(port) = config.admin_port else { return Ok(None) };
     let flags = "--admin-host or --admin-port";
@@ -289,12 +279,12 @@ async fn open_admin_port(config: &Config) -> Result<Option<(TcpListener, SocketA
     listening.map(Some).map_err(|error| NodeError::Listen { flags, address, error })
 }
 
-/// Binds the peer port. Without `--join`, a failure is only a warning, because a single node does not need the port.
+/// Binds the peer port. For a single node a failure is only a warning, because it does not need the port.
 async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeError> {
     let address = host_port(&config.raft_host, config.raft_port);
     match net::bind_detached(&address).await {
         Ok(listener) => Ok(Some(listener)),
-        Err(error) if config.join.is_empty() => {
+        Err(error) if !config.has_peers() => {
             tracing::warn!(port = config.raft_port, %error, "failed to bind the peer port; no other node can join this one");
             Ok(None)
         }
@@ -305,7 +295,7 @@ async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeErr
 async fn open(
     config: Config,
     platform: Platform,
-    client_address: SocketAddr,
+    listeners: &[Listener],
     peer_listener: Option<DetachedListener>,
 ) -> Result<(Broker, PeerListener), NodeError> {
     let store_config = config.store_config();
@@ -318,9 +308,11 @@ async fn open(
         health: Arc::clone(store.health()),
         node_id: config.node_id,
         disk_id: format!("{:032x}", store.disk_id()),
-        peer_address: config.peer_address(port.map_or(config.raft_port, |address| address.port())),
+        peer_address: host_port(config.peer_host(), port.map_or(config.raft_port, |address| address.port())),
         listener: peer_listener,
-        client_address: config.client_address(client_address),
+        client_address: listeners[0].advertised.clone(),
+        client_listeners: listeners::named_addresses(&config, listeners),
+        seeds: config.seeds.clone(),
         join: config.join.clone(),
         address_is_known: config.raft_port != 0,
         stamp: store.stamp(),

@@ -94,6 +94,8 @@ pub(super) struct InitialBytes {
 /// The socket, buffers and timers of one connection, owned by its task.
 pub(super) struct Channel<O> {
     stream: TcpStream,
+    /// The name of the listener that accepted the connection.
+    pub(super) listener: Arc<str>,
     pub(super) broker: Arc<Broker>,
     input: Input,
     pub(super) output: Output,
@@ -115,10 +117,11 @@ pub(super) struct Channel<O> {
 }
 
 impl<O: PendingResponses> Channel<O> {
-    pub(super) fn new(stream: TcpStream, broker: Arc<Broker>, initial: InitialBytes) -> Self {
+    pub(super) fn new(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>, initial: InitialBytes) -> Self {
         let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
         Channel {
             stream,
+            listener,
             input: Input::of(initial.bytes),
             output: Output::default(),
             pending_responses: O::default(),

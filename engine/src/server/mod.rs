@@ -1,4 +1,4 @@
-//! The network front end: the client port, which speaks two protocols, and the data connections from other nodes.
+//! The network front end: the client ports, which speak two protocols, and the data connections from other nodes.
 //!
 //! ```text
 //! client ──▶ accept ──▶ detect_protocol ─┬─▶ text::Connection ───┬─▶ broker, log
@@ -11,10 +11,12 @@
 //! `stored_reply`.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 mod connection;
@@ -44,36 +46,59 @@ const REJECTING_MAX: usize = 8;
 /// A rejected client that sends nothing for this long is not a Kafka client, because those always send first.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A bound client port.
+pub struct Listener {
+    pub name: Arc<str>,
+    pub socket: TcpListener,
+    pub bound: SocketAddr,
+    /// The `host:port` that the clients of this listener connect to.
+    pub advertised: String,
+}
+
 /// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.
-pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
+pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>) {
+    // One slot per listener, because each holds one while it waits for a connection.
+    let (accepted, mut incoming) = mpsc::channel(listeners.len());
+    let mut acceptors: JoinSet<()> = listeners.into_iter().map(|listener| accept(listener, accepted.clone())).collect();
     let (mut connections, mut rejecting) = (JoinSet::new(), VecDeque::new());
     let stopping = broker.log.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
         tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) if connections.len() < broker.connections_max => {
-                    connections.spawn(serve(stream, Arc::clone(&broker)));
+            Some((stream, listener)) = incoming.recv() => {
+                if connections.len() < broker.connections_max {
+                    connections.spawn(serve(stream, listener, Arc::clone(&broker)));
+                } else {
+                    reject_connection(&mut rejecting, stream, &broker);
                 }
-                Ok((stream, _)) => reject_connection(&mut rejecting, stream, &broker),
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            },
+            }
             // Reap finished tasks, so that the size of the set is the number of open connections.
             Some(_) = connections.join_next() => {}
             () = &mut stopping => break,
         }
     }
-    drop(listener);
+    acceptors.shutdown().await;
+    drop(incoming);
     let drained = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!("timed out sending the last replies to some clients");
     }
 }
 
-async fn serve(stream: TcpStream, broker: Arc<Broker>) {
+/// Hands the connections of one listener to [`run`], which applies one connection limit to all listeners.
+async fn accept(listener: Listener, accepted: mpsc::Sender<(TcpStream, Arc<str>)>) {
+    while let Ok(slot) = accepted.reserve().await {
+        match listener.socket.accept().await {
+            Ok((stream, _)) => slot.send((stream, Arc::clone(&listener.name))),
+            Err(error) => {
+                tracing::warn!(%error, listener = %listener.name, "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn serve(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>) {
     broker.counters.connections.fetch_add(1, Ordering::Relaxed);
     // A failure only adds latency.
     let _ = stream.set_nodelay(true);
@@ -81,8 +106,10 @@ async fn serve(stream: TcpStream, broker: Arc<Broker>) {
         let broker = Arc::clone(&broker);
         // Errors that matter were logged where they occurred.
         let _ = match protocol {
-            Protocol::Text => text::Connection::new(Channel::new(stream, broker, initial)).run().await,
-            Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(stream, broker, initial)).run()).await,
+            Protocol::Text => text::Connection::new(Channel::new(stream, listener, broker, initial)).run().await,
+            Protocol::Kafka => {
+                Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, initial)).run()).await
+            }
         };
     }
     broker.counters.connections.fetch_sub(1, Ordering::Relaxed);

@@ -64,6 +64,11 @@ impl TestBroker {
         self.address
     }
 
+    /// Returns the bound address of the listener at `index` of the configuration.
+    pub fn listener_address(&self, index: usize) -> SocketAddr {
+        self.node.as_ref().expect("the broker runs").client_addresses()[index]
+    }
+
     pub fn admin_address(&self) -> Option<SocketAddr> {
         self.node.as_ref().and_then(Node::admin_address)
     }

@@ -75,6 +75,8 @@ impl MetadataCluster {
             peer_address: listener.local_addr().expect("the listener is bound").to_string(),
             listener: Some(listener),
             client_address: format!("client {node_id}"),
+            client_listeners: BTreeMap::new(),
+            seeds: Vec::new(),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
             address_is_known: false,
             stamp: DirectoryStamp::default(),

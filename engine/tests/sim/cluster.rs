@@ -114,6 +114,9 @@ impl Host {
     }
 
     fn config(&self) -> Config {
+        // The founders are the seeds, and the nodes that are added later use `--join`.
+        let founders: Vec<String> = (1..=FOUNDERS).map(|id| format!("n{id}:6000")).collect();
+        let (seeds, join) = if self.id <= NodeId(FOUNDERS) { (founders, Vec::new()) } else { (Vec::new(), founders) };
         Config {
             node_id: self.id,
             data_dir: self.dir(),
@@ -123,19 +126,13 @@ impl Host {
             raft_host: "0.0.0.0".into(),
             raft_port: 6000,
             raft_advertise_host: Some(self.name()),
-            join: self.others(),
+            seeds,
+            join,
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then.
             writeback_backlog_bytes: Some(1024),
             ..Config::default()
         }
-    }
-
-    /// Returns the addresses for `--join`. They are empty on the first start of node 1, which founds the cluster.
-    fn others(&self) -> Vec<String> {
-        let begins = self.id == NodeId(1) && self.crashes.get() == 0;
-        let founders = (1..=FOUNDERS).filter(|id| NodeId(*id) != self.id && !begins);
-        founders.map(|id| format!("n{id}:6000")).collect()
     }
 
     /// Runs the node until it is stopped or fails, then idles until the host is crashed.

@@ -1,9 +1,10 @@
 //! Start-up of the Raft thread: founds, joins or resumes a cluster, then spawns the background tasks.
 //!
 //! ```text
-//! directory          --join   action
+//! directory          flag     action
 //! has an identity    any      resume as the same member
-//! empty              given    join under the next generation of the node id
+//! empty              --join   join under the next generation of the node id
+//! empty              --seeds  join, or found a cluster if all seeds are empty: see `seeds`
 //! empty              none     found a cluster, unless an existing one contacts this node first:
 //!                             then the node has lost its disk, and rejoins that cluster
 //! a file is missing  any      fail with `MetadataError::Forgotten`
@@ -12,6 +13,7 @@
 //! A node whose metadata directory is empty but whose store holds a cluster's records can only rejoin that cluster. It
 //! never founds a new one.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -41,7 +43,7 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
 use crate::raft::{RaftNode, fast_election, read_index};
 use crate::state::NodeInfo;
-use crate::{MetadataError, controller, identity};
+use crate::{MetadataError, controller, identity, seeds};
 
 /// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
@@ -70,8 +72,12 @@ pub struct Setup {
     pub listener: Option<DetachedListener>,
     /// Address advertised to other nodes.
     pub peer_address: String,
-    /// Address advertised to clients.
+    /// Address advertised to the clients of the first listener.
     pub client_address: String,
+    /// See [`NodeInfo::listeners`].
+    pub client_listeners: BTreeMap<String, String>,
+    /// Addresses of the seeds, which may include this node. Takes the place of `join`.
+    pub seeds: Vec<String>,
     /// Addresses of members of the cluster to join.
     pub join: Vec<String>,
     /// True if a cluster may know this node's address from before. A node with an empty directory then waits briefly to
@@ -204,6 +210,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         incarnation_id,
         peer_address: setup.peer_address.clone(),
         client_address: setup.client_address.clone(),
+        listeners: setup.client_listeners.clone(),
     };
     let identity = match files.identity.clone() {
         Some(identity) => identity,
@@ -215,7 +222,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
-    spawn_tasks(&raft_node, queue, incoming, setup.join);
+    spawn_tasks(&raft_node, queue, incoming, [setup.seeds, setup.join].concat());
     Ok(Started { raft_node, listener, foreign })
 }
 
@@ -228,7 +235,11 @@ async fn find_cluster(
     info: &NodeInfo,
     mut foreign: watch::Receiver<Option<Hello>>,
 ) -> Result<Identity, MetadataError> {
-    let mut join = setup.join.clone();
+    let mut join = if setup.seeds.is_empty() {
+        setup.join.clone()
+    } else {
+        seeds::discover(peers, &setup.seeds, info.incarnation_id).await
+    };
     if join.is_empty() && setup.address_is_known && !is_alone {
         let called = timeout(FOUNDING_PAUSE, foreign.wait_for(Option::is_some)).await;
         if let Ok(Ok(hello)) = called
@@ -278,7 +289,7 @@ async fn start_raft(
     if identity.origin == Origin::Founding {
         if files.log.is_pristine() {
             let member = BasicNode::new(setup.peer_address.clone());
-            raft.initialize([(raft_id, member)].into_iter().collect::<std::collections::BTreeMap<_, _>>())
+            raft.initialize([(raft_id, member)].into_iter().collect::<BTreeMap<_, _>>())
                 .await
                 .map_err(|error| stopped(&error))?;
         }

@@ -28,6 +28,7 @@ mod identity;
 pub mod lease;
 mod raft;
 mod rpc;
+mod seeds;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod state;
@@ -71,8 +72,8 @@ struct Thread {
 }
 
 impl Metadata {
-    /// Opens or creates the metadata and starts the Raft thread. With `--join` and an empty directory, waits until the
-    /// cluster has admitted the node. Dropping the future before that leaves nothing running.
+    /// Opens or creates the metadata and starts the Raft thread. With an empty directory, waits until the node has
+    /// joined or founded a cluster. Dropping the future before that leaves nothing running.
     pub async fn open(setup: Setup) -> Result<(Self, PeerListener), MetadataError> {
         let dir = setup.dir.clone();
         let (started, start) = oneshot::channel();

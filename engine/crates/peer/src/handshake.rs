@@ -80,7 +80,7 @@ pub struct HelloReply {
     pub(crate) verdict: Verdict,
     pub membership: Membership,
     pub node_id: NodeId,
-    pub(crate) incarnation_id: u64,
+    pub incarnation_id: u64,
 }
 
 fn invalid(what: &str) -> io::Error {

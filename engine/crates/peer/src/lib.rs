@@ -49,6 +49,17 @@ pub enum PeerError {
     Rejected { node_id: NodeId, address: String, reason: &'static str },
 }
 
+impl PeerError {
+    /// Returns the cause, without the node and its address.
+    pub fn reason(&self) -> &str {
+        match self {
+            PeerError::UnknownNode(_) => "its address is unknown",
+            PeerError::Unreachable { reason, .. } => reason,
+            PeerError::Rejected { reason, .. } => reason,
+        }
+    }
+}
+
 /// A data connection whose handshake is complete. The owner defines the protocol spoken on it.
 #[derive(Debug)]
 pub struct DataConnection {
@@ -213,9 +224,14 @@ impl Peers {
     }
 
     async fn found_at(&self, address: &str, node_id: NodeId, incarnation_id: u64) -> Option<Membership> {
-        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
-        let (_, answer) = self.greet(address, NodeId::NONE, Purpose::Control).await.ok()?;
+        let answer = self.probe(address).await.ok()?;
         ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
+    }
+
+    /// Asks the node at `address` for its identity, whichever cluster it belongs to.
+    pub async fn probe(&self, address: &str) -> Result<HelloReply, PeerError> {
+        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
+        Ok(self.greet(address, NodeId::NONE, Purpose::Control).await?.1)
     }
 
     /// Connects and exchanges the handshake, without checking the verdict.

@@ -43,8 +43,9 @@ impl Connection {
         let group = body.string()?;
         let is_group = version == 0 || body.i8()? == GROUP_KEY;
         let broker = Arc::clone(&self.channel.broker);
+        let listener = Arc::clone(&self.channel.listener);
         let found = if is_group {
-            self.channel.send_while(Box::pin(coordinator_of(&broker, group))).await?
+            self.channel.send_while(Box::pin(coordinator_of(&broker, &listener, group))).await?
         } else {
             Err(NO_TRANSACTIONS)
         };
@@ -333,7 +334,7 @@ fn put_group(out: &mut Vec<u8>, name: &str, described: &Result<Description, Grou
 }
 
 /// Returns the node id, host and port of a group's coordinator. Creates `__consumer_offsets` on first use.
-async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
+async fn coordinator_of(broker: &Arc<Broker>, listener: &str, group: &str) -> Result<(i32, String, i32), Code> {
     if broker.consumers.partition_of(group).is_err() {
         let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings()).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
@@ -350,7 +351,7 @@ async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, Strin
     if node_id != broker.log.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
         return Err(Code::CoordinatorNotAvailable);
     }
-    let address = broker.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.client_address.clone()));
-    let (host, port) = address_of(&address.ok_or(Code::CoordinatorNotAvailable)?);
+    let address = broker.log.metadata.view(|state| state.nodes.get(&node_id)?.address_of(listener).map(address_of));
+    let (host, port) = address.ok_or(Code::CoordinatorNotAvailable)?;
     Ok((broker_id(node_id), host, port))
 }

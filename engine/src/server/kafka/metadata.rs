@@ -56,11 +56,13 @@ impl Connection {
         let names = names.filter(|names| version > 0 || !names.is_empty());
         let may_create = if version >= 4 { body.bool()? } else { true };
         let broker = Arc::clone(&self.channel.broker);
-        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
+        let listener = Arc::clone(&self.channel.listener);
+        let unreachable =
+            self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
         let described =
             self.channel.send_while(Box::pin(describe_all(&broker, names, may_create, &unreachable))).await?;
         // Omit unreachable nodes, so that clients do not try to connect to them.
-        let nodes = broker.log.metadata.view(|state| nodes(state, &unreachable));
+        let nodes = broker.log.metadata.view(|state| nodes(state, &listener, &unreachable));
         let out = &mut self.channel.output.small;
         let start = begin_reply(out, correlation_id);
         encoding.put_end(out);
@@ -82,7 +84,9 @@ impl Connection {
             encoding.put_string(out, &broker.log.metadata.member().cluster_id);
         }
         if version >= 1 {
-            out.put_i32(broker.log.metadata.leader().map_or(-1, broker_id));
+            // Admin clients connect to the controller, and any node can serve their requests.
+            let usable = |leader| if unreachable.contains(&leader) { broker.log.config.node_id } else { leader };
+            out.put_i32(broker.log.metadata.leader().map(usable).map_or(-1, broker_id));
         }
         encoding.put_count(out, described.len());
         described.iter().for_each(|topic| put_topic(out, topic, version, encoding));
@@ -102,9 +106,9 @@ pub(super) fn address_of(address: &str) -> (String, i32) {
 }
 
 /// Returns the id, client host and client port of each reachable node.
-fn nodes(state: &State, unreachable: &BTreeSet<NodeId>) -> Vec<(i32, String, i32)> {
+fn nodes(state: &State, listener: &str, unreachable: &BTreeSet<NodeId>) -> Vec<(i32, String, i32)> {
     let answering = state.nodes.iter().filter(|(node_id, _)| !unreachable.contains(node_id));
-    let nodes = answering.map(|(node_id, node)| (broker_id(*node_id), address_of(&node.client_address)));
+    let nodes = answering.filter_map(|(id, node)| Some((broker_id(*id), address_of(node.address_of(listener)?))));
     nodes.map(|(node_id, (host, port))| (node_id, host, port)).collect()
 }
 

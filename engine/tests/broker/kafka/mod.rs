@@ -9,6 +9,7 @@ mod fetch;
 mod fuzz;
 mod groups;
 mod limits;
+mod listeners;
 mod offsets;
 mod produce;
 mod producers;

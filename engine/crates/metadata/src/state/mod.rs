@@ -25,6 +25,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
+pub use self::nodes::DEFAULT_LISTENER;
 pub use self::topics::{TopicConfig, TopicInfo};
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
@@ -50,8 +51,11 @@ pub struct NodeInfo {
     pub incarnation_id: u64,
     /// `host:port` for other nodes.
     pub peer_address: String,
-    /// `host:port` for clients.
+    /// `host:port` of its first listener for clients.
     pub client_address: String,
+    /// The `host:port` of each named listener. Empty if the node has only [`DEFAULT_LISTENER`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub listeners: BTreeMap<String, String>,
 }
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the

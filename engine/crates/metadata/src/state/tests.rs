@@ -70,6 +70,7 @@ pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command 
         incarnation_id: 1,
         peer_address: "p".into(),
         client_address: "c".into(),
+        listeners: BTreeMap::new(),
     };
     Command::RegisterNode { node_id: NodeId(node_id), info }
 }

@@ -100,6 +100,12 @@ impl Cluster {
         self.wait_healthy();
     }
 
+    /// Gives every node the same `--seeds`. Start the nodes with [`Node::start`] and no addresses to join.
+    pub fn set_seeds(&mut self, seeds: &[u64]) {
+        let seeds: Vec<String> = seeds.iter().map(|id| self.node(*id).peer_address()).collect();
+        self.nodes.iter_mut().for_each(|node| node.flags.extend(["--seeds".to_owned(), seeds.join(",")]));
+    }
+
     /// Starts or restarts a node, with all other nodes in `--join`.
     pub fn start_node(&mut self, id: u64) {
         let others: Vec<u64> = self.nodes.iter().map(|node| node.id).filter(|other| *other != id).collect();

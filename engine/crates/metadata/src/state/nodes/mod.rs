@@ -7,6 +7,17 @@ use walrus_common::types::NodeId;
 use super::{NodeInfo, Outcome, State};
 use crate::raft::types::{RaftId, raft_id};
 
+/// The name of the listener of a node that has no named ones.
+pub const DEFAULT_LISTENER: &str = "default";
+
+impl NodeInfo {
+    /// Returns the `host:port` that the node advertises for a listener, or `None` if it has no listener of that name.
+    pub fn address_of(&self, listener: &str) -> Option<&str> {
+        let is_default = self.listeners.is_empty() && listener == DEFAULT_LISTENER;
+        if is_default { Some(&self.client_address) } else { self.listeners.get(listener).map(String::as_str) }
+    }
+}
+
 impl State {
     /// Returns the latest generation under which this node id was ever registered.
     pub fn generation(&self, node_id: NodeId) -> Option<u64> {

@@ -2,12 +2,15 @@
 //!
 //! A renamed flag keeps its old name as a hidden alias.
 
-use std::net::{IpAddr, SocketAddr};
+mod address;
+
 use std::path::PathBuf;
 
 use clap::Parser;
 use walrus_common::types::{Durability, NodeId, PARTITIONS_MAX};
 use walrus_store::StoreConfig;
+
+pub use self::address::{ListenerConfig, host_port};
 
 /// Upper limit for `--max-frame-bytes`.
 pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;
@@ -33,7 +36,7 @@ const LIMITS: &str = "Request limits and timeouts";
 #[command(
     name = "walrus",
     version,
-    about = "Walrus: a Kafka-compatible distributed log. Without --join, it runs as a single-node broker.",
+    about = "Walrus: a Kafka-compatible distributed log. Without --seeds or --join, it runs as a single-node broker.",
     after_help = "Example:\n  walrus --node-id 1 --data-dir ./data\n  walrus-cli register logs && walrus-cli put logs 'hello world' && walrus-cli get logs"
 )]
 pub struct Config {
@@ -58,16 +61,25 @@ pub struct Config {
     /// 0.0.0.0.
     #[arg(long, value_name = "HOST", help_heading = CLIENTS)]
     pub client_advertise_host: Option<String>,
+    /// A named client port, in place of the --client-* flags; may be repeated. Kafka clients receive the advertised
+    /// addresses of the listener that they connected to. List first the one that the other nodes can reach.
+    #[arg(long = "listener", value_name = "NAME=HOST:PORT[,advertise=HOST:PORT]", help_heading = CLIENTS)]
+    #[arg(conflicts_with_all = ["client_host", "client_port", "client_advertise_host"])]
+    pub listeners: Vec<ListenerConfig>,
 
-    /// Peer addresses of a cluster to join, separated by commas.
+    /// Peer addresses of two or more nodes, separated by commas. Use the same list on every node at every start. The
+    /// seeds found a cluster when all of them are running and empty.
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", help_heading = CLUSTER)]
+    pub seeds: Vec<String>,
+    /// Peer addresses of a cluster to join, separated by commas. Unlike --seeds, this never founds a cluster.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", help_heading = CLUSTER)]
     pub join: Vec<String>,
     /// Address to listen on for other nodes.
     #[arg(long, visible_alias = "peer-host", value_name = "HOST", help_heading = CLUSTER)]
     #[arg(default_value_t = Config::default().raft_host)]
     pub raft_host: String,
-    /// Port for Raft and replication traffic between nodes; 0 picks a free port. Without `--join`, the node starts even
-    /// if the port is in use.
+    /// Port for Raft and replication traffic between nodes; 0 picks a free port. A single node starts even if the port
+    /// is in use.
     #[arg(long, visible_alias = "peer-port", value_name = "PORT", help_heading = CLUSTER)]
     #[arg(default_value_t = Config::default().raft_port)]
     pub raft_port: u16,
@@ -197,6 +209,8 @@ impl Default for Config {
             client_host: "127.0.0.1".into(),
             client_port: 9091,
             client_advertise_host: None,
+            listeners: Vec::new(),
+            seeds: Vec::new(),
             join: Vec::new(),
             raft_host: "127.0.0.1".into(),
             raft_port: 6000,
@@ -244,12 +258,13 @@ pub struct ConfigError {
     pub problem: String,
 }
 
+fn require(holds: bool, flag: &'static str, problem: &str) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
+}
+
 impl Config {
     /// Checks value ranges and the constraints between settings.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let require = |holds: bool, flag: &'static str, problem: &str| {
-            if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
-        };
         require(self.node_id != NodeId::NONE, "--node-id", "node ids start at 1")?;
         require(self.node_id < NodeId(65_536), "--node-id", "node ids must be below 65536")?;
         let partitions = 1..=PARTITIONS_MAX;
@@ -291,19 +306,7 @@ impl Config {
             "--read-buffer-bytes",
             "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
         )?;
-        let peer_host = self.raft_advertise_host.as_ref().unwrap_or(&self.raft_host);
-        let not_wildcard = "0.0.0.0 and [::] cannot be advertised, because other machines cannot connect to them; \
-                            set this flag to a reachable host name or address of this machine";
-        require(!is_wildcard(peer_host), "--raft-advertise-host", not_wildcard)?;
-        let is_address = |address: &String| {
-            address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
-        require(self.join.iter().all(is_address), "--join", "must be host:port, or several separated by commas")?;
-        let client_host = self.client_advertise_host.as_deref().unwrap_or_default();
-        require(!is_wildcard(client_host), "--client-advertise-host", not_wildcard)?;
-        let only_host = "must be a host name or address without a port; the listen port is advertised with it";
-        require(is_host(peer_host), "--raft-advertise-host", only_host)?;
-        require(is_host(client_host), "--client-advertise-host", only_host)?;
+        self.validate_addresses()?;
         require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
         require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
     }
@@ -318,42 +321,6 @@ impl Config {
             ..StoreConfig::new(&self.data_dir)
         }
     }
-
-    /// Returns the `host:port` to advertise to clients, given the `bound` address of the client port. A node that
-    /// listens on a wildcard address advertises its peer host.
-    pub fn client_address(&self, bound: SocketAddr) -> String {
-        match &self.client_advertise_host {
-            Some(host) => host_port(host, bound.port()),
-            None if bound.ip().is_unspecified() => self.peer_address(bound.port()),
-            None => bound.to_string(),
-        }
-    }
-
-    /// Returns the `host:port` to advertise to other nodes, given the bound peer `port`.
-    pub fn peer_address(&self, port: u16) -> String {
-        let host = self.raft_advertise_host.as_ref().unwrap_or(&self.raft_host);
-        host_port(host, port)
-    }
-}
-
-/// Formats `host:port`. An IPv6 address may be given with or without brackets.
-pub fn host_port(host: &str, port: u16) -> String {
-    let host = without_brackets(host);
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-fn without_brackets(host: &str) -> &str {
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
-}
-
-/// Returns true for a host name or IP address without a port or scheme.
-fn is_host(host: &str) -> bool {
-    !host.contains([':', '/']) || host_port(host, 0).parse::<SocketAddr>().is_ok()
-}
-
-/// Returns true for `0.0.0.0` and `::`.
-fn is_wildcard(host: &str) -> bool {
-    without_brackets(host).parse().is_ok_and(|address: IpAddr| address.is_unspecified())
 }
 
 #[cfg(test)]
@@ -410,7 +377,7 @@ mod tests {
             let named = Config { raft_advertise_host: Some("node1".into()), client_host: host.into(), ..config };
             named.validate().expect("a host is advertised");
             let bound = "0.0.0.0:9091".parse().expect("an address");
-            assert_eq!(named.client_address(bound), "node1:9091");
+            assert_eq!(named.client_listeners()[0].advertised(bound, named.peer_host()), "node1:9091");
         }
     }
 
@@ -422,13 +389,5 @@ mod tests {
             let config = Config { client_advertise_host: Some(host.into()), ..Config::default() };
             assert_eq!(config.validate().is_ok(), is_valid, "{host}");
         }
-    }
-
-    #[test]
-    fn an_ipv6_address_is_accepted_with_or_without_brackets() {
-        for host in ["::1", "[::1]"] {
-            assert_eq!(host_port(host, 9091), "[::1]:9091");
-        }
-        assert_eq!(host_port("node1", 9091), "node1:9091");
     }
 }

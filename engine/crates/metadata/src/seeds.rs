@@ -1,0 +1,174 @@
+//! Finds or founds a cluster through the seed list, which is the same on every node at every start.
+//!
+//! Only a node with an empty metadata directory runs this. It asks each seed for its node id and cluster id, and
+//! repeats that until it may act.
+//!
+//! **Invariant:** no second cluster is founded after the loss of any one disk, nor while a seed that has joined the
+//! cluster keeps its disk. Three rules ensure it:
+//!
+//! 1. A node founds a cluster only if *every* seed has answered that it has none. A majority is not enough, because the
+//!    seeds that answer may have lost their disks. No timeout replaces an answer.
+//! 2. Only the seed with the lowest node id founds. Unlike a position in the list, that does not depend on its order.
+//! 3. A node that is not a seed joins only a cluster that two seeds belong to. Otherwise the founder and such nodes
+//!    could form a majority that no other seed knows of, and the founder could then lose its disk.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use walrus_common::types::NodeId;
+use walrus_peer::Peers;
+
+/// Delay between two rounds of questions.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// The answer of one seed.
+#[derive(Debug, Clone, Copy)]
+struct Seed {
+    node_id: NodeId,
+    /// The answer came from this process.
+    is_local: bool,
+    /// `None` if the seed has not joined a cluster.
+    cluster_id: Option<u128>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Found,
+    Join,
+    Wait(&'static str),
+}
+
+/// Waits until this node may join or found a cluster. Returns the addresses to join through, or none to found one.
+pub(crate) async fn discover(peers: &Peers, addresses: &[String], incarnation_id: u64) -> Vec<String> {
+    let mut logged = String::new();
+    loop {
+        let (mut answers, mut findings) = (Vec::new(), Vec::new());
+        for address in addresses {
+            let answer = peers.probe(address).await.map(|reply| Seed {
+                node_id: reply.node_id,
+                is_local: reply.incarnation_id == incarnation_id,
+                cluster_id: Some(reply.membership.cluster_id).filter(|id| *id != 0),
+            });
+            findings.push(match &answer {
+                Ok(Seed { node_id, cluster_id: Some(id), .. }) => format!("{address}: node {node_id} of {id:032x}"),
+                Ok(Seed { node_id, cluster_id: None, .. }) => format!("{address}: node {node_id}, empty"),
+                Err(error) => format!("{address}: {}", error.reason()),
+            });
+            answers.push(answer.ok());
+        }
+        let seeds = findings.join("; ");
+        match decide(&answers) {
+            Decision::Found => {
+                tracing::info!(seeds, "no seed belongs to a cluster; founding one");
+                return Vec::new();
+            }
+            Decision::Join => {
+                let mut others: Vec<_> = addresses.iter().zip(answers).collect();
+                others.retain(|(_, seed)| !seed.is_some_and(|seed| seed.is_local));
+                // Members come first. The others stay in the list, because a member may fail.
+                others.sort_by_key(|(_, seed)| seed.is_none_or(|seed| seed.cluster_id.is_none()));
+                return others.into_iter().map(|(address, _)| address.clone()).collect();
+            }
+            Decision::Wait(reason) if seeds != logged => {
+                tracing::info!(reason, seeds, "not joined yet");
+                logged = seeds;
+            }
+            Decision::Wait(_) => {}
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Decides what an empty node does, given the answer of each seed, or `None` for one that is unreachable.
+fn decide(answers: &[Option<Seed>]) -> Decision {
+    let seeds = || answers.iter().flatten();
+    let clusters: BTreeSet<u128> = seeds().filter_map(|seed| seed.cluster_id).collect();
+    if clusters.len() > 1 {
+        return Decision::Wait("the seeds belong to different clusters; stop the nodes of the wrong one");
+    }
+    if clusters.len() == 1 {
+        let members: BTreeSet<NodeId> = seeds().filter_map(|seed| seed.cluster_id.map(|_| seed.node_id)).collect();
+        if members.len() >= 2 || seeds().any(|seed| seed.is_local) {
+            return Decision::Join;
+        }
+        return Decision::Wait("this node is not a seed, so it joins once two seeds are members; or use --join");
+    }
+    if answers.iter().any(Option::is_none) {
+        return Decision::Wait("a new cluster is founded only when all seeds are reachable");
+    }
+    if seeds().map(|seed| seed.node_id).collect::<BTreeSet<_>>().len() < answers.len() {
+        return Decision::Wait("two seeds have the same node id; check --seeds and --node-id");
+    }
+    if seeds().min_by_key(|seed| seed.node_id).is_some_and(|seed| seed.is_local) {
+        return Decision::Found;
+    }
+    Decision::Wait("the seed with the lowest node id founds the cluster; check that it has the same --seeds")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NODES: usize = 5;
+    const SEEDS: usize = 3;
+    const ALL_REACHABLE: u8 = u8::MAX;
+
+    /// The cluster id on each node's disk.
+    type Disks = [Option<u128>; NODES];
+
+    /// Lets an empty node ask the seeds whose bit is set in `reachable`, and act on their answers.
+    fn step(disks: &mut Disks, node: usize, reachable: u8, new_id: u128) {
+        if disks[node].is_some() {
+            return;
+        }
+        let answer = |seed: usize| {
+            let answer = Seed { node_id: NodeId(seed as u64 + 1), is_local: seed == node, cluster_id: disks[seed] };
+            (reachable >> seed & 1 == 1).then_some(answer)
+        };
+        // Each node lists the seeds in another order.
+        let answers: Vec<Option<Seed>> = (0..SEEDS).map(|index| answer((index + node) % SEEDS)).collect();
+        disks[node] = match decide(&answers) {
+            Decision::Found => {
+                assert_eq!(*disks, [None; NODES], "node {node} founds a second cluster");
+                assert_eq!(node, 0, "two nodes could found at the same time");
+                Some(new_id)
+            }
+            Decision::Join => answers.iter().flatten().find_map(|seed| seed.cluster_id),
+            Decision::Wait(_) => None,
+        };
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+
+        #[test]
+        fn no_start_order_partition_or_tolerated_disk_loss_founds_a_second_cluster(
+            events in prop::collection::vec((0..NODES, prop_oneof![Just(7u8), 0..8u8], prop::bool::weighted(0.2)), 0..40),
+        ) {
+            let (mut disks, mut has_lost_disk) = ([None; NODES], false);
+            for (new_id, (node, reachable, loses_disk)) in (1..).zip(events) {
+                let a_seed_remains = (0..SEEDS).any(|seed| seed != node && disks[seed].is_some());
+                if loses_disk && (!has_lost_disk || a_seed_remains) {
+                    has_lost_disk |= disks[node].take().is_some();
+                } else {
+                    step(&mut disks, node, reachable, new_id);
+                }
+            }
+            (0..NODES).for_each(|node| step(&mut disks, node, ALL_REACHABLE, 100));
+            prop_assert!(disks[0].is_some() && disks == [disks[0]; NODES], "{disks:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_waits_if_the_seeds_contradict_each_other() {
+        let seed = |id, is_local, cluster_id| Some(Seed { node_id: NodeId(id), is_local, cluster_id });
+        let same_node_id = [seed(1, true, None), seed(1, false, None), seed(2, false, None)];
+        let listed_twice = [seed(1, true, None), seed(1, true, None)];
+        let two_clusters = [seed(1, true, None), seed(2, false, Some(7)), seed(3, false, Some(8))];
+        for answers in [&same_node_id[..], &listed_twice, &two_clusters] {
+            assert!(matches!(decide(answers), Decision::Wait(_)), "{answers:?}");
+        }
+    }
+}

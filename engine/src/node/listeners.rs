@@ -1,0 +1,48 @@
+//! Binds the client ports, and determines the addresses that the node advertises for them.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use walrus_common::platform::net;
+
+use super::NodeError;
+use crate::config::{Config, host_port};
+use crate::server::Listener;
+
+/// Binds every listener of the configuration. There is at least one.
+pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
+    let flags = if config.listeners.is_empty() { "--client-host or --client-port" } else { "--listener" };
+    let mut listeners = Vec::new();
+    for listener in config.client_listeners() {
+        let address = host_port(&listener.host, listener.port);
+        let listen_error = |error| NodeError::Listen { flags, address: address.clone(), error };
+        let socket = net::bind(&address).await.map_err(listen_error)?;
+        let bound = socket.local_addr().map_err(listen_error)?;
+        let advertised = listener.advertised(bound, config.peer_host());
+        listeners.push(Listener { name: listener.name.into(), socket, bound, advertised });
+    }
+    Ok(listeners)
+}
+
+/// Returns the advertised address of each `--listener`, by name.
+pub(super) fn named_addresses(config: &Config, listeners: &[Listener]) -> BTreeMap<String, String> {
+    let named = config.listeners.iter().zip(listeners);
+    named.map(|(configured, listener)| (configured.name.clone(), listener.advertised.clone())).collect()
+}
+
+/// Logs the named listeners. Warns if a node that peers reach over the network advertises only loopback addresses.
+pub(super) fn log(config: &Config, listeners: &[Listener], peer_address: &str) {
+    for Listener { name, bound, advertised, .. } in listeners.iter().take(config.listeners.len()) {
+        tracing::info!(%name, %bound, %advertised, "listening for clients");
+    }
+    let is_local = |address: &str| {
+        address.starts_with("localhost:") || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+    };
+    if listeners.iter().all(|listener| is_local(&listener.advertised)) && !is_local(peer_address) {
+        tracing::warn!(
+            advertised = listeners[0].advertised,
+            "the advertised client address is loopback, so Kafka clients on other machines cannot connect; \
+             set --client-host or --listener to 0.0.0.0 or to an address of this machine"
+        );
+    }
+}
