@@ -22,3 +22,4 @@ pub mod metrics;
 pub mod node;
 pub mod server;
 pub mod shutdown;
+pub mod tools;

@@ -1,4 +1,4 @@
-//! The `walrus` server binary.
+//! The `walrus` binary: the broker and its offline tools.
 
 use std::io::IsTerminal;
 use std::num::NonZero;
@@ -6,10 +6,11 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Args, Command, FromArgMatches, Subcommand};
 use tracing_subscriber::EnvFilter;
 use walrus_engine::config::Config;
 use walrus_engine::node;
+use walrus_engine::tools::Tool;
 
 /// Worker threads per core. Connections write to the page cache on their own thread, and the kernel may block such a
 /// write (on a block bitmap, or to throttle dirty pages). A second worker keeps the core busy meanwhile.
@@ -18,7 +19,13 @@ const WORKERS_PER_CORE: usize = 2;
 const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
-    let config = Config::parse();
+    let command = Config::augment_args(Tool::augment_subcommands(Command::new("walrus")));
+    let command = command.args_conflicts_with_subcommands(true).subcommand_help_heading("Offline tools");
+    let arguments = command.subcommand_value_name("TOOL").get_matches();
+    if arguments.subcommand().is_some() {
+        return Tool::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit()).run();
+    }
+    let config = Config::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     let filter = match EnvFilter::try_new(&config.log_filter) {
         Ok(filter) => filter,
         Err(error) => {

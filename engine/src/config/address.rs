@@ -42,7 +42,7 @@ impl FromStr for ListenerConfig {
         let mut advertised = None;
         for option in parts {
             let address = option.strip_prefix("advertise=").filter(|_| advertised.is_none()).ok_or_else(|| {
-                format!("unexpected `{option}`; the only option is advertise=HOST:PORT, and each listener needs its own flag")
+                format!("unexpected `{option}`; expected advertise=HOST:PORT, and each listener needs its own flag")
             })?;
             advertised = match split(address)? {
                 (host, _) if is_wildcard(host) => return Err(NOT_WILDCARD.into()),

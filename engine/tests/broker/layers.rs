@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The engine's layers from top to bottom. An entry names a top-level module or one of its children.
 const ENGINE: &[&str] = &[
+    "tools",
     "node",
     "server",
     "admin",

@@ -14,7 +14,7 @@
 //! never founds a new one.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -33,7 +33,7 @@ use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
 use walrus_store::Health;
 
 use crate::controller::{decommission, failure_detector, membership};
-use crate::identity::{Identity, Origin};
+use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::self_check::SelfCheck;
 use crate::lease::{Granter, Lease, self_check};
 use crate::raft::log::{RaftLog, file};
@@ -43,7 +43,7 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
 use crate::raft::{RaftNode, fast_election, read_index};
 use crate::state::NodeInfo;
-use crate::{MetadataError, controller, identity, seeds};
+use crate::{MetadataError, controller, identity, offline, seeds};
 
 /// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
@@ -96,6 +96,8 @@ pub(crate) struct Started {
     pub(crate) raft_node: Arc<RaftNode>,
     pub(crate) listener: PeerListener,
     pub(crate) foreign: watch::Receiver<Option<Hello>>,
+    /// This node founded its cluster from an empty directory, which may have been a mistake.
+    pub(crate) is_founder: bool,
 }
 
 /// The result of start-up, with the Raft thread's runtime.
@@ -113,10 +115,14 @@ impl Files {
     fn open(setup: &Setup) -> Result<Self, MetadataError> {
         let dir = &setup.dir;
         std::fs::create_dir_all(dir).map_err(|error| MetadataError::io("create", dir, error))?;
+        offline::complete_replacement(dir)?;
         let (identity_path, log_path, snapshot_path) = (identity::path_in(dir), dir.join("log"), dir.join("snapshot"));
         let identity = Identity::read(&identity_path)?;
         if let Some(identity) = &identity {
-            check_identity(setup, &identity_path, identity)?;
+            if identity.node_id != setup.node_id {
+                return Err(MetadataError::OtherNode { path: dir.clone(), node_id: identity.node_id });
+            }
+            identity.check(&identity_path, setup.member.as_ref())?;
             match file::read_stamp(&log_path)? {
                 None => return Err(MetadataError::forgotten(&log_path, "is missing or empty")),
                 found if !setup.stamp.accepts(found) => return Err(MetadataError::forgotten(&log_path, MISMATCH)),
@@ -144,27 +150,6 @@ impl Files {
     }
 }
 
-/// Error text for a file that exists but does not match the rest of the data directory.
-const MISMATCH: &str = "does not match the data directory (it is from a backup or another node)";
-
-/// Checks that this node may start as the member that its identity file names.
-fn check_identity(setup: &Setup, path: &Path, identity: &Identity) -> Result<(), MetadataError> {
-    if identity.node_id != setup.node_id {
-        return Err(MetadataError::OtherNode { path: setup.dir.clone(), node_id: identity.node_id });
-    }
-    if let Some(member) = &identity.claimed_by {
-        return Err(MetadataError::Claimed { path: path.to_owned(), member: member.clone() });
-    }
-    // The identity may be newer than the store's record: the node may have rejoined and crashed before updating the
-    // store.
-    let is_last =
-        |last: &Member| last.cluster_id == identity.member().cluster_id && last.generation <= identity.generation;
-    if setup.member.as_ref().is_none_or(is_last) {
-        return Ok(());
-    }
-    Err(MetadataError::forgotten(path, MISMATCH))
-}
-
 /// Starts everything on the current runtime, which must be the Raft thread's.
 async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError> {
     let incarnation_id =
@@ -176,6 +161,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         incarnation_id,
         address: setup.peer_address.clone(),
         membership: OnceLock::new(),
+        former_clusters: files.identity.as_ref().map(Identity::former_clusters).unwrap_or_default(),
     });
     if let Some(identity) = &files.identity {
         // Cannot fail: the cell was just created.
@@ -221,9 +207,10 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     let info = NodeInfo { generation: identity.generation, ..info };
     // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
+    let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
     spawn_tasks(&raft_node, queue, incoming, [setup.seeds, setup.join].concat());
-    Ok(Started { raft_node, listener, foreign })
+    Ok(Started { raft_node, listener, foreign, is_founder })
 }
 
 /// Joins or founds a cluster when the directory is empty.

@@ -18,12 +18,14 @@ pub(crate) fn path_in(dir: &Path) -> PathBuf {
     dir.join("cluster.json")
 }
 
-/// Persists that the member at `address` has claimed this node. See [`Identity::claimed_by`].
-pub(crate) fn record_claim(path: &Path, address: &str) -> Result<(), MetadataError> {
-    match Identity::read(path)? {
-        Some(identity) => Identity { claimed_by: Some(address.to_owned()), ..identity }.write(path),
-        None => Ok(()),
-    }
+/// Error text for a file that exists but does not match the rest of the data directory.
+pub(crate) const MISMATCH: &str = "does not match the data directory (it is from a backup or another node)";
+
+/// Durably changes the identity file, if there is one.
+pub(crate) fn update(path: &Path, change: impl FnOnce(&mut Identity)) -> Result<(), MetadataError> {
+    let Some(mut identity) = Identity::read(path)? else { return Ok(()) };
+    change(&mut identity);
+    identity.write(path)
 }
 
 /// How the directory became part of its cluster.
@@ -36,6 +38,8 @@ pub(crate) enum Origin {
     Founder,
     /// It joined an existing cluster.
     Joined,
+    /// It survived the loss of its cluster's majority, and an operator formed a new cluster from it.
+    Survivor,
 }
 
 /// Contents of the identity file.
@@ -51,12 +55,54 @@ pub(crate) struct Identity {
     /// mistake and never serves again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claimed_by: Option<String>,
+    /// Address of a node whose new cluster has taken the place of this one. If set, the directory never serves again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) superseded_by: Option<String>,
+    /// The ids of the clusters that this directory has survived.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_cluster_ids: Vec<String>,
 }
 
 impl Identity {
     pub(crate) fn new(cluster_id: u128, node_id: NodeId, generation: u64, origin: Origin) -> Self {
         let cluster_id = format!("{cluster_id:032x}");
-        Identity { format_version: VERSION, cluster_id, node_id, generation, origin, claimed_by: None }
+        Identity {
+            format_version: VERSION,
+            cluster_id,
+            node_id,
+            generation,
+            origin,
+            claimed_by: None,
+            superseded_by: None,
+            former_cluster_ids: Vec::new(),
+        }
+    }
+
+    /// Returns the identity of this directory in a new cluster that is formed from it.
+    pub(crate) fn successor(mut self, cluster_id: u128) -> Self {
+        self.former_cluster_ids.push(self.cluster_id);
+        let new = Identity::new(cluster_id, self.node_id, self.generation, Origin::Survivor);
+        Identity { former_cluster_ids: self.former_cluster_ids, ..new }
+    }
+
+    pub(crate) fn former_clusters(&self) -> Vec<u128> {
+        self.former_cluster_ids.iter().filter_map(|id| u128::from_str_radix(id, 16).ok()).collect()
+    }
+
+    /// Checks that the directory may serve as this member. `last` is the membership that the store has recorded.
+    pub(crate) fn check(&self, path: &Path, last: Option<&Member>) -> Result<(), MetadataError> {
+        if let Some(member) = &self.claimed_by {
+            return Err(MetadataError::Claimed { path: path.to_owned(), member: member.clone() });
+        }
+        if let Some(survivor) = &self.superseded_by {
+            return Err(MetadataError::Superseded { path: path.to_owned(), survivor: survivor.clone() });
+        }
+        // The identity may be newer than the store's record, which is updated only at the end of a start.
+        let is_last = |last: &Member| {
+            let is_known = last.cluster_id == self.cluster_id || self.former_cluster_ids.contains(&last.cluster_id);
+            is_known && last.generation <= self.generation
+        };
+        if last.is_none_or(is_last) { Ok(()) } else { Err(MetadataError::forgotten(path, MISMATCH)) }
     }
 
     pub(crate) fn with_origin(self, origin: Origin) -> Self {

@@ -26,6 +26,7 @@ mod controller;
 mod error;
 mod identity;
 pub mod lease;
+mod offline;
 mod raft;
 mod rpc;
 mod seeds;
@@ -43,7 +44,9 @@ use walrus_peer::{PeerListener, Peers};
 use self::bootstrap::Started;
 pub use self::bootstrap::{ELECTION_MS, Setup};
 pub use self::error::MetadataError;
+use self::identity::Identity;
 use self::lease::Lease;
+pub use self::offline::StoppedMetadata;
 use self::raft::RaftNode;
 pub use self::raft::types::{RaftMetrics, node_of};
 use self::state::{Command, Outcome, State};
@@ -62,6 +65,7 @@ pub struct Metadata {
     /// The Raft thread's runtime.
     runtime: Handle,
     foreign: watch::Receiver<Option<Hello>>,
+    is_founder: bool,
     thread: Arc<Mutex<Thread>>,
 }
 
@@ -81,9 +85,9 @@ impl Metadata {
         let handle =
             spawn(setup, started, stopped).map_err(|error| MetadataError::io("start the thread for", &dir, error))?;
         let result = start.await.unwrap_or(Err(MetadataError::Stopped))?;
-        let (Started { raft_node, listener, foreign }, runtime) = result;
+        let (Started { raft_node, listener, foreign, is_founder }, runtime) = result;
         let thread = Arc::new(Mutex::new(Thread { stop: Some(stop), handle }));
-        Ok((Metadata { raft_node, dir, runtime, foreign, thread }, listener))
+        Ok((Metadata { raft_node, dir, runtime, foreign, is_founder, thread }, listener))
     }
 
     /// Reads the state. Keep the closure short, because it blocks the state machine, and do not nest calls.
@@ -209,26 +213,38 @@ impl Metadata {
         self.start_proposal(command).blocking_recv().unwrap_or(Err(MetadataError::Stopped))
     }
 
-    /// Completes when another cluster claims this node as a member while it runs as a cluster of one, and returns the
-    /// error to exit with.
+    /// Completes when this node learns that it serves the wrong cluster, and returns the error to exit with.
     ///
-    /// This means that the node lost its disk and founded a new cluster by mistake. Its lease is revoked, so it
-    /// acknowledges nothing more, and the directory is marked so that later starts fail too.
+    /// Either it lost its disk and founded a cluster by mistake, or its cluster was replaced by one that was formed
+    /// from a survivor. Its lease is revoked, so it acknowledges nothing more, and the directory is marked so that
+    /// later starts fail too.
     pub async fn claimed(&self) -> MetadataError {
+        let path = identity::path_in(&self.dir);
+        let (claimed_by, superseded_by) = tokio::select! {
+            member = self.claiming_member(), if self.is_founder => (Some(member), None),
+            survivor = self.raft_node.peers.superseded() => (None, Some(survivor)),
+        };
+        self.raft_node.lease.revoke();
+        let mark = |it: &mut Identity| (it.claimed_by, it.superseded_by) = (claimed_by.clone(), superseded_by.clone());
+        if let Err(error) = identity::update(&path, mark) {
+            tracing::warn!(%error, "failed to record the other cluster's claim; the next start will not detect it");
+        }
+        match superseded_by {
+            Some(survivor) => MetadataError::Superseded { path, survivor },
+            None => MetadataError::Claimed { path, member: claimed_by.unwrap_or_default() },
+        }
+    }
+
+    /// Waits until another cluster addresses this node as its member while it runs as a cluster of one. Returns the
+    /// sender's address.
+    async fn claiming_member(&self) -> String {
         let mut foreign = self.foreign.clone();
         loop {
-            // Ignore hellos from our own cluster, which looked foreign until this node had joined it.
-            let is_other = |hello: &Hello| hello.membership.cluster_id != self.raft_node.cluster_id;
-            let claim = foreign.borrow_and_update().clone().filter(is_other);
+            let claim = foreign.borrow_and_update().clone();
             if let Some(Hello { address, .. }) = claim
                 && self.view(|state| state.nodes.len() <= 1)
             {
-                self.raft_node.lease.revoke();
-                let path = identity::path_in(&self.dir);
-                if let Err(error) = identity::record_claim(&path, &address) {
-                    tracing::warn!(%error, "failed to record the other cluster's claim; the next start will not detect it");
-                }
-                return MetadataError::Claimed { path, member: address };
+                return address;
             }
             if foreign.changed().await.is_err() {
                 // The acceptor is gone, so the node is stopping.

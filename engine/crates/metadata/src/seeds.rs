@@ -140,12 +140,17 @@ mod tests {
         };
     }
 
+    /// Draws a node, the seeds that it can reach, and whether it loses its disk instead of asking them.
+    fn event() -> impl Strategy<Value = (usize, u8, bool)> {
+        (0..NODES, prop_oneof![Just(ALL_REACHABLE), 0..8u8], prop::bool::weighted(0.2))
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
         fn no_start_order_partition_or_tolerated_disk_loss_founds_a_second_cluster(
-            events in prop::collection::vec((0..NODES, prop_oneof![Just(7u8), 0..8u8], prop::bool::weighted(0.2)), 0..40),
+            events in prop::collection::vec(event(), 0..40),
         ) {
             let (mut disks, mut has_lost_disk) = ([None; NODES], false);
             for (new_id, (node, reachable, loses_disk)) in (1..).zip(events) {

@@ -70,7 +70,7 @@ pub(crate) enum Verdict {
     OtherCluster = 1,
     /// The hello is addressed to another node id.
     OtherNode = 2,
-    /// The caller's node id belongs to a newer data directory.
+    /// The caller's node id belongs to a newer data directory, or a new cluster has replaced the caller's.
     Replaced = 3,
 }
 

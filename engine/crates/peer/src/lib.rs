@@ -107,6 +107,8 @@ pub struct Local {
     pub address: String,
     /// Unset until the node has founded or joined a cluster.
     pub membership: OnceLock<Membership>,
+    /// The clusters that lost their majority and were replaced by one that was formed from this node.
+    pub former_clusters: Vec<u128>,
 }
 
 impl Local {
@@ -136,11 +138,26 @@ pub struct Peers {
     /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
     /// repeatedly.
     replaced: Arc<AtomicBool>,
+    /// The address of a node that has reported this node's cluster as one of its former clusters.
+    superseded_by: watch::Sender<Option<String>>,
 }
 
 impl Peers {
     pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>) -> Self {
-        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default() }
+        Peers {
+            local,
+            lookup,
+            learned: Arc::default(),
+            replaced: Arc::default(),
+            superseded_by: watch::Sender::new(None),
+        }
+    }
+
+    /// Waits until a node reports that a new cluster has replaced this node's cluster, and returns its address.
+    pub async fn superseded(&self) -> String {
+        let mut reports = self.superseded_by.subscribe();
+        // The wait cannot fail, because `self` holds a sender.
+        reports.wait_for(Option::is_some).await.ok().and_then(|address| address.clone()).unwrap_or_default()
     }
 
     /// Returns the current generation of a node id. A peer that presents an older one has been replaced.
@@ -204,6 +221,10 @@ impl Peers {
             Verdict::Welcome => Ok((stream, answer)),
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),
+            Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
+                self.superseded_by.send_replace(Some(address.to_owned()));
+                Err(rejected("its cluster has replaced this one"))
+            }
             Verdict::Replaced => {
                 if !self.replaced.swap(true, Ordering::Relaxed) {
                     tracing::error!("{REPLACED}");
@@ -320,6 +341,7 @@ impl Acceptor {
             {
                 Verdict::Replaced
             }
+            Verdict::OtherCluster if local.former_clusters.contains(&hello.membership.cluster_id) => Verdict::Replaced,
             verdict => verdict,
         };
         let answer = HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
@@ -371,7 +393,8 @@ mod tests {
     /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
     fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
         let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-        let local = Local { node_id, incarnation_id: 1, address: address.into(), membership };
+        let local =
+            Local { node_id, incarnation_id: 1, address: address.into(), membership, former_clusters: Vec::new() };
         let of_others = of_others.to_owned();
         let known = move |node_id| NodeRecord {
             address: (node_id == NodeId(1)).then(|| of_others.clone()),

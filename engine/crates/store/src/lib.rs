@@ -27,6 +27,7 @@ mod backend;
 pub mod disk;
 mod error;
 pub mod format;
+pub mod inspect;
 mod recovery;
 mod replica;
 mod segment;

@@ -9,6 +9,7 @@ pub mod frames;
 pub mod history;
 pub mod idempotent;
 pub mod process;
+pub mod runbook;
 pub mod serial;
 mod skipped;
 pub mod text;

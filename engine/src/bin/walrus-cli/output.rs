@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use walrus_client::protocol::ErrorCode;
 
@@ -110,7 +112,7 @@ impl Output {
             Style::Json => {
                 let mut object = match std::str::from_utf8(record) {
                     Ok(text) => json!({ "value": text }),
-                    Err(_) => json!({ "value_base64": base64(record) }),
+                    Err(_) => json!({ "value_base64": STANDARD.encode(record) }),
                 };
                 if let Some(offset) = offset {
                     object["offset"] = offset.into();
@@ -153,21 +155,6 @@ pub(crate) fn escape(record: &[u8]) -> String {
     text
 }
 
-/// Encodes standard base64 with padding.
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let byte = |index: usize| u32::from(chunk.get(index).copied().unwrap_or(0));
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for position in 0..4 {
-            let digit = (bits >> (18 - 6 * position)) & 63;
-            text.push(if position <= chunk.len() { char::from(DIGITS[digit as usize]) } else { '=' });
-        }
-    }
-    text
-}
-
 /// Returns the rate per second, rounded down.
 pub(crate) fn per_second(count: u64, elapsed: Duration) -> u64 {
     let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1);
@@ -190,15 +177,6 @@ pub(crate) fn thousands(number: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn base64_is_the_standard_one() {
-        let pairs =
-            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy"), ("\u{ff}~", "w79+")];
-        for (plain, encoded) in pairs {
-            assert_eq!(base64(plain.as_bytes()), encoded);
-        }
-    }
 
     #[test]
     fn a_record_cannot_take_over_the_terminal() {

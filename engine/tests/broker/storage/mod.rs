@@ -10,4 +10,5 @@ mod retention;
 mod revision_d547933;
 mod rollover;
 mod stalled_disk;
+mod tools;
 mod writeback;

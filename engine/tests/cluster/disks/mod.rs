@@ -2,6 +2,7 @@
 
 mod disk_full;
 mod empty_disk;
+mod lost_majority;
 mod power_loss;
 mod replace_nodes;
 mod stalled_disk;

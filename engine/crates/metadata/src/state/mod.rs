@@ -16,6 +16,7 @@ mod gaps;
 mod nodes;
 pub mod seal_times;
 pub mod segment_spec;
+mod survivor;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
 pub use self::nodes::DEFAULT_LISTENER;
+pub use self::survivor::{Holdings, Remains};
 pub use self::topics::{TopicConfig, TopicInfo};
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the

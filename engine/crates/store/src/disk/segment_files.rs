@@ -160,7 +160,7 @@ impl Files {
 
     /// Returns the path of a segment's file.
     pub fn path(&self, uid: SegmentUid) -> PathBuf {
-        self.dir.join(format!("{:016x}-{:010}.seg", uid.partition_id, uid.number))
+        self.dir.join(file_name(uid))
     }
 
     /// Returns the path of the spare file for a future segment.
@@ -302,16 +302,25 @@ impl Files {
 
     /// Returns the uids of all segment files, sorted.
     pub fn list(&self) -> io::Result<Vec<SegmentUid>> {
-        let mut uids = Vec::new();
-        for entry in fs::read_dir(&self.dir)? {
-            uids.extend(entry?.file_name().to_str().and_then(parse_name));
-        }
-        uids.sort_unstable();
-        Ok(uids)
+        list(&self.dir)
     }
 }
 
-fn parse_name(name: &str) -> Option<SegmentUid> {
+/// Returns the segments that have a file in `dir`, sorted by uid.
+pub(crate) fn list(dir: &Path) -> io::Result<Vec<SegmentUid>> {
+    let mut uids = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        uids.extend(entry?.file_name().to_str().and_then(parse_name));
+    }
+    uids.sort_unstable();
+    Ok(uids)
+}
+
+pub(crate) fn file_name(uid: SegmentUid) -> String {
+    format!("{:016x}-{:010}.seg", uid.partition_id, uid.number)
+}
+
+pub(crate) fn parse_name(name: &str) -> Option<SegmentUid> {
     let (partition, number) = name.strip_suffix(".seg")?.split_once('-')?;
     Some(SegmentUid {
         partition_id: PartitionId(u64::from_str_radix(partition, 16).ok()?),

@@ -1,7 +1,7 @@
 //! The `LOCK` and `store.json` files, which identify a data directory and record how its last incarnation ended.
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
@@ -89,7 +89,12 @@ impl Identity {
     pub(crate) fn open(dir: &Path, disk: &dyn Disk) -> Result<Self, StoreError> {
         let failed = |error| StoreError::io(format!("opening the data directory {}", dir.display()), error);
         fs::create_dir_all(dir).map_err(failed)?;
-        let held = take_lock(dir)?;
+        Identity::load(dir, disk, take_lock(dir)?)
+    }
+
+    /// Reads or generates the identity of a directory whose lock is `held`. Writes nothing.
+    pub(crate) fn load(dir: &Path, disk: &dyn Disk, held: File) -> Result<Self, StoreError> {
+        let failed = |error| StoreError::io(format!("opening the data directory {}", dir.display()), error);
         let path = dir.join("store.json");
         let (boot_id, mount_id) = (disk.boot_id(), disk.mount_id(dir));
         let mut record = match fs::read(&path) {
@@ -255,6 +260,24 @@ fn take_lock(dir: &Path) -> Result<File, StoreError> {
     file.rewind().map_err(failed)?;
     file.write_all(format!("{:<PID_BYTES$}", std::process::id()).as_bytes()).map_err(failed)?;
     Ok(file)
+}
+
+/// Locks the directory like a broker, but writes nothing, so that it works on a read-only file system too.
+pub(crate) fn lock_unchanged(dir: &Path, is_exclusive: bool) -> Result<File, StoreError> {
+    let path = dir.join("LOCK");
+    let failed = |error| StoreError::io(format!("locking {}", path.display()), error);
+    let file = match File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && is_exclusive => File::create(&path),
+        // No broker holds a directory without a lock file, so a reader needs no more than a handle.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return File::open(dir).map_err(failed),
+        opened => opened,
+    };
+    let file = file.map_err(failed)?;
+    match if is_exclusive { file.try_lock() } else { file.try_lock_shared() } {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(StoreError::InUse { path: dir.to_path_buf(), pid: 0 }),
+        Err(TryLockError::Error(error)) => Err(failed(error)),
+    }
 }
 
 fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {

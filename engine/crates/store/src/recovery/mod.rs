@@ -6,7 +6,7 @@
 //! Above the mark, the segment ends at the first invalid batch. After a process crash that is a torn write, which was
 //! never acknowledged. After a power failure, a page-cache segment may also have lost acknowledged records.
 
-mod consistency;
+pub(crate) mod consistency;
 pub(crate) mod data_dir;
 #[cfg(test)]
 mod golden;
@@ -275,7 +275,7 @@ pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::
     let mut bytes = vec![0; FOOTER_BYTES];
     disk.read(file, at, &mut bytes)?;
     let Ok(footer) = Footer::decode(&bytes) else { return Ok(None) };
-    if footer.uid != uid || footer.data_end + footer.total_bytes() != length {
+    if footer.uid != uid || footer.data_end.checked_add(footer.total_bytes()) != Some(length) {
         return Ok(None);
     }
     bytes.resize(footer.total_bytes() as usize, 0);
@@ -311,7 +311,7 @@ impl Scan {
 /// Reads and verifies the batches of a file, up to record `limit`.
 fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Result<Scan> {
     let (disk, uid) = (&*shared.disk, spec.uid);
-    let mut window = Window { file, disk, length: file.metadata()?.len(), start: 0, bytes: Vec::new() };
+    let mut window = Window::new(file, disk)?;
     let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
     let mark = window.at(MARK_POSITION, FlushedMark::BYTES as u64)?.map(FlushedMark::decode).unwrap_or_default();
     let is_unmarked = mark == FlushedMark::default();
@@ -381,7 +381,7 @@ impl Scan {
 }
 
 /// A buffered view of a file, so that scanning small batches takes few system calls.
-struct Window<'a> {
+pub(crate) struct Window<'a> {
     file: &'a File,
     disk: &'a dyn Disk,
     length: u64,
@@ -389,9 +389,13 @@ struct Window<'a> {
     bytes: Vec<u8>,
 }
 
-impl Window<'_> {
+impl<'a> Window<'a> {
+    pub(crate) fn new(file: &'a File, disk: &'a dyn Disk) -> io::Result<Self> {
+        Ok(Window { file, disk, length: file.metadata()?.len(), start: 0, bytes: Vec::new() })
+    }
+
     /// Returns the bytes in a range, or `None` if it extends past the end of the file.
-    fn at(&mut self, position: u64, length: u64) -> io::Result<Option<&[u8]>> {
+    pub(crate) fn at(&mut self, position: u64, length: u64) -> io::Result<Option<&[u8]>> {
         if position + length > self.length {
             return Ok(None);
         }
@@ -407,7 +411,7 @@ impl Window<'_> {
     }
 
     /// Returns the header of the batch at `position` if it is valid and belongs to segment `uid`.
-    fn batch(&mut self, position: u64, uid: SegmentUid) -> io::Result<Option<BatchHeader>> {
+    pub(crate) fn batch(&mut self, position: u64, uid: SegmentUid) -> io::Result<Option<BatchHeader>> {
         let header = self.at(position, BATCH_HEADER_BYTES as u64)?.and_then(|bytes| BatchHeader::decode(bytes).ok());
         let Some(header) = header.filter(|header| header.uid == uid && header.count > 0) else { return Ok(None) };
         let Some(bytes) = self.at(position, header.total_bytes())? else { return Ok(None) };
@@ -422,7 +426,7 @@ impl Window<'_> {
     }
 
     /// Returns the position and header of the next valid batch from `position` that starts at `from_index` or later.
-    fn next_batch(
+    pub(crate) fn next_batch(
         &mut self,
         mut position: u64,
         uid: SegmentUid,
@@ -455,7 +459,7 @@ impl Window<'_> {
     }
 
     /// Counts the nonzero bytes after `position`. Preallocated space reads as zeros.
-    fn nonzero_after(&mut self, mut position: u64) -> io::Result<u64> {
+    pub(crate) fn nonzero_after(&mut self, mut position: u64) -> io::Result<u64> {
         let mut count = 0;
         while position < self.length {
             let length = WINDOW_BYTES.min(self.length - position);

@@ -340,7 +340,7 @@ fn stamp_entry(stamp: u64) -> FenceEntry {
 /// The contents of the file at startup.
 #[derive(Debug, Default)]
 pub(crate) struct StoredFences {
-    entries: HashMap<SegmentUid, FenceEntry>,
+    pub(crate) entries: HashMap<SegmentUid, FenceEntry>,
     /// The directory stamp of the last incarnation that used the file.
     pub(crate) stamp: Option<u64>,
     /// File position after which there are only zeros.

@@ -34,7 +34,7 @@ use crate::segment::Inner;
 use crate::{Shared, StoreError, recovery};
 
 const HALF_BYTES: u64 = if cfg!(feature = "sim") { 256 << 10 } else { 32 << 20 };
-const PAGE: u64 = 4096;
+pub(crate) const PAGE: u64 = 4096;
 /// Whether a round is fsynced before it is acknowledged. False only in the build that the power-cut tests must detect.
 const FLUSHED: bool = !cfg!(feature = "lying-flush");
 /// Maximum size of a round.
@@ -354,7 +354,7 @@ pub(crate) fn replay(path: &Path, id: u64, files: &Files, disk: &dyn Disk) -> Re
     Ok(Replayed { segments, is_torn: !is_complete })
 }
 
-fn parts_by_segment(bytes: &[u8], id: u64) -> BTreeMap<SegmentUid, Vec<Part<'_>>> {
+pub(crate) fn parts_by_segment(bytes: &[u8], id: u64) -> BTreeMap<SegmentUid, Vec<Part<'_>>> {
     let mut rounds = complete_rounds(bytes, id);
     rounds.sort_unstable_by_key(|(header, _)| header.sequence);
     let mut segments: BTreeMap<SegmentUid, Vec<Part<'_>>> = BTreeMap::new();

@@ -15,7 +15,7 @@ mod read;
 mod write;
 
 pub use self::compression::{Decoder, DecoderLimits};
-pub use self::read::{PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
+pub use self::read::{EntireRecord, PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
 pub use self::write::from_payloads;
 use crate::types::Offset;
 
@@ -141,6 +141,11 @@ pub fn batches(bytes: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
     })
 }
 
+/// Returns true if the checksum of a complete batch is correct.
+pub fn has_checksum(batch: &[u8]) -> bool {
+    crc_fast::crc32_iscsi(&batch[CRC_END..]) == i32_at(batch, 17) as u32
+}
+
 /// The reason that a producer's batch is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadBatch {
@@ -191,7 +196,7 @@ impl<'a> RecordBatch<'a> {
         if header.total_bytes != bytes.len() {
             return Err(BadBatch::NotOne);
         }
-        if crc_fast::crc32_iscsi(&bytes[CRC_END..]) != i32_at(bytes, 17) as u32 {
+        if !has_checksum(bytes) {
             return Err(BadBatch::Corrupt);
         }
         if header.attributes & CONTROL != 0 {

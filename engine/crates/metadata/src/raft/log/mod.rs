@@ -10,6 +10,7 @@
 
 pub(crate) mod file;
 mod memory;
+pub(crate) mod stored;
 mod writer;
 
 use std::fmt::Debug;

@@ -13,6 +13,7 @@
 #[cfg(test)]
 mod golden;
 mod legacy;
+pub(crate) mod stored;
 
 use std::cell::Cell;
 use std::fs;

@@ -5,8 +5,11 @@
 //! ```
 //! The attributes are one byte and all other numbers are zigzag varints. A length of −1 means null.
 
+mod entire;
+
 use std::io::{self, BufRead, Read, Take};
 
+pub use self::entire::EntireRecord;
 use super::compression::{Decoder, Stream};
 use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, batches};
 use crate::records::{PREFIX_BYTES, put_prefix};

@@ -114,12 +114,29 @@ impl LogFile {
     /// Opens or creates the file, and passes each stored operation to `replay` in order.
     pub(crate) fn open(
         path: &Path,
-        mut replay: impl FnMut(Kind, &[u8]) -> Result<(), String>,
+        replay: impl FnMut(Kind, &[u8]) -> Result<(), String>,
     ) -> Result<Self, MetadataError> {
         if !path.try_exists().map_err(|error| MetadataError::io("find", path, error))? {
             create(path, HALF_BYTES).map_err(|error| MetadataError::io("create", path, error))?;
         }
-        let (file, half_bytes) = open_file(path)?;
+        Ok(LogFile::load(path, true, replay)?.0)
+    }
+
+    /// Passes each stored operation to `replay` without changing the file. Returns true if its last record is torn.
+    pub(crate) fn read(
+        path: &Path,
+        replay: impl FnMut(Kind, &[u8]) -> Result<(), String>,
+    ) -> Result<bool, MetadataError> {
+        Ok(LogFile::load(path, false, replay)?.1)
+    }
+
+    /// Opens and replays an existing file. Also returns whether its last record is torn.
+    fn load(
+        path: &Path,
+        is_writable: bool,
+        mut replay: impl FnMut(Kind, &[u8]) -> Result<(), String>,
+    ) -> Result<(Self, bool), MetadataError> {
+        let (file, half_bytes) = open_file(path, is_writable)?;
         let mut bytes = Vec::new();
         (&file).read_to_end(&mut bytes).map_err(|error| match error.raw_os_error() {
             Some(libc::EIO) => MetadataError::corrupt(path, "the device reported a read error"),
@@ -134,7 +151,11 @@ impl LogFile {
                 .map_err(|reason| MetadataError::corrupt(path, &reason))?;
         }
         log.check_for_corruption(&halves)?;
-        Ok(log)
+        let next = halves[(log.checkpoint % 2) as usize].get(log.position as usize..).unwrap_or_default();
+        let is_torn = next.get(..RECORD_HEADER).is_some_and(|header| {
+            log.checkpoint > 0 && (u64_at(header, 16), u64_at(header, 24)) == (log.checkpoint, log.sequence)
+        });
+        Ok((log, is_torn))
     }
 
     /// Writes operations durably. Returns false, without writing, if a [`LogFile::checkpoint`] is needed instead.
@@ -308,9 +329,9 @@ fn half(bytes: &[u8], half_bytes: u64, index: u64) -> &[u8] {
     &bytes[start.min(bytes.len())..end.min(bytes.len())]
 }
 
-fn open_file(path: &Path) -> Result<(File, u64), MetadataError> {
+fn open_file(path: &Path, is_writable: bool) -> Result<(File, u64), MetadataError> {
     let wrap = |error| MetadataError::io("open", path, error);
-    let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DSYNC).open(path).map_err(wrap)?;
+    let file = OpenOptions::new().read(true).write(is_writable).custom_flags(libc::O_DSYNC).open(path).map_err(wrap)?;
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0).map_err(wrap)?;
     if header[..8] != *FILE_MAGIC {
@@ -321,7 +342,7 @@ fn open_file(path: &Path) -> Result<(File, u64), MetadataError> {
     if crc(&header[..20]) != u32_at(&header, 20) {
         return Err(MetadataError::corrupt(path, "header checksum mismatch"));
     }
-    if found != VERSION {
+    if found != VERSION && is_writable {
         // The header lies within one sector, so this write is atomic.
         header = encode_header(u64_at(&header, 12));
         file.write_all_at(&header, 0).map_err(|error| MetadataError::io("upgrade", path, error))?;

@@ -1,0 +1,184 @@
+//! The metadata of a stopped node, for the offline tools: reads it, and replaces it with that of a new cluster.
+//!
+//! The replacement changes three files, and a crash must leave either all old or all new ones:
+//!
+//! ```text
+//! write the files in metadata/next.tmp/ ─▶ rename it to metadata/next/ ─▶ move each file up ─▶ remove next/
+//!                                          (the commit point)             (also done by the next start)
+//! ```
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::{fs, io};
+
+use openraft::{CommittedLeaderId, LogId};
+use walrus_common::platform::atomic_file::sync_dir;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::platform::random::random_u128;
+use walrus_common::types::{DirectoryStamp, Member, NodeId};
+use walrus_peer::{Local, NodeRecord, Peers};
+
+use crate::MetadataError;
+use crate::identity::{Identity, MISMATCH};
+use crate::raft::log::file;
+use crate::raft::log::stored::{self, StoredLog};
+use crate::raft::state_machine::stored::{StoredState, write_first_snapshot};
+use crate::raft::types::raft_id;
+use crate::state::{Holdings, NodeInfo, Remains, State};
+
+const IDENTITY: &str = "cluster.json";
+const LOG: &str = "log";
+const SNAPSHOT: &str = "snapshot";
+/// The folder whose files have replaced those in the metadata directory.
+const COMMITTED: &str = "next";
+
+/// The contents of a metadata directory. The caller holds the lock of the data directory.
+pub struct StoppedMetadata {
+    /// The result of all entries in the Raft log. The last ones may not be known to be committed, but the majority may
+    /// have acted on them.
+    pub state: State,
+    /// Index of the last entry.
+    pub last_index: u64,
+    /// The Raft log ends with an invalid record, as after a crash during a write.
+    pub is_log_torn: bool,
+    dir: PathBuf,
+    identity: Identity,
+    stamp: Option<u64>,
+}
+
+impl StoppedMetadata {
+    /// Reads and verifies the files without changing them. Returns `None` if there is no identity file, and otherwise
+    /// fails with one error per damaged file.
+    pub fn read(dir: &Path) -> Result<Option<Self>, Vec<MetadataError>> {
+        let (log_path, snapshot_path) = (current(dir, LOG), current(dir, SNAPSHOT));
+        let Some(identity) = Identity::read(&current(dir, IDENTITY)).transpose() else { return Ok(None) };
+        let (identity, log, mut stored) =
+            match (identity, StoredLog::read(&log_path), StoredState::read(&snapshot_path)) {
+                (Ok(identity), Ok(log), Ok(stored)) => (identity, log, stored),
+                (identity, log, stored) => {
+                    return Err([identity.err(), log.err(), stored.err()].into_iter().flatten().collect());
+                }
+            };
+        if stored.cluster_id.as_ref().is_some_and(|id| *id != identity.member().cluster_id) {
+            return Err(vec![MetadataError::forgotten(&snapshot_path, "belongs to another cluster")]);
+        }
+        if stored.last_index() < log.purged_index {
+            return Err(vec![MetadataError::forgotten(&snapshot_path, "is missing or older than the Raft log")]);
+        }
+        stored.apply(log.entries);
+        Ok(Some(StoppedMetadata {
+            last_index: stored.last_index(),
+            state: stored.into_state(),
+            is_log_torn: log.is_torn,
+            dir: dir.to_owned(),
+            identity,
+            stamp: file::read_stamp(&log_path).map_err(|error| vec![error])?,
+        }))
+    }
+
+    /// Fails if a broker would refuse to start on these files, given the store's `stamp` and `member`.
+    pub fn check(&self, stamp: DirectoryStamp, member: Option<&Member>) -> Result<(), MetadataError> {
+        if !stamp.accepts(self.stamp) {
+            return Err(MetadataError::forgotten(&self.dir.join(LOG), MISMATCH));
+        }
+        self.identity.check(&self.dir.join(IDENTITY), member)
+    }
+
+    pub fn node_id(&self) -> NodeId {
+        self.identity.node_id
+    }
+
+    /// Returns the cluster id, as 32 hex digits.
+    pub fn cluster_id(&self) -> String {
+        self.identity.member().cluster_id
+    }
+
+    /// Returns the id and peer address of each other node.
+    pub fn other_members(&self) -> Vec<(NodeId, String)> {
+        let others = self.state.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id());
+        others.map(|(node_id, node)| (*node_id, node.peer_address.clone())).collect()
+    }
+
+    /// Returns the first of `nodes` that answers at its address as a member of this cluster.
+    pub async fn first_running(&self, nodes: &[(NodeId, String)]) -> Option<NodeId> {
+        let local = Local {
+            node_id: self.node_id(),
+            incarnation_id: 0,
+            address: String::new(),
+            membership: OnceLock::new(),
+            former_clusters: Vec::new(),
+        };
+        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()));
+        for (node_id, address) in nodes {
+            let reply = peers.probe(address).await;
+            if reply.is_ok_and(|reply| reply.membership.cluster_id == self.identity.cluster_id()) {
+                return Some(*node_id);
+            }
+        }
+        None
+    }
+
+    /// Changes [`Self::state`] to a cluster of only this node, and returns what remains of each partition. Writes
+    /// nothing. Returns `None` if the metadata does not list this node.
+    pub fn keep_only_this_node(&mut self, disk_id: String, held: &Holdings) -> Option<Vec<Remains>> {
+        let known = self.state.nodes.get(&self.node_id())?.clone();
+        let info = NodeInfo { generation: self.identity.generation, disk_id, ..known };
+        Some(self.state.keep_only(self.identity.node_id, info, held, now_ms()))
+    }
+
+    /// Replaces the files with those of a new cluster that starts from [`Self::state`]. Returns its cluster id.
+    pub fn write_new_cluster(self) -> Result<String, MetadataError> {
+        let dir = self.dir.clone();
+        let cluster_id = self.commit()?;
+        complete_replacement(&dir)?;
+        Ok(cluster_id)
+    }
+
+    fn commit(self) -> Result<String, MetadataError> {
+        assert!(self.state.nodes.keys().eq([&self.node_id()]), "the new cluster consists of this node");
+        complete_replacement(&self.dir)?;
+        let staged = self.dir.join(COMMITTED).with_extension("tmp");
+        let failed = |error| MetadataError::io("write", &staged, error);
+        // An earlier attempt may have been interrupted.
+        ignore_missing(fs::remove_dir_all(&staged)).and_then(|()| fs::create_dir(&staged)).map_err(failed)?;
+        let identity = self.identity.successor(random_u128().map_err(failed)?);
+        let cluster_id = identity.member().cluster_id;
+        // The log starts purged, so that nodes that join receive the snapshot.
+        let voter = raft_id(identity.generation, identity.node_id);
+        let first = LogId::new(CommittedLeaderId::new(1, voter), self.last_index + 1);
+        write_first_snapshot(&staged.join(SNAPSHOT), first, &cluster_id, self.state).map_err(failed)?;
+        stored::write_purged(&staged.join(LOG), first)?;
+        file::write_stamp(&staged.join(LOG), self.stamp.unwrap_or(0))?;
+        identity.write(&staged.join(IDENTITY))?;
+        fs::rename(&staged, self.dir.join(COMMITTED)).and_then(|()| sync_dir(&self.dir)).map_err(failed)?;
+        Ok(cluster_id)
+    }
+}
+
+/// Moves the files of a committed replacement into place, if there is one.
+pub(crate) fn complete_replacement(dir: &Path) -> Result<(), MetadataError> {
+    let committed = dir.join(COMMITTED);
+    let complete = || {
+        if !committed.try_exists()? {
+            return Ok(());
+        }
+        // The process that committed may have crashed before its rename was durable.
+        sync_dir(dir)?;
+        for name in [SNAPSHOT, LOG, IDENTITY] {
+            ignore_missing(fs::rename(committed.join(name), dir.join(name)))?;
+        }
+        sync_dir(dir)?;
+        fs::remove_dir_all(&committed)?;
+        sync_dir(dir)
+    };
+    complete().map_err(|error| MetadataError::io("install the files of", &committed, error))
+}
+
+/// Returns the path of a file, taking into account a replacement that is committed but not complete.
+fn current(dir: &Path, name: &str) -> PathBuf {
+    Some(dir.join(COMMITTED).join(name)).filter(|path| path.exists()).unwrap_or_else(|| dir.join(name))
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

@@ -1,0 +1,70 @@
+//! Reads and creates the snapshot of a stopped node, without a running state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+use openraft::{BasicNode, LogId, Membership, StoredMembership};
+
+use super::{Applied, Content, Meta, apply_entry, decode_content, read_snapshot, write_snapshot};
+use crate::MetadataError;
+use crate::raft::compression::pack;
+use crate::raft::types::{Entry, RaftId, raft_id};
+use crate::state::State;
+
+/// The state in a snapshot file, and in the entries that were applied to it since it was read.
+pub(crate) struct StoredState {
+    applied: Applied,
+    /// The cluster that the snapshot names, if there is one.
+    pub(crate) cluster_id: Option<String>,
+}
+
+impl StoredState {
+    /// Reads and verifies the file without changing it.
+    pub(crate) fn read(path: &Path) -> Result<Self, MetadataError> {
+        let (snapshot, cluster_id) = read_snapshot(path)?;
+        let mut applied = Applied::default();
+        if let Some((meta, body)) = snapshot {
+            let content = decode_content(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
+            (applied.state, applied.last) = (content.state, meta.last_log_id);
+        }
+        Ok(StoredState { applied, cluster_id })
+    }
+
+    /// Applies those of the consecutive `entries` that the state does not include yet.
+    pub(crate) fn apply(&mut self, entries: Vec<Entry>) {
+        let last = self.applied.last.map(|id| id.index);
+        for entry in entries.into_iter().filter(|entry| Some(entry.log_id.index) > last) {
+            apply_entry(&mut self.applied, entry);
+        }
+    }
+
+    /// Returns the index of the last applied entry, or 0.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.applied.last.map_or(0, |id| id.index)
+    }
+
+    pub(crate) fn into_state(self) -> State {
+        self.applied.state
+    }
+}
+
+/// Durably writes the snapshot with which a cluster starts at entry `first`. The nodes of `state` are its voters.
+pub(crate) fn write_first_snapshot(
+    path: &Path,
+    first: LogId<RaftId>,
+    cluster_id: &str,
+    state: State,
+) -> io::Result<()> {
+    let nodes =
+        state.nodes.iter().map(|(id, node)| (raft_id(node.generation, *id), BasicNode::new(&node.peer_address)));
+    let nodes: BTreeMap<RaftId, BasicNode> = nodes.collect();
+    let voters: BTreeSet<RaftId> = nodes.keys().copied().collect();
+    let meta = Meta {
+        last_log_id: Some(first),
+        last_membership: StoredMembership::new(Some(first), Membership::new(vec![voters], nodes)),
+        snapshot_id: format!("{}-{}", first.index, state.commands),
+    };
+    let content = Content { meta, cluster_id: Some(cluster_id.to_owned()), state };
+    write_snapshot(path, &pack(serde_json::to_vec(&content)?))
+}

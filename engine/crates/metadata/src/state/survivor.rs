@@ -1,0 +1,160 @@
+//! Turns the metadata of a cluster that has lost its majority into that of a cluster of one surviving node.
+//!
+//! The survivor's metadata may be outdated, so the old cluster may have assigned offsets, segment numbers and partition
+//! ids that it does not list. Every partition therefore continues after an offset gap, and no number or id of which the
+//! survivor's disk holds a trace is assigned again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+
+use super::{Closing, Loss, NodeInfo, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
+
+/// What a surviving node has on its disk.
+#[derive(Debug, Default)]
+pub struct Holdings {
+    /// The number of records and of bytes in each segment file.
+    pub files: BTreeMap<SegmentUid, (u64, u64)>,
+    /// The segments that have a fence entry.
+    pub fenced: BTreeSet<SegmentUid>,
+}
+
+/// What a new cluster keeps of one partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Remains {
+    pub partition_id: PartitionId,
+    /// Number of records.
+    pub records: u64,
+    /// The new gaps, in offset order. The last one is the possible loss at the end of the partition.
+    pub missing: Vec<Loss>,
+}
+
+impl State {
+    /// Returns true if the segment was opened after the last change that this state includes.
+    pub fn is_older_than(&self, uid: SegmentUid) -> bool {
+        let partition = self.partition_by_id(uid.partition_id);
+        partition.map_or(!self.has_assigned(uid.partition_id), |partition| uid.number > partition.last().number)
+    }
+
+    /// Removes all nodes but `node_id`, and all records that it does not hold.
+    pub(crate) fn keep_only(&mut self, node_id: NodeId, info: NodeInfo, held: &Holdings, at_ms: u64) -> Vec<Remains> {
+        let replica = Replica { node_id, disk_id: info.disk_id.clone() };
+        // No process has this incarnation any longer, so the next start seals the new segments and opens its own.
+        let next = Placement {
+            leader: node_id,
+            leader_incarnation: info.incarnation_id,
+            replicas: vec![replica.clone()],
+            write_quorum: 1,
+        };
+        self.generations.insert(node_id, info.generation);
+        self.nodes = BTreeMap::from([(node_id, info)]);
+        self.leaving.clear();
+        self.declared_dead.clear();
+        // The uids are sorted, so each partition ends up with its highest segment number.
+        let traces: BTreeSet<SegmentUid> = held.files.keys().chain(&held.fenced).copied().collect();
+        let highest: BTreeMap<PartitionId, u64> = traces.iter().map(|uid| (uid.partition_id, uid.number)).collect();
+        self.commands = self.commands.max(highest.keys().last().map_or(0, |id| id.0)) + 1;
+
+        let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
+        let reduce = |partition_id| {
+            let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
+            let mut missing = partition.keep_sealed(&replica, held);
+            let last = partition.last();
+            let uid = SegmentUid { partition_id, number: last.number };
+            let (count, bytes) = held.files.get(&uid).copied().unwrap_or_default();
+            let from = last.base_offset + count;
+            let closing = Closing {
+                segment: SegmentAt { uid, epoch: last.epoch },
+                count,
+                bytes,
+                possible_loss: true,
+                holders: Some(vec![replica.clone()]),
+                next: next.clone(),
+                cursors: Vec::new(),
+                hands_over: false,
+                ahead_ms: None,
+                incomplete: Vec::new(),
+            };
+            assert!(self.seal_and_open(&closing, at_ms), "the closing names the last segment at its epoch");
+            let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
+            let open = partition.segments.last_mut().expect("a chain is never empty");
+            open.number = open.number.max(highest.get(&partition_id).map_or(0, |number| number + 1));
+            let tail = open.base_offset;
+            missing.push(Loss { from, next: tail, exact: false });
+            Remains { partition_id, records: partition.records_between(partition.first_offset(), tail), missing }
+        };
+        ids.into_iter().map(reduce).collect()
+    }
+}
+
+impl PartitionInfo {
+    /// Makes `replica` the only replica of each sealed segment, and cuts the segment to the records that it holds.
+    /// Returns the resulting gaps.
+    fn keep_sealed(&mut self, replica: &Replica, held: &Holdings) -> Vec<Loss> {
+        let (mut missing, mut index): (Vec<Loss>, usize) = (Vec::new(), 0);
+        while let Phase::Sealed { count, .. } = self.segments[index].phase {
+            let segment = &mut self.segments[index];
+            segment.replicas = vec![replica.clone()];
+            segment.incomplete.clear();
+            // A segment has one writer, so a file holds a prefix of it even if the node is not listed as a replica.
+            let uid = SegmentUid { partition_id: self.id, number: segment.number };
+            let left = held.files.get(&uid).map_or(0, |(records, _)| *records);
+            if left < count {
+                let (from, next) = (segment.base_offset + left, segment.base_offset + count);
+                match missing.last_mut() {
+                    Some(last) if last.next == from => last.next = next,
+                    _ => missing.push(Loss { from, next, exact: true }),
+                }
+                self.truncate_sealed(index, left);
+            }
+            // A segment without records has left the chain.
+            index += usize::from(left > 0 || count == 0);
+        }
+        missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use walrus_common::types::Offset;
+
+    use super::*;
+    use crate::state::fixtures;
+
+    #[test]
+    fn missing_records_become_gaps_and_nothing_on_the_disk_is_assigned_again() {
+        let mut state = State::default();
+        state.apply(&fixtures::create_topic("t", 3));
+        let partition = state.partitions.values_mut().next().expect("a partition");
+        let (partition_id, open) = (partition.id, partition.last().clone());
+        partition.segments = (1..=5).map(|_| open.clone()).collect();
+        for (number, segment) in (1..).zip(&mut partition.segments) {
+            (segment.number, segment.base_offset) = (number, Offset(10 * (number - 1)));
+            if number < 5 {
+                segment.phase = Phase::Sealed { count: 10, bytes: 100, at_ms: 0 };
+            }
+        }
+        let uid = |number| SegmentUid { partition_id, number };
+        let unknown = SegmentUid { partition_id: PartitionId(70), number: 1 };
+        let files = [(uid(1), 10), (uid(2), 4), (uid(4), 10), (uid(5), 3), (uid(6), 1), (unknown, 1)];
+        let held = Holdings { files: files.map(|(uid, count)| (uid, (count, 100))).into(), fenced: [uid(7)].into() };
+        assert_eq!([uid(5), uid(6), unknown].map(|uid| state.is_older_than(uid)), [false, true, true]);
+
+        let info = r#"{"generation": 0, "disk_id": "d", "run_id": 1, "peer_address": "", "client_address": ""}"#;
+        let remains = state.keep_only(NodeId(2), serde_json::from_str(info).expect("a node"), &held, 0);
+
+        let partition = state.named("t");
+        let tail = partition.last().base_offset;
+        assert!(tail > Offset(1 << 30), "offsets that the old cluster may have assigned are skipped");
+        let missing = vec![
+            Loss { from: Offset(14), next: Offset(30), exact: true },
+            Loss { from: Offset(43), next: tail, exact: false },
+        ];
+        assert_eq!(partition.lost, missing);
+        assert_eq!(remains, [Remains { partition_id, records: 27, missing }]);
+        assert_eq!(partition.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 2, 4, 5, 8]);
+        let only_replica = [Replica { node_id: NodeId(2), disk_id: "d".into() }];
+        assert!(partition.segments.iter().all(|segment| segment.replicas == only_replica));
+        assert!(state.has_assigned(unknown.partition_id));
+    }
+}

@@ -1,0 +1,197 @@
+//! Reads the store of a stopped node, for the offline tools. Nothing here changes the contents of a file.
+//!
+//! A segment is read as the next start will see it: batches that are only in the journal count as part of their file.
+
+mod segment;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use walrus_common::platform::atomic_file::sync_parent;
+use walrus_common::platform::disk::RealDisk;
+use walrus_common::types::{DirectoryStamp, Member, SegmentUid};
+
+pub use self::segment::{SegmentFile, SegmentScan};
+use crate::StoreError;
+use crate::disk::segment_files;
+use crate::format::{FenceEntry, RoundHeader};
+use crate::recovery::consistency;
+use crate::recovery::data_dir::{Identity, lock_unchanged};
+use crate::replica::fences;
+use crate::write::journal;
+
+/// The journaled batches of one segment, by their position in its file.
+type Journaled = BTreeMap<u64, Vec<u8>>;
+
+/// Something in a file that is not as it was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    pub file: PathBuf,
+    /// False for the traces of a crash, which the next start cleans up.
+    pub is_damage: bool,
+    /// Position in the file, in bytes.
+    pub position: Option<u64>,
+    /// Indices of the affected records within their segment.
+    pub records: Option<Range<u64>>,
+    pub problem: String,
+}
+
+impl Finding {
+    /// Describes damage that concerns a file as a whole.
+    pub fn damage(file: &Path, problem: impl Into<String>) -> Self {
+        Finding { file: file.to_owned(), is_damage: true, position: None, records: None, problem: problem.into() }
+    }
+
+    fn at(self, position: u64) -> Self {
+        Finding { position: Some(position), ..self }
+    }
+}
+
+/// What `store.json` says about a data directory.
+#[derive(Debug, Clone)]
+pub struct StoreRecord {
+    /// 32 hex digits.
+    pub disk_id: String,
+    pub stamp: DirectoryStamp,
+    pub member: Option<Member>,
+    pub ended_cleanly: bool,
+}
+
+/// A data directory that no broker uses. None can start on it while this value exists.
+#[derive(Debug)]
+pub struct StoppedStore {
+    dir: PathBuf,
+    identity: Result<Identity, StoreError>,
+    journaled: BTreeMap<SegmentUid, Journaled>,
+    journal_findings: Vec<Finding>,
+    _lock: File,
+}
+
+impl StoppedStore {
+    /// Returns true if `dir` holds any part of a data directory.
+    pub fn is_at(dir: &Path) -> bool {
+        ["store.json", "fences", "metadata/cluster.json"].iter().any(|name| dir.join(name).is_file())
+    }
+
+    /// Locks the directory and reads its journal. Without `is_exclusive`, other readers may open it too. Fails with
+    /// [`StoreError::InUse`] if a broker runs on it, but not because of damage.
+    pub fn open(dir: &Path, is_exclusive: bool) -> Result<Self, StoreError> {
+        let lock = lock_unchanged(dir, is_exclusive)?;
+        let shared_lock = lock.try_clone().map_err(|error| StoreError::io("locking the data directory", error))?;
+        let identity = Identity::load(dir, &RealDisk, shared_lock);
+        let (journaled, journal_findings) = match &identity {
+            Ok(identity) => read_journal(&dir.join("journal"), identity),
+            Err(_) => Default::default(),
+        };
+        Ok(StoppedStore { dir: dir.to_owned(), identity, journaled, journal_findings, _lock: lock })
+    }
+
+    /// Returns the contents of `store.json`.
+    pub fn record(&self) -> Result<StoreRecord, StoreError> {
+        let identity = self.identity.as_ref().map_err(StoreError::clone)?;
+        Ok(StoreRecord {
+            disk_id: format!("{:032x}", identity.disk_id()),
+            stamp: identity.stamp(),
+            member: identity.member(),
+            ended_cleanly: identity.ended_cleanly(),
+        })
+    }
+
+    /// Fails if a broker would refuse to start because the store's files do not belong together.
+    pub fn check_consistency(&self) -> Result<(), StoreError> {
+        let identity = self.identity.as_ref().map_err(StoreError::clone)?;
+        consistency::check(identity, &self.dir, self.fences()?.stamp, &RealDisk)
+    }
+
+    /// Verifies all files of the store except the segments.
+    pub fn verify_control_files(&self) -> Vec<Finding> {
+        let mut findings = self.journal_findings.clone();
+        let path = self.dir.join("fences");
+        // The consistency check reports a file that is missing or unreadable.
+        let bytes = fs::read(&path).unwrap_or_default();
+        for (index, slot) in bytes.chunks_exact(FenceEntry::BYTES).enumerate() {
+            if slot.iter().any(|byte| *byte != 0) && FenceEntry::decode(slot).is_err() {
+                findings
+                    .push(Finding::damage(&path, "a fence entry is corrupt").at((index * FenceEntry::BYTES) as u64));
+            }
+        }
+        if let Err(error) = self.check_consistency() {
+            findings.push(Finding::damage(&self.dir.join("store.json"), error.to_string()));
+        }
+        findings
+    }
+
+    /// Returns the segments that have a file, sorted by uid.
+    pub fn segments(&self) -> Result<Vec<SegmentUid>, StoreError> {
+        let dir = self.dir.join("segments");
+        segment_files::list(&dir).map_err(|error| StoreError::io(format!("listing {}", dir.display()), error))
+    }
+
+    /// Returns the segments that have a fence entry, with or without a file.
+    pub fn fenced_segments(&self) -> Result<Vec<SegmentUid>, StoreError> {
+        Ok(self.fences()?.entries.into_keys().collect())
+    }
+
+    /// Returns the path of a segment's file, which need not exist.
+    pub fn segment_path(&self, uid: SegmentUid) -> PathBuf {
+        self.dir.join("segments").join(segment_files::file_name(uid))
+    }
+
+    /// Opens a segment file of this store.
+    pub fn open_segment(&self, path: &Path) -> io::Result<SegmentFile<'_>> {
+        let mut file = SegmentFile::open(path)?;
+        file.journaled = self.journaled.get(&file.uid);
+        Ok(file)
+    }
+
+    /// Returns the path under which [`StoppedStore::keep_orphan`] keeps a segment.
+    pub fn orphan_path(&self, uid: SegmentUid) -> PathBuf {
+        self.segment_path(uid).with_extension("seg.orphan")
+    }
+
+    /// Durably links a segment's file under a second name, which a broker neither reads nor deletes.
+    pub fn keep_orphan(&self, uid: SegmentUid) -> Result<(), StoreError> {
+        let link = self.orphan_path(uid);
+        let linked = match fs::hard_link(self.segment_path(uid), &link) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => sync_parent(&link),
+        };
+        linked.map_err(|error| StoreError::io(format!("creating {}", link.display()), error))
+    }
+
+    fn fences(&self) -> Result<fences::StoredFences, StoreError> {
+        let path = self.dir.join("fences");
+        fences::read(&path).map_err(|error| StoreError::io(format!("reading {}", path.display()), error))
+    }
+}
+
+/// Returns the batches that the next start will replay, and the invalid rounds of the last incarnation's journal.
+fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journaled>, Vec<Finding>) {
+    let (id, is_needed) = (identity.journal_id(), !identity.ended_cleanly());
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            let finding = Finding { is_damage: is_needed, ..Finding::damage(path, format!("failed to read: {error}")) };
+            return (BTreeMap::new(), vec![finding]);
+        }
+    };
+    let rounds = (0..bytes.len()).step_by(journal::PAGE as usize).filter_map(|at| {
+        let header = RoundHeader::decode(&bytes[at..]).ok().filter(|header| header.journal_id == id)?;
+        Some((at as u64, header.sequence, header.verify(&bytes[at..]).is_ok()))
+    });
+    let (valid, invalid): (Vec<_>, Vec<_>) = rounds.partition(|(_, _, is_valid)| *is_valid);
+    let newest = valid.iter().map(|(_, sequence, _)| *sequence).max();
+    let findings = invalid.into_iter().map(|(position, sequence, _)| {
+        // Only the last round can be torn, and it was never acknowledged.
+        let is_damage = is_needed && Some(sequence) < newest;
+        let problem = if is_damage { "a round is corrupt" } else { "a round is invalid, but not needed" };
+        Finding { is_damage, ..Finding::damage(path, problem).at(position) }
+    });
+    let replayed = journal::parts_by_segment(if is_needed { &bytes } else { &[] }, id).into_iter();
+    let journaled = replayed.map(|(uid, parts)| (uid, parts.iter().map(|(at, batch)| (*at, batch.to_vec())).collect()));
+    (journaled.collect(), findings.collect())
+}

@@ -1,0 +1,203 @@
+//! After the majority is lost, `walrus force-new-cluster` forms a new cluster from a survivor.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use kafka_protocol::messages::{GroupId, OffsetFetchRequest};
+use kafka_protocol::protocol::StrBytes;
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+use walrus_testkit::runbook::{Runbook, contents, tool};
+
+use crate::support::kafka_client::{KafkaClient, call, connect};
+
+const RECORDS: u64 = 25;
+
+/// Starts three seeds, and writes [`RECORDS`] records to topic `t`, in segments of ten that every node holds.
+fn cluster_with_records() -> Cluster {
+    let mut cluster = Cluster::prepare_here(3, &[]);
+    cluster.set_seeds(&[1, 2, 3]);
+    (1..=3).for_each(|id| cluster.node_mut(id).start(&[]));
+    cluster.wait_healthy();
+    cluster.register("t", &["segment_entries=10", "acks=all"]);
+    (0..RECORDS).for_each(|number| put(&cluster, 1, &number.to_string()));
+    eventually("node 2 knows all segments", || cluster.state(2, "t")["next_offset"] == RECORDS);
+    cluster
+}
+
+fn put(cluster: &Cluster, id: u64, value: &str) {
+    let mut client = cluster.client(id);
+    eventually("the record is stored", || client.put("t", value.as_bytes()).is_ok());
+}
+
+/// Returns the offset and value of each record.
+fn records(cluster: &Cluster, id: u64) -> Vec<(u64, String)> {
+    let (mut client, mut all) = (cluster.client(id), Vec::<(u64, String)>::new());
+    loop {
+        let from = all.last().map_or(0, |(offset, _)| offset + 1);
+        let more: Vec<_> = eventually("the records are readable", || {
+            let fetched = client.fetch("t", from, 100, 1 << 20, Duration::ZERO).ok()?;
+            let values = fetched.records.iter().map(|value| String::from_utf8_lossy(value).into_owned());
+            Some((fetched.first_offset()..).zip(values).collect())
+        });
+        if more.is_empty() {
+            return all;
+        }
+        all.extend(more);
+    }
+}
+
+/// Counts the segment files of a running node that hold a batch.
+fn files_with_records(dir: &Path) -> usize {
+    let files = fs::read_dir(dir.join("segments")).expect("a directory").flatten();
+    files.filter(|file| fs::read(file.path()).is_ok_and(|bytes| bytes.get(4096..4100) == Some(b"WBAT"))).count()
+}
+
+fn kill_all(cluster: &mut Cluster) {
+    cluster.running().into_iter().for_each(|id| cluster.node_mut(id).kill());
+}
+
+#[test]
+fn the_runbook_restores_a_full_cluster_from_one_survivor() {
+    let mut cluster = cluster_with_records();
+    let before = records(&cluster, 2);
+    let mut consumer = KafkaClient::new(cluster.addresses(), "t");
+    eventually("the offset is committed", || consumer.commit("g", 7));
+    let dir = cluster.node(2).data_dir();
+    // The survivor need not be in the quorum of the commit.
+    eventually("the survivor has the commit", || files_with_records(&dir) > 3);
+    kill_all(&mut cluster);
+
+    let mut runbook = Runbook::named("A majority is permanently lost");
+    let files = contents(&dir);
+    assert!(runbook.next_step(&dir, "").with_code(0).stdout.contains("No damage"));
+    let planned = runbook.next_step(&dir, "").with_code(0).stdout;
+    assert!(planned.contains("t/0: keeps 25; may lack offsets from 25 on"), "{planned}");
+    assert!(tool(&["force-new-cluster"], &dir).with_code(1).stderr.contains("cancelled"));
+    assert!(files == contents(&dir), "a file has changed without confirmation");
+    assert!(runbook.next_step(&dir, "yes\n").with_code(0).stdout.contains("Formed cluster"));
+    runbook.finish();
+    assert!(tool(&["force-new-cluster", "--yes"], &dir).with_code(1).stderr.contains("already the only member"));
+    assert!(tool(&["verify"], &dir).with_code(0).stdout.contains("No damage"));
+
+    cluster.node_mut(2).start(&[]);
+    cluster.node(2).wait_ready();
+    assert_eq!(records(&cluster, 2), before);
+    let fetch = OffsetFetchRequest::default().with_group_id(GroupId(StrBytes::from_static_str("g"))).with_topics(None);
+    let mut stream = connect(&cluster.node(2).client_address()).expect("connects");
+    let committed = eventually("the coordinator has loaded the group", || {
+        Some(call(&mut stream, &fetch, 5).ok()?.topics.first()?.partitions[0].committed_offset)
+    });
+    assert_eq!(committed, 7);
+    put(&cluster, 2, "new");
+    let after = records(&cluster, 2);
+    assert!(after[before.len()].0 > 1 << 30, "offsets that the old cluster may have assigned are not used again");
+
+    // The old nodes are a majority of the old cluster, but must neither serve it nor disturb the new one.
+    for id in [1, 3] {
+        cluster.node_mut(id).start(&[]);
+    }
+    for id in [1, 3] {
+        assert!(!cluster.node_mut(id).wait_for_exit().success());
+        assert!(cluster.node(id).log().contains("was replaced by a new one"));
+    }
+    cluster.node_mut(2).stop();
+    cluster.node_mut(1).start(&[]);
+    assert!(!cluster.node_mut(1).wait_for_exit().success(), "the directory stays marked while the survivor is down");
+
+    [1, 3].into_iter().for_each(|id| cluster.node_mut(id).wipe());
+    (1..=3).for_each(|id| cluster.node_mut(id).start(&[]));
+    cluster.wait_healthy();
+    cluster.wait_fully_replicated(2);
+    cluster.node_mut(2).kill();
+    assert_eq!(records(&cluster, 1), after, "the records have been replicated again");
+}
+
+#[test]
+fn records_that_the_survivor_lacks_are_reported_and_a_running_member_prevents_the_change() {
+    let mut cluster = cluster_with_records();
+    let mut expected = records(&cluster, 2);
+    let dir = cluster.node(2).data_dir();
+    cluster.node_mut(2).kill();
+    assert!(tool(&["force-new-cluster", "--yes"], &dir).with_code(1).stderr.contains("of this cluster is running"));
+    kill_all(&mut cluster);
+
+    let segments = tool(&["dump", "--json"], &dir).with_code(0).json_lines();
+    let second = segments.iter().find(|segment| segment["base_offset"] == 10).expect("a segment");
+    fs::remove_file(second["file"].as_str().expect("a path")).expect("the file exists");
+    expected.drain(10..20);
+    let report = tool(&["force-new-cluster", "--yes", "--json"], &dir).with_code(0).json_lines().remove(0);
+    assert_eq!(report["partitions"][0]["lost"], serde_json::json!([{ "from": 10, "next": 20 }]), "{report}");
+    assert_eq!(report["removed_nodes"], serde_json::json!([1, 3]));
+    cluster.node_mut(2).start(&[]);
+    cluster.node(2).wait_ready();
+    assert_eq!(records(&cluster, 2), expected);
+    assert_eq!(cluster.state(2, "t")["possible_loss"][0]["from"], 10);
+}
+
+#[test]
+fn a_crash_at_any_step_leaves_either_the_old_cluster_or_the_new_one() {
+    const FILES: [&str; 3] = ["snapshot", "log", "cluster.json"];
+    let mut cluster = cluster_with_records();
+    let expected = records(&cluster, 2);
+    kill_all(&mut cluster);
+    let dir = cluster.node(2).data_dir();
+    let metadata = dir.join("metadata");
+    let read = || FILES.map(|name| fs::read(metadata.join(name)).expect("the file exists"));
+    let old = read();
+    // The remains of a crash before the commit point.
+    fs::create_dir(metadata.join("next.tmp")).expect("is created");
+    fs::write(metadata.join("next.tmp/log"), "torn").expect("is written");
+    let report = tool(&["force-new-cluster", "--yes", "--json"], &dir).with_code(0).json_lines().remove(0);
+    let new = read();
+
+    // After the commit point, any subset of the files may have been moved. The node starts from the last one.
+    for moved in (0..8).rev() {
+        fs::create_dir_all(metadata.join("next")).expect("is created");
+        for (index, name) in FILES.iter().enumerate() {
+            let (staged, is_moved) = (metadata.join("next").join(name), moved >> index & 1 == 1);
+            fs::write(metadata.join(name), if is_moved { &new[index] } else { &old[index] }).expect("is written");
+            fs::write(&staged, &new[index]).expect("is written");
+            if is_moved {
+                fs::remove_file(staged).expect("the file exists");
+            }
+        }
+        let verified = tool(&["verify", "--json"], &dir).with_code(0).json_lines().remove(0);
+        assert_eq!(verified["cluster_id"], report["new_cluster_id"]);
+    }
+    cluster.node_mut(2).start(&[]);
+    cluster.node(2).wait_ready();
+    assert_eq!(records(&cluster, 2), expected);
+    assert!(!metadata.join("next").exists());
+}
+
+#[test]
+fn a_segment_that_is_newer_than_the_metadata_is_kept_aside_and_its_number_is_not_used_again() {
+    let mut cluster = cluster_with_records();
+    let mut expected = records(&cluster, 2);
+    let dir = cluster.node(2).data_dir();
+    // The Raft log is as old as this copy, as if the survivor had received records but no further entries.
+    cluster.node(2).pause();
+    let metadata = contents(&dir.join("metadata"));
+    cluster.node(2).resume();
+    cluster.wait_healthy();
+    eventually("the survivor has later segments", || {
+        put(&cluster, 1, "later");
+        files_with_records(&dir) > 4
+    });
+    kill_all(&mut cluster);
+    metadata.iter().for_each(|(path, bytes)| fs::write(path, bytes).expect("is written"));
+
+    let report = tool(&["force-new-cluster", "--yes", "--json"], &dir).with_code(0).json_lines().remove(0);
+    cluster.node_mut(2).start(&[]);
+    cluster.node(2).wait_ready();
+    put(&cluster, 2, "new");
+    let mut found = records(&cluster, 2);
+    assert_eq!(found.pop().expect("a record").1, "new");
+    expected.extend((RECORDS..found.len() as u64).map(|offset| (offset, "later".to_owned())));
+    assert!(found == expected && found.len() <= 30, "{found:?}");
+    cluster.node_mut(2).stop();
+    let orphan = report["orphans"][0].as_str().expect("a path");
+    assert!(tool(&["dump", "--records"], orphan.as_ref()).with_code(0).stdout.contains(r#"value="later""#));
+}
