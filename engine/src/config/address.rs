@@ -51,6 +51,8 @@ impl FromStr for ListenerConfig {
             };
         }
         let (advertised_host, advertised_port) = advertised.unzip();
+        // A host name is advertised as it is, not as the address that it resolves to here.
+        let advertised_host = advertised_host.or_else(|| (!is_wildcard(host)).then(|| host.to_owned()));
         Ok(ListenerConfig { name: name.to_owned(), host: host.to_owned(), port, advertised_host, advertised_port })
     }
 }
@@ -104,7 +106,6 @@ impl Config {
             let are_addresses = addresses.iter().all(|address| split_address(address).is_some());
             require(are_addresses, flag, "must be host:port, or several separated by commas")?;
         }
-        require(self.seeds.is_empty() || self.join.is_empty(), "--seeds", "cannot be combined with --join")?;
         let one_seed = "needs two or more nodes, because a single seed that lost its disk would found a second \
                         cluster; a single-node broker needs no seeds";
         require(self.seeds.len() != 1, "--seeds", one_seed)?;
@@ -167,7 +168,7 @@ mod tests {
             ("a=0.0.0.0:9092,advertise=example.org:19092", "0.0.0.0:9092", "example.org:19092"),
             ("a=[::]:9092,advertise=[::1]:19092", "[::]:9092", "[::1]:19092"),
             ("a=0.0.0.0:9092", "0.0.0.0:9092", "node1:9092"),
-            ("a=10.0.0.1:0", "10.0.0.1:40000", "10.0.0.1:40000"),
+            ("a=myhost:0", "10.0.0.1:40000", "myhost:40000"),
         ] {
             let listener: ListenerConfig = text.parse().expect("is valid");
             assert_eq!(listener.advertised(bound.parse().expect("an address"), "node1"), advertised);
@@ -207,7 +208,6 @@ mod tests {
             "--seeds a:1",
             "--seeds a:1,a:1",
             "--seeds a:1,b",
-            "--seeds a:1,b:1 --join a:1",
         ] {
             assert!(!is_accepted(flags), "{flags}");
         }

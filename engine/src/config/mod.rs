@@ -67,11 +67,11 @@ pub struct Config {
     #[arg(conflicts_with_all = ["client_host", "client_port", "client_advertise_host"])]
     pub listeners: Vec<ListenerConfig>,
 
-    /// Peer addresses of two or more nodes, separated by commas. Use the same list on every node at every start. The
-    /// seeds found a cluster when all of them are running and empty.
+    /// Peer addresses of all nodes, or of a majority, separated by commas. Use the same list on every node at every
+    /// start. The seeds found a cluster when all of them are running and empty.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", help_heading = CLUSTER)]
     pub seeds: Vec<String>,
-    /// Peer addresses of a cluster to join, separated by commas. Unlike --seeds, this never founds a cluster.
+    /// Peer addresses of a cluster to join, separated by commas. The node then never founds one, even as a seed.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", help_heading = CLUSTER)]
     pub join: Vec<String>,
     /// Address to listen on for other nodes.

@@ -335,6 +335,15 @@ async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(
         Ok(()) => {
             let (backend, partitions) = (broker.log.store.backend(), broker.log.partitions.all().len());
             tracing::info!(address = %local, backend, partitions, "ready");
+            let (seeds, nodes) = (broker.log.config.seeds.len(), broker.log.metadata.view(|state| state.nodes.len()));
+            if (1..=nodes / 2).contains(&seeds) {
+                tracing::warn!(
+                    seeds,
+                    nodes,
+                    "--seeds lists no majority, so the seeds could found a second cluster if they all lost their \
+                     disks; extend the list"
+                );
+            }
         }
         Err(error) => tracing::error!(%error, "failed to initialize the node"),
     }

@@ -1,8 +1,8 @@
 //! `walrus force-new-cluster`: makes a surviving node the only member of a new cluster.
 //!
 //! Only the metadata is replaced, and nothing is written before the operator has confirmed. The new cluster has a new
-//! cluster id, so the old nodes cannot connect to it. An old node that reaches the survivor stops permanently, so that
-//! the old nodes do not go on serving as a second cluster.
+//! cluster id, so the old nodes cannot connect to it. An old node that reaches one of its nodes stops permanently, so
+//! that the old nodes do not go on serving as a second cluster.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -13,7 +13,7 @@ use walrus_metadata::StoppedMetadata;
 use walrus_metadata::state::{Holdings, Remains, State};
 use walrus_store::inspect::StoppedStore;
 
-use super::report::{Span, name_of};
+use super::report::{Problem, Span, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
 
 #[derive(Debug, Clone, Copy)]
@@ -31,13 +31,16 @@ struct Report {
     cluster_id: String,
     /// `None` unless the new cluster was formed.
     new_cluster_id: Option<String>,
-    /// Index of the last Raft entry. Of several survivors, the one with the highest has the newest metadata.
+    /// Term and index of the last Raft entry. Compared in that order, they tell which survivor has the newest metadata.
+    metadata_term: u64,
     metadata_index: u64,
     removed_nodes: Vec<NodeId>,
     records: u64,
     partitions: Vec<PartitionReport>,
     /// Files with records of segments that the survivor's metadata does not list.
     orphans: Vec<String>,
+    /// Problems in the journal or the fence entries, which may have cost records.
+    problems: Vec<Problem>,
 }
 
 #[derive(Debug, Serialize)]
@@ -63,6 +66,15 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options) -> Result<
     if others.is_empty() && metadata.state.nodes.contains_key(&node_id) {
         return Err(rejected(&format!("node {node_id} is already the only member of its cluster; start it as usual")));
     }
+    if !options.dry_run {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        if let Some(running) = runtime.block_on(metadata.running_member()) {
+            return Err(rejected(&format!(
+                "node {running} of this cluster is running; nothing was changed. If a majority can run, start this \
+                 node as usual. Otherwise stop all nodes first"
+            )));
+        }
+    }
 
     let held = holdings(&store)?;
     let is_orphan = |uid: &SegmentUid| held.files[uid].0 > 0 && metadata.state.is_older_than(*uid);
@@ -73,11 +85,13 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options) -> Result<
         node_id,
         cluster_id,
         new_cluster_id: None,
+        metadata_term: metadata.last_term,
         metadata_index: metadata.last_index,
-        removed_nodes: others.iter().map(|(node_id, _)| *node_id).collect(),
+        removed_nodes: others,
         records: remains.iter().map(|remains| remains.records).sum(),
         partitions: remains.iter().map(|remains| PartitionReport::new(&metadata.state, remains)).collect(),
         orphans: orphans.iter().map(|uid| store.orphan_path(*uid).display().to_string()).collect(),
+        problems: store.verify_control_files().into_iter().map(|finding| Problem::new(finding, None)).collect(),
     };
     report.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
     if !options.json {
@@ -91,21 +105,12 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options) -> Result<
             }
             confirm()?;
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        if let Some(running) = runtime.block_on(metadata.first_running(&others)) {
-            return Err(rejected(&format!(
-                "node {running} of this cluster is running; nothing was changed. If a majority can run, start this \
-                 node as usual. Otherwise stop all nodes first"
-            )));
-        }
         orphans.iter().try_for_each(|uid| store.keep_orphan(*uid))?;
         report.new_cluster_id = Some(metadata.write_new_cluster()?);
     }
     match &report.new_cluster_id {
         _ if options.json => writeln!(out, "{}", serde_json::to_value(&report).map_err(io::Error::from)?)?,
-        Some(id) => {
-            writeln!(out, "Formed cluster {id}. Start this node, then the others with empty data directories.")?
-        }
+        Some(id) => writeln!(out, "Formed cluster {id}. Start this node, then the others with empty directories.")?,
         None => writeln!(out, "This was a dry run; nothing was changed.")?,
     }
     Ok(Outcome::Success)
@@ -124,7 +129,8 @@ fn holdings(store: &StoppedStore) -> Result<Holdings, ToolError> {
             Some(footer) => Ok((footer.count, footer.data_end)),
             None => file.scan(|_, _, _| Ok(())).map(|scan| (scan.records, scan.bytes)),
         });
-        held.files.insert(uid, size.map_err(|error| cannot_read(&path, &error))?);
+        let remedy = |error| rejected(&format!("{}; to give up its records, move it away", cannot_read(&path, &error)));
+        held.files.insert(uid, size.map_err(remedy)?);
     }
     Ok(held)
 }
@@ -154,8 +160,8 @@ impl PartitionReport {
 
 impl Report {
     fn print(&self, out: &mut impl Write) -> io::Result<()> {
-        let Report { node_id, cluster_id, metadata_index, records, .. } = self;
-        writeln!(out, "Node {node_id} of cluster {cluster_id} has the metadata up to entry {metadata_index}.")?;
+        let Report { node_id, cluster_id, metadata_term: term, metadata_index: index, records, .. } = self;
+        writeln!(out, "Node {node_id} of cluster {cluster_id} has the metadata up to term {term}, entry {index}.")?;
         let removed: Vec<String> = self.removed_nodes.iter().map(NodeId::to_string).collect();
         writeln!(out, "Nodes to remove, with their data: {}", removed.join(", "))?;
         writeln!(out, "Records to keep: {records}\n")?;
@@ -163,6 +169,7 @@ impl Report {
             writeln!(out, "{partition}: keeps {records}; may lack offsets from {from} on; continues at {next}")?;
             lost.iter().try_for_each(|offsets| writeln!(out, "  LOST: offsets {offsets}"))?;
         }
+        self.problems.iter().try_for_each(|problem| writeln!(out, "{problem}"))?;
         for file in &self.orphans {
             writeln!(out, "Records of a segment that the metadata does not list will be kept only in {file}")?;
         }

@@ -76,7 +76,7 @@ pub struct Setup {
     pub client_address: String,
     /// See [`NodeInfo::listeners`].
     pub client_listeners: BTreeMap<String, String>,
-    /// Addresses of the seeds, which may include this node. Takes the place of `join`.
+    /// Addresses of the seeds, which may include this node. With `join`, they found no cluster.
     pub seeds: Vec<String>,
     /// Addresses of members of the cluster to join.
     pub join: Vec<String>,
@@ -161,11 +161,10 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         incarnation_id,
         address: setup.peer_address.clone(),
         membership: OnceLock::new(),
-        former_clusters: files.identity.as_ref().map(Identity::former_clusters).unwrap_or_default(),
+        former_clusters: OnceLock::new(),
     });
     if let Some(identity) = &files.identity {
-        // Cannot fail: the cell was just created.
-        let _ = local.membership.set(identity.membership());
+        identity.present_as(&local);
     }
     let view = files.machine.view();
     if setup.listener.is_none() && view.read(|state| state.nodes.len() > 1) {
@@ -200,10 +199,13 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     };
     let identity = match files.identity.clone() {
         Some(identity) => identity,
-        None => find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?,
+        None => {
+            let identity = find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?;
+            identity.write(&files.identity_path)?;
+            identity
+        }
     };
-    // Already set if the directory had an identity.
-    let _ = local.membership.set(identity.membership());
+    identity.present_as(&local);
     let info = NodeInfo { generation: identity.generation, ..info };
     // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
@@ -222,11 +224,14 @@ async fn find_cluster(
     info: &NodeInfo,
     mut foreign: watch::Receiver<Option<Hello>>,
 ) -> Result<Identity, MetadataError> {
-    let mut join = if setup.seeds.is_empty() {
-        setup.join.clone()
-    } else {
-        seeds::discover(peers, &setup.seeds, info.incarnation_id).await
-    };
+    let mut join = setup.join.clone();
+    if join.is_empty()
+        && !setup.seeds.is_empty()
+        && let Some(joined) =
+            seeds::join(peers, &setup.seeds, (setup.node_id, info), setup.member.as_ref(), &foreign).await
+    {
+        return Ok(Identity::joined(setup.node_id, joined));
+    }
     if join.is_empty() && setup.address_is_known && !is_alone {
         let called = timeout(FOUNDING_PAUSE, foreign.wait_for(Option::is_some)).await;
         if let Ok(Ok(hello)) = called
@@ -243,17 +248,14 @@ async fn find_cluster(
         // Founding a new cluster would discard the records of the old one.
         return Err(MetadataError::forgotten(&files.identity_path, "is missing"));
     }
-    let identity = if join.is_empty() {
+    Ok(if join.is_empty() {
         let cluster_id =
             random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &setup.dir, error))?;
         Identity::new(cluster_id, setup.node_id, 0, Origin::Founding)
     } else {
         let joined = membership::join(peers, &join, setup.node_id, info, setup.member.as_ref()).await?;
-        let cluster_id = u128::from_str_radix(&joined.cluster_id, 16).unwrap_or(0);
-        Identity::new(cluster_id, setup.node_id, joined.generation, Origin::Joined)
-    };
-    identity.write(&files.identity_path)?;
-    Ok(identity)
+        Identity::joined(setup.node_id, joined)
+    })
 }
 
 type Queue = mpsc::Receiver<controller::Proposal>;

@@ -65,15 +65,15 @@ pub enum MetadataError {
     },
     /// An operator has formed a new cluster from another node of this one. The directory never serves again.
     #[error(
-        "the cluster of this node was replaced by a new one, which was formed from the node at {survivor}. To join it, \
+        "the cluster of this node was replaced by a new one, to which the node at {member} belongs. To join it, \
          move the data directory away and start again; `walrus dump` can still read the old records. To return to the \
          old cluster, stop the new one and remove `superseded_by` from {path}"
     )]
     Superseded {
         /// The identity file.
         path: PathBuf,
-        /// Peer address of the node from which the new cluster was formed.
-        survivor: String,
+        /// Peer address of a member of the new cluster.
+        member: String,
     },
     /// The other nodes cannot reach this node at its advertised address. Nothing was changed.
     #[error(

@@ -6,9 +6,11 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use walrus_common::platform::atomic_file;
 use walrus_common::types::{Member, NodeId};
+use walrus_peer::Local;
 use walrus_peer::handshake::Membership;
 
 use crate::MetadataError;
+use crate::rpc::Joined;
 
 /// Format version of the file.
 const VERSION: u32 = 2;
@@ -55,10 +57,10 @@ pub(crate) struct Identity {
     /// mistake and never serves again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claimed_by: Option<String>,
-    /// Address of a node whose new cluster has taken the place of this one. If set, the directory never serves again.
+    /// Address of a member of a cluster that has replaced this one. If set, the directory never serves again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) superseded_by: Option<String>,
-    /// The ids of the clusters that this directory has survived.
+    /// The ids of the clusters that lost their majority and were replaced by this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_cluster_ids: Vec<String>,
 }
@@ -85,8 +87,18 @@ impl Identity {
         Identity { former_cluster_ids: self.former_cluster_ids, ..new }
     }
 
-    pub(crate) fn former_clusters(&self) -> Vec<u128> {
-        self.former_cluster_ids.iter().filter_map(|id| u128::from_str_radix(id, 16).ok()).collect()
+    /// Returns the identity of a node that a cluster has admitted.
+    pub(crate) fn joined(node_id: NodeId, joined: Joined) -> Self {
+        let cluster_id = u128::from_str_radix(&joined.cluster_id, 16).unwrap_or(0);
+        let new = Identity::new(cluster_id, node_id, joined.generation, Origin::Joined);
+        Identity { former_cluster_ids: joined.former_cluster_ids, ..new }
+    }
+
+    /// Makes the node use this identity in handshakes. Repeating that has no effect.
+    pub(crate) fn present_as(&self, local: &Local) {
+        let former = self.former_cluster_ids.iter().filter_map(|id| u128::from_str_radix(id, 16).ok());
+        local.former_clusters.get_or_init(|| former.collect());
+        local.membership.get_or_init(|| Membership { cluster_id: self.cluster_id(), generation: self.generation });
     }
 
     /// Checks that the directory may serve as this member. `last` is the membership that the store has recorded.
@@ -94,8 +106,8 @@ impl Identity {
         if let Some(member) = &self.claimed_by {
             return Err(MetadataError::Claimed { path: path.to_owned(), member: member.clone() });
         }
-        if let Some(survivor) = &self.superseded_by {
-            return Err(MetadataError::Superseded { path: path.to_owned(), survivor: survivor.clone() });
+        if let Some(member) = &self.superseded_by {
+            return Err(MetadataError::Superseded { path: path.to_owned(), member: member.clone() });
         }
         // The identity may be newer than the store's record, which is updated only at the end of a start.
         let is_last = |last: &Member| {
@@ -112,11 +124,6 @@ impl Identity {
     /// Returns the cluster id and generation in the form that the store persists.
     pub(crate) fn member(&self) -> Member {
         Member { cluster_id: self.cluster_id.clone(), generation: self.generation }
-    }
-
-    /// Returns the cluster id and generation in the form that the handshake uses.
-    pub(crate) fn membership(&self) -> Membership {
-        Membership { cluster_id: self.cluster_id(), generation: self.generation }
     }
 
     pub(crate) fn cluster_id(&self) -> u128 {

@@ -222,7 +222,7 @@ impl Metadata {
         let path = identity::path_in(&self.dir);
         let (claimed_by, superseded_by) = tokio::select! {
             member = self.claiming_member(), if self.is_founder => (Some(member), None),
-            survivor = self.raft_node.peers.superseded() => (None, Some(survivor)),
+            member = self.raft_node.peers.superseded() => (None, Some(member)),
         };
         self.raft_node.lease.revoke();
         let mark = |it: &mut Identity| (it.claimed_by, it.superseded_by) = (claimed_by.clone(), superseded_by.clone());
@@ -230,7 +230,7 @@ impl Metadata {
             tracing::warn!(%error, "failed to record the other cluster's claim; the next start will not detect it");
         }
         match superseded_by {
-            Some(survivor) => MetadataError::Superseded { path, survivor },
+            Some(member) => MetadataError::Superseded { path, member },
             None => MetadataError::Claimed { path, member: claimed_by.unwrap_or_default() },
         }
     }

@@ -37,6 +37,8 @@ pub struct StoppedMetadata {
     /// The result of all entries in the Raft log. The last ones may not be known to be committed, but the majority may
     /// have acted on them.
     pub state: State,
+    /// Term of the last entry.
+    pub last_term: u64,
     /// Index of the last entry.
     pub last_index: u64,
     /// The Raft log ends with an invalid record, as after a crash during a write.
@@ -67,6 +69,7 @@ impl StoppedMetadata {
         }
         stored.apply(log.entries);
         Ok(Some(StoppedMetadata {
+            last_term: stored.last_term(),
             last_index: stored.last_index(),
             state: stored.into_state(),
             is_log_torn: log.is_torn,
@@ -93,26 +96,25 @@ impl StoppedMetadata {
         self.identity.member().cluster_id
     }
 
-    /// Returns the id and peer address of each other node.
-    pub fn other_members(&self) -> Vec<(NodeId, String)> {
-        let others = self.state.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id());
-        others.map(|(node_id, node)| (*node_id, node.peer_address.clone())).collect()
+    /// Returns the ids of the other nodes.
+    pub fn other_members(&self) -> Vec<NodeId> {
+        self.state.nodes.keys().copied().filter(|node_id| *node_id != self.node_id()).collect()
     }
 
-    /// Returns the first of `nodes` that answers at its address as a member of this cluster.
-    pub async fn first_running(&self, nodes: &[(NodeId, String)]) -> Option<NodeId> {
+    /// Returns the first other node that answers at its peer address as a member of this cluster.
+    pub async fn running_member(&self) -> Option<NodeId> {
         let local = Local {
             node_id: self.node_id(),
             incarnation_id: 0,
             address: String::new(),
             membership: OnceLock::new(),
-            former_clusters: Vec::new(),
+            former_clusters: OnceLock::new(),
         };
         let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()));
-        for (node_id, address) in nodes {
-            let reply = peers.probe(address).await;
+        for node_id in self.other_members() {
+            let reply = peers.probe(&self.state.nodes[&node_id].peer_address).await;
             if reply.is_ok_and(|reply| reply.membership.cluster_id == self.identity.cluster_id()) {
-                return Some(*node_id);
+                return Some(node_id);
             }
         }
         None

@@ -67,6 +67,9 @@ pub(crate) struct Joined {
     pub(crate) cluster_id: String,
     /// Generation under which the node was registered.
     pub(crate) generation: u64,
+    /// The clusters that this one has replaced, so that every member can stop their nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) former_cluster_ids: Vec<String>,
 }
 
 /// Why a request to the Raft leader failed. Except for `Unknown`, nothing was changed.

@@ -11,12 +11,21 @@
 //! 2. Only the seed with the lowest node id founds. Unlike a position in the list, that does not depend on its order.
 //! 3. A node that is not a seed joins only a cluster that two seeds belong to. Otherwise the founder and such nodes
 //!    could form a majority that no other seed knows of, and the founder could then lose its disk.
+//!
+//! If all seeds have lost their disks and no other member reaches them, nothing tells them from a first start. The
+//! seeds should therefore be a majority of the nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use walrus_common::types::NodeId;
+use tokio::sync::watch;
+use walrus_common::types::{Member, NodeId};
 use walrus_peer::Peers;
+use walrus_peer::handshake::Hello;
+
+use crate::controller::membership::ask_to_join;
+use crate::rpc::Joined;
+use crate::state::NodeInfo;
 
 /// Delay between two rounds of questions.
 const RETRY: Duration = Duration::from_millis(100);
@@ -38,45 +47,63 @@ enum Decision {
     Wait(&'static str),
 }
 
-/// Waits until this node may join or found a cluster. Returns the addresses to join through, or none to found one.
-pub(crate) async fn discover(peers: &Peers, addresses: &[String], incarnation_id: u64) -> Vec<String> {
+/// Joins the cluster of the seeds. Returns `None` if this node is to found it. `foreign` reports a cluster that lists
+/// this node, and `last` is the cluster of the local records.
+pub(crate) async fn join(
+    peers: &Peers,
+    addresses: &[String],
+    (node_id, info): (NodeId, &NodeInfo),
+    last: Option<&Member>,
+    foreign: &watch::Receiver<Option<Hello>>,
+) -> Option<Joined> {
     let mut logged = String::new();
     loop {
-        let (mut answers, mut findings) = (Vec::new(), Vec::new());
-        for address in addresses {
-            let answer = peers.probe(address).await.map(|reply| Seed {
-                node_id: reply.node_id,
-                is_local: reply.incarnation_id == incarnation_id,
-                cluster_id: Some(reply.membership.cluster_id).filter(|id| *id != 0),
-            });
-            findings.push(match &answer {
-                Ok(Seed { node_id, cluster_id: Some(id), .. }) => format!("{address}: node {node_id} of {id:032x}"),
-                Ok(Seed { node_id, cluster_id: None, .. }) => format!("{address}: node {node_id}, empty"),
-                Err(error) => format!("{address}: {}", error.reason()),
-            });
-            answers.push(answer.ok());
-        }
-        let seeds = findings.join("; ");
-        match decide(&answers) {
-            Decision::Found => {
+        let (answers, seeds) = ask(peers, addresses, info.incarnation_id).await;
+        let is_member = |(_, seed): &(&String, &Option<Seed>)| seed.is_some_and(|seed| seed.cluster_id.is_some());
+        let members: Vec<String> = addresses.iter().zip(&answers).filter(is_member).map(|(it, _)| it.clone()).collect();
+        let caller = foreign.borrow().as_ref().map(|hello| hello.address.clone());
+        let (candidates, mut reason) = match (decide(&answers), caller) {
+            (Decision::Join, _) => (members, String::new()),
+            // The cluster has outlived the disks of all its seeds.
+            (_, Some(caller)) if members.is_empty() => (vec![caller], String::new()),
+            (Decision::Wait(reason), _) => (Vec::new(), reason.to_owned()),
+            (Decision::Found, _) => {
                 tracing::info!(seeds, "no seed belongs to a cluster; founding one");
-                return Vec::new();
+                return None;
             }
-            Decision::Join => {
-                let mut others: Vec<_> = addresses.iter().zip(answers).collect();
-                others.retain(|(_, seed)| !seed.is_some_and(|seed| seed.is_local));
-                // Members come first. The others stay in the list, because a member may fail.
-                others.sort_by_key(|(_, seed)| seed.is_none_or(|seed| seed.cluster_id.is_none()));
-                return others.into_iter().map(|(address, _)| address.clone()).collect();
+        };
+        for address in candidates {
+            match ask_to_join(peers, &address, node_id, info, last).await {
+                Ok(joined) => return Some(joined),
+                Err(problem) => reason = format!("{address}: {problem}"),
             }
-            Decision::Wait(reason) if seeds != logged => {
-                tracing::info!(reason, seeds, "not joined yet");
-                logged = seeds;
-            }
-            Decision::Wait(_) => {}
+        }
+        let status = format!("{reason} {seeds}");
+        if status != logged {
+            tracing::info!(reason, seeds, "not joined yet");
+            logged = status;
         }
         tokio::time::sleep(RETRY).await;
     }
+}
+
+/// Returns the answer of each seed, or `None` for one that is unreachable, and a description of them for the log.
+async fn ask(peers: &Peers, addresses: &[String], incarnation_id: u64) -> (Vec<Option<Seed>>, String) {
+    let (mut answers, mut findings) = (Vec::new(), Vec::new());
+    for address in addresses {
+        let answer = peers.probe(address).await.map(|reply| Seed {
+            node_id: reply.node_id,
+            is_local: reply.incarnation_id == incarnation_id,
+            cluster_id: Some(reply.membership.cluster_id).filter(|id| *id != 0),
+        });
+        findings.push(match &answer {
+            Ok(Seed { node_id, cluster_id: Some(id), .. }) => format!("{address}: node {node_id} of {id:032x}"),
+            Ok(Seed { node_id, cluster_id: None, .. }) => format!("{address}: node {node_id}, empty"),
+            Err(error) => format!("{address}: {}", error.reason()),
+        });
+        answers.push(answer.ok());
+    }
+    (answers, findings.join("; "))
 }
 
 /// Decides what an empty node does, given the answer of each seed, or `None` for one that is unreachable.
@@ -91,7 +118,7 @@ fn decide(answers: &[Option<Seed>]) -> Decision {
         if members.len() >= 2 || seeds().any(|seed| seed.is_local) {
             return Decision::Join;
         }
-        return Decision::Wait("this node is not a seed, so it joins once two seeds are members; or use --join");
+        return Decision::Wait("this node is not a seed, so it joins once two seeds are members; or add --join");
     }
     if answers.iter().any(Option::is_none) {
         return Decision::Wait("a new cluster is founded only when all seeds are reachable");

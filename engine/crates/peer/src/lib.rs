@@ -107,8 +107,8 @@ pub struct Local {
     pub address: String,
     /// Unset until the node has founded or joined a cluster.
     pub membership: OnceLock<Membership>,
-    /// The clusters that lost their majority and were replaced by one that was formed from this node.
-    pub former_clusters: Vec<u128>,
+    /// The clusters that lost their majority and were replaced by this node's cluster. Set with `membership`.
+    pub former_clusters: OnceLock<Vec<u128>>,
 }
 
 impl Local {
@@ -151,6 +151,11 @@ impl Peers {
             replaced: Arc::default(),
             superseded_by: watch::Sender::new(None),
         }
+    }
+
+    /// Returns the ids of the clusters that this node's cluster has replaced.
+    pub fn former_clusters(&self) -> &[u128] {
+        self.local.former_clusters.get().map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Waits until a node reports that a new cluster has replaced this node's cluster, and returns its address.
@@ -341,13 +346,18 @@ impl Acceptor {
             {
                 Verdict::Replaced
             }
-            Verdict::OtherCluster if local.former_clusters.contains(&hello.membership.cluster_id) => Verdict::Replaced,
+            Verdict::OtherCluster if self.peers.former_clusters().contains(&hello.membership.cluster_id) => {
+                Verdict::Replaced
+            }
             verdict => verdict,
         };
         let answer = HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
         handshake::answer(&mut stream, &answer).await?;
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
-            self.foreign.send_replace(Some(hello.clone()));
+            let earlier = self.foreign.send_replace(Some(hello.clone()));
+            if earlier.is_none() && membership.cluster_id != 0 {
+                tracing::error!(member = %hello.address, "another cluster lists this node; there may be two clusters");
+            }
         }
         if verdict != Verdict::Welcome {
             return Ok(());
@@ -394,7 +404,7 @@ mod tests {
     fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
         let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
         let local =
-            Local { node_id, incarnation_id: 1, address: address.into(), membership, former_clusters: Vec::new() };
+            Local { node_id, incarnation_id: 1, address: address.into(), membership, former_clusters: OnceLock::new() };
         let of_others = of_others.to_owned();
         let known = move |node_id| NodeRecord {
             address: (node_id == NodeId(1)).then(|| of_others.clone()),

@@ -80,7 +80,7 @@ fn the_tools_refuse_a_directory_that_is_in_use_or_is_no_data_directory() {
 
 #[test]
 fn the_runbook_for_verify_finds_a_corrupt_record_and_changes_nothing() {
-    let dir = written("", libc::SIGTERM);
+    let dir = written("durability=page-cache", libc::SIGTERM);
     let before = contents(dir.path());
     let intact = tool(&["verify"], dir.path()).with_code(0).stdout;
     assert!(intact.contains("14 records in 13 batches") && intact.contains("No damage"), "{intact}");
@@ -96,7 +96,7 @@ fn the_runbook_for_verify_finds_a_corrupt_record_and_changes_nothing() {
 
 #[test]
 fn verify_finds_a_flipped_bit_in_every_kind_of_structure() {
-    let dir = written("", libc::SIGTERM);
+    let dir = written("durability=page-cache", libc::SIGTERM);
     let (files, path) = (segment_files(dir.path()), |name: &str| dir.path().join(name));
     let (sealed, open, log) = (&files[0], &files[2], path("metadata/log"));
     let footer = position_of(sealed, b"WFTR");
@@ -128,7 +128,7 @@ fn verify_finds_a_flipped_bit_in_every_kind_of_structure() {
 
 #[test]
 fn verify_reports_the_offsets_of_missing_and_truncated_replicas() {
-    let dir = written("", libc::SIGTERM);
+    let dir = written("durability=page-cache", libc::SIGTERM);
     let files = segment_files(dir.path());
     fs::remove_file(&files[0]).expect("the file exists");
     let file = OpenOptions::new().write(true).open(&files[1]).expect("opens");
@@ -159,7 +159,7 @@ fn after_a_crash_the_tools_read_the_journal_and_a_torn_write_is_no_damage() {
 
 #[test]
 fn the_runbook_for_dump_saves_the_records_around_a_corrupt_batch() {
-    let dir = written("", libc::SIGTERM);
+    let dir = written("durability=page-cache", libc::SIGTERM);
     let open = segment_files(dir.path()).remove(2);
     flip_bit(&open, position_of(&open, b"record 11"));
     let mut runbook = Runbook::named("Read the records of a stopped node");

@@ -22,8 +22,15 @@ fn cluster_with_records() -> Cluster {
     cluster.wait_healthy();
     cluster.register("t", &["segment_entries=10", "acks=all"]);
     (0..RECORDS).for_each(|number| put(&cluster, 1, &number.to_string()));
-    eventually("node 2 knows all segments", || cluster.state(2, "t")["next_offset"] == RECORDS);
+    wait_for_metadata(&cluster);
     cluster
+}
+
+/// Waits until node 2, the survivor, has applied every metadata change so far.
+fn wait_for_metadata(cluster: &Cluster) {
+    let applied = |id| eventually("the node answers", || cluster.node(id).metrics()?["last_applied"]["index"].as_u64());
+    let newest = applied(1).max(applied(3));
+    eventually("node 2 has caught up", || applied(2) >= newest);
 }
 
 fn put(cluster: &Cluster, id: u64, value: &str) {
@@ -67,6 +74,7 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     let dir = cluster.node(2).data_dir();
     // The survivor need not be in the quorum of the commit.
     eventually("the survivor has the commit", || files_with_records(&dir) > 3);
+    wait_for_metadata(&cluster);
     kill_all(&mut cluster);
 
     let mut runbook = Runbook::named("A majority is permanently lost");
@@ -92,7 +100,7 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     assert_eq!(committed, 7);
     put(&cluster, 2, "new");
     let after = records(&cluster, 2);
-    assert!(after[before.len()].0 > 1 << 30, "offsets that the old cluster may have assigned are not used again");
+    assert!(after[before.len()].0 > 1 << 40, "offsets that the old cluster may have assigned are not used again");
 
     // The old nodes are a majority of the old cluster, but must neither serve it nor disturb the new one.
     for id in [1, 3] {
@@ -106,12 +114,25 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     cluster.node_mut(1).start(&[]);
     assert!(!cluster.node_mut(1).wait_for_exit().success(), "the directory stays marked while the survivor is down");
 
-    [1, 3].into_iter().for_each(|id| cluster.node_mut(id).wipe());
+    let old_disk = cluster.node(3).data_dir().with_extension("old");
+    fs::rename(cluster.node(3).data_dir(), &old_disk).expect("the directory exists");
+    cluster.node_mut(1).wipe();
     (1..=3).for_each(|id| cluster.node_mut(id).start(&[]));
     cluster.wait_healthy();
     cluster.wait_fully_replicated(2);
     cluster.node_mut(2).kill();
     assert_eq!(records(&cluster, 1), after, "the records have been replicated again");
+
+    // The nodes that joined later stop an old node too.
+    cluster.node_mut(3).kill();
+    fs::remove_dir_all(cluster.node(3).data_dir()).expect("the directory exists");
+    fs::rename(old_disk, cluster.node(3).data_dir()).expect("the directory exists");
+    let path = cluster.node(3).data_dir().join("metadata/cluster.json");
+    let mut identity: serde_json::Value = serde_json::from_slice(&fs::read(&path).expect("exists")).expect("JSON");
+    identity.as_object_mut().and_then(|fields| fields.remove("superseded_by")).expect("the directory is marked");
+    fs::write(path, identity.to_string()).expect("is written");
+    cluster.node_mut(3).start(&[]);
+    assert!(!cluster.node_mut(3).wait_for_exit().success());
 }
 
 #[test]

@@ -54,7 +54,8 @@ pub(crate) async fn join(
     }
 }
 
-async fn ask_to_join(
+/// Asks the node at `address` once to admit this node. Returns the reason if it does not.
+pub(crate) async fn ask_to_join(
     peers: &Peers,
     address: &str,
     node_id: NodeId,

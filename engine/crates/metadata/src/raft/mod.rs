@@ -385,7 +385,8 @@ impl RaftNode {
         let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };
         match self.propose(command).await {
             Ok(Outcome::Registered(generation)) => {
-                Ok(Joined { cluster_id: format!("{:032x}", self.cluster_id), generation })
+                let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();
+                Ok(Joined { cluster_id: format!("{:032x}", self.cluster_id), generation, former_cluster_ids })
             }
             Err(MetadataError::NodeIdInUse(node_id)) => Err(Rejection::NodeIdInUse(node_id)),
             Err(MetadataError::OutOfReach(address)) => Err(Rejection::OutOfReach(address)),

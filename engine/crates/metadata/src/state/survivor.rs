@@ -1,14 +1,20 @@
 //! Turns the metadata of a cluster that has lost its majority into that of a cluster of one surviving node.
 //!
 //! The survivor's metadata may be outdated, so the old cluster may have assigned offsets, segment numbers and partition
-//! ids that it does not list. Every partition therefore continues after an offset gap, and no number or id of which the
-//! survivor's disk holds a trace is assigned again.
+//! ids that it does not list. Offsets and partition ids therefore continue far ahead, and no segment number of which
+//! the survivor's disk holds a trace is assigned again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 
 use super::{Closing, Loss, NodeInfo, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
+
+/// Offsets that are skipped beyond the last known segment. The old cluster may have written any number of further
+/// segments, and skipped a billion offsets after each possible loss.
+const OFFSETS_SKIPPED: u64 = 1 << 40;
+/// Command numbers, and so partition ids, that are skipped. Committed offsets may name unknown partitions.
+const COMMANDS_SKIPPED: u64 = 1 << 32;
 
 /// What a surviving node has on its disk.
 #[derive(Debug, Default)]
@@ -53,7 +59,7 @@ impl State {
         // The uids are sorted, so each partition ends up with its highest segment number.
         let traces: BTreeSet<SegmentUid> = held.files.keys().chain(&held.fenced).copied().collect();
         let highest: BTreeMap<PartitionId, u64> = traces.iter().map(|uid| (uid.partition_id, uid.number)).collect();
-        self.commands = self.commands.max(highest.keys().last().map_or(0, |id| id.0)) + 1;
+        self.commands = self.commands.max(highest.keys().last().map_or(0, |id| id.0)) + COMMANDS_SKIPPED;
 
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         let reduce = |partition_id| {
@@ -79,7 +85,9 @@ impl State {
             let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
             let open = partition.segments.last_mut().expect("a chain is never empty");
             open.number = open.number.max(highest.get(&partition_id).map_or(0, |number| number + 1));
+            open.base_offset += OFFSETS_SKIPPED;
             let tail = open.base_offset;
+            partition.lost.last_mut().expect("a possible loss leaves a gap").next = tail;
             missing.push(Loss { from, next: tail, exact: false });
             Remains { partition_id, records: partition.records_between(partition.first_offset(), tail), missing }
         };
@@ -145,7 +153,7 @@ mod tests {
 
         let partition = state.named("t");
         let tail = partition.last().base_offset;
-        assert!(tail > Offset(1 << 30), "offsets that the old cluster may have assigned are skipped");
+        assert!(tail > Offset(1 << 40), "offsets that the old cluster may have assigned are skipped");
         let missing = vec![
             Loss { from: Offset(14), next: Offset(30), exact: true },
             Loss { from: Offset(43), next: tail, exact: false },
@@ -155,6 +163,6 @@ mod tests {
         assert_eq!(partition.segments.iter().map(|segment| segment.number).collect::<Vec<_>>(), [1, 2, 4, 5, 8]);
         let only_replica = [Replica { node_id: NodeId(2), disk_id: "d".into() }];
         assert!(partition.segments.iter().all(|segment| segment.replicas == only_replica));
-        assert!(state.has_assigned(unknown.partition_id));
+        assert!(state.has_assigned(unknown.partition_id) && state.has_assigned(PartitionId(1_000_000)));
     }
 }

@@ -18,8 +18,8 @@ pub use self::segment::{SegmentFile, SegmentScan};
 use crate::StoreError;
 use crate::disk::segment_files;
 use crate::format::{FenceEntry, RoundHeader};
-use crate::recovery::consistency;
 use crate::recovery::data_dir::{Identity, lock_unchanged};
+use crate::recovery::{consistency, salvage};
 use crate::replica::fences;
 use crate::write::journal;
 
@@ -171,13 +171,11 @@ impl StoppedStore {
 /// Returns the batches that the next start will replay, and the invalid rounds of the last incarnation's journal.
 fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journaled>, Vec<Finding>) {
     let (id, is_needed) = (identity.journal_id(), !identity.ended_cleanly());
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => {
-            let finding = Finding { is_damage: is_needed, ..Finding::damage(path, format!("failed to read: {error}")) };
-            return (BTreeMap::new(), vec![finding]);
-        }
+    let unreadable = |problem: String| Finding { is_damage: is_needed, ..Finding::damage(path, problem) };
+    let (bytes, read_problem) = match File::open(path).and_then(|file| salvage::read_with_holes(&file, &RealDisk)) {
+        Ok((bytes, is_complete)) => (bytes, (!is_complete).then(|| unreadable("some pages are unreadable".into()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => (Vec::new(), None),
+        Err(error) => (Vec::new(), Some(unreadable(format!("failed to read: {error}")))),
     };
     let rounds = (0..bytes.len()).step_by(journal::PAGE as usize).filter_map(|at| {
         let header = RoundHeader::decode(&bytes[at..]).ok().filter(|header| header.journal_id == id)?;
@@ -193,5 +191,5 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
     });
     let replayed = journal::parts_by_segment(if is_needed { &bytes } else { &[] }, id).into_iter();
     let journaled = replayed.map(|(uid, parts)| (uid, parts.iter().map(|(at, batch)| (*at, batch.to_vec())).collect()));
-    (journaled.collect(), findings.collect())
+    (journaled.collect(), findings.chain(read_problem).collect())
 }

@@ -44,6 +44,11 @@ impl StoredState {
         self.applied.last.map_or(0, |id| id.index)
     }
 
+    /// Returns the term of the last applied entry, or 0.
+    pub(crate) fn last_term(&self) -> u64 {
+        self.applied.last.map_or(0, |id| id.leader_id.term)
+    }
+
     pub(crate) fn into_state(self) -> State {
         self.applied.state
     }
