@@ -27,6 +27,7 @@ mod error;
 mod identity;
 pub mod lease;
 mod offline;
+mod quorum;
 mod raft;
 mod rpc;
 mod seeds;
@@ -47,6 +48,7 @@ pub use self::error::MetadataError;
 use self::identity::Identity;
 use self::lease::Lease;
 pub use self::offline::StoppedMetadata;
+pub use self::quorum::{QuorumMember, QuorumStatus};
 use self::raft::RaftNode;
 pub use self::raft::types::{RaftMetrics, node_of};
 use self::state::{Command, Outcome, State};
@@ -103,6 +105,11 @@ impl Metadata {
     /// Returns the `host:port` at which other nodes reach this one.
     pub fn peer_address(&self) -> String {
         self.raft_node.info.peer_address.clone()
+    }
+
+    /// Returns the random id that the cluster's first node drew.
+    pub fn cluster_id(&self) -> u128 {
+        self.raft_node.cluster_id
     }
 
     /// Returns this node's cluster id and generation.
