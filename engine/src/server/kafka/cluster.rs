@@ -42,8 +42,10 @@ impl Connection {
             return Ok(());
         }
         let broker = Arc::clone(&self.channel.broker);
-        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
-        let brokers = broker.log.metadata.view(nodes).into_iter().map(|(id, node)| {
+        let listener = Arc::clone(&self.channel.listener);
+        let unreachable =
+            self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
+        let brokers = broker.log.metadata.view(|state| nodes(state, &listener)).into_iter().map(|(id, node)| {
             let MetadataResponseBroker { node_id, host, port, rack } = node;
             DescribeClusterBroker { broker_id: node_id, host, port, rack, is_fenced: unreachable.contains(&id) }
         });

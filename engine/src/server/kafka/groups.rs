@@ -40,6 +40,7 @@ impl Connection {
         let FindCoordinatorRequest { key, key_type, coordinator_keys } = request.decode()?;
         let is_batched = request.header.version >= 4;
         let broker = Arc::clone(&self.channel.broker);
+        let listener = Arc::clone(&self.channel.listener);
         let (usable, error_message) = match key_type {
             GROUP_KEY => (self.channel.send_while(Box::pin(create_offsets_topic(&broker))).await?, None),
             TRANSACTION_KEY => (Err(NO_TRANSACTIONS), Some("Walrus has no transactions yet")),
@@ -48,7 +49,7 @@ impl Connection {
         let mut coordinators = Vec::new();
         for key in if is_batched { coordinator_keys } else { vec![key] } {
             let found = match usable {
-                Ok(()) => self.channel.send_while(Box::pin(coordinator_of(&broker, key))).await?,
+                Ok(()) => self.channel.send_while(Box::pin(coordinator_of(&broker, &listener, key))).await?,
                 Err(code) => Err(code),
             };
             let error_code = found.as_ref().err().copied().unwrap_or_default();
@@ -298,7 +299,7 @@ async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
 }
 
 /// Returns the node id, host and port of a group's coordinator.
-async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, String, i32), Code> {
+async fn coordinator_of(broker: &Arc<Broker>, listener: &str, group: &str) -> Result<(i32, String, i32), Code> {
     let partition = broker.consumers.partition_of(group).map_err(|error| Code::from(&error))?;
     let node_id = match partition.chain().route() {
         Route::Here => broker.log.config.node_id,
@@ -309,7 +310,7 @@ async fn coordinator_of(broker: &Arc<Broker>, group: &str) -> Result<(i32, Strin
     if node_id != broker.log.config.node_id && broker.unreachable.check(&broker.log).await.contains(&node_id) {
         return Err(Code::CoordinatorNotAvailable);
     }
-    let address = broker.log.metadata.view(|state| state.nodes.get(&node_id).map(|node| node.client_address.clone()));
-    let (host, port) = address_of(&address.ok_or(Code::CoordinatorNotAvailable)?);
+    let address = broker.log.metadata.view(|state| state.nodes.get(&node_id)?.address_of(listener).map(address_of));
+    let (host, port) = address.ok_or(Code::CoordinatorNotAvailable)?;
     Ok((broker_id(node_id), host, port))
 }

@@ -51,9 +51,11 @@ impl Connection {
         let wanted =
             topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
         let broker = Arc::clone(&self.channel.broker);
-        let unreachable = self.channel.send_while(Box::pin(broker.unreachable.check(&broker.log))).await?;
+        let listener = Arc::clone(&self.channel.listener);
+        let unreachable =
+            self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
         let topics = self.channel.send_while(Box::pin(describe_all(&broker, wanted, may_create, &unreachable))).await?;
-        let nodes = broker.log.metadata.view(nodes).into_iter();
+        let nodes = broker.log.metadata.view(|state| nodes(state, &listener)).into_iter();
         let response = MetadataResponse {
             // Omit unreachable nodes, so that clients do not try to connect to them.
             brokers: nodes.filter(|(id, _)| !unreachable.contains(id)).map(|(_, node)| node).collect(),
@@ -73,11 +75,11 @@ pub(super) fn address_of(address: &str) -> (String, i32) {
     (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
 }
 
-/// Returns all nodes with the addresses for clients.
-pub(super) fn nodes(state: &State) -> Vec<(NodeId, MetadataResponseBroker)> {
-    let nodes = state.nodes.iter().map(|(node_id, node)| {
-        let (host, port) = address_of(&node.client_address);
-        (*node_id, MetadataResponseBroker { node_id: broker_id(*node_id), host, port, rack: None })
+/// Returns the nodes that have `listener`, with its addresses.
+pub(super) fn nodes(state: &State, listener: &str) -> Vec<(NodeId, MetadataResponseBroker)> {
+    let nodes = state.nodes.iter().filter_map(|(node_id, node)| {
+        let (host, port) = address_of(node.address_of(listener)?);
+        Some((*node_id, MetadataResponseBroker { node_id: broker_id(*node_id), host, port, rack: None }))
     });
     nodes.collect()
 }
