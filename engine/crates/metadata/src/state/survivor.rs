@@ -78,6 +78,7 @@ impl State {
                 next: next.clone(),
                 cursors: Vec::new(),
                 hands_over: false,
+                max_time_ms: Some(i64::MAX),
                 ahead_ms: None,
                 incomplete: Vec::new(),
             };

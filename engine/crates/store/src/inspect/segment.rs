@@ -12,7 +12,7 @@ use walrus_common::types::SegmentUid;
 use super::{Finding, Journaled};
 use crate::disk::segment_files::parse_name;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
+    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, Crc, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
     FormatError, MARK_POSITION,
 };
 use crate::recovery::{Window, read_footer};
@@ -102,6 +102,12 @@ impl SegmentFile<'_> {
         } else if self.footer.is_none() && window.nonzero_after(position)? > 0 {
             let problem = "the file ends with an incomplete write that was not fsynced; a broker discards it";
             scan.findings.push(Finding { is_damage: false, ..Finding::damage(&self.path, problem).at(position) });
+        }
+        if let Some(footer) = self.footer
+            && window.at(footer.data_end, footer.summary_bytes.into())?.map(Crc::of) != Some(footer.summary_crc)
+        {
+            let problem = "the summary is corrupt; a broker reads the segment without it";
+            scan.findings.push(Finding::damage(&self.path, problem).at(footer.data_end));
         }
         Ok(scan)
     }
