@@ -98,6 +98,7 @@ impl ClusterView {
                     "last_applied": own.raft.last_applied.map(|id| id.index),
                 },
                 "nodes": nodes,
+                "balance": own.broker.balance,
                 "topics": topics,
                 "consumers": consumer_groups(all()),
                 "topics_total": shown().filter(|info| info.index == 0).count(),

@@ -9,8 +9,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
+use walrus_common::types::NodeId;
+use walrus_metadata::node_of;
 
-use crate::broker::status::{GroupLag, NodeStatus, ReplicationMetrics};
+use crate::broker::status::{BalanceMetrics, GroupLag, NodeStatus, ReplicationMetrics};
 
 /// Renamed metrics, as (current name, old name). The old names are still exported, so that dashboards keep working.
 const DEPRECATED_NAMES: &[(&str, &str)] = &[
@@ -117,6 +119,7 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
     out.gauge("walrus_raft_last_log_index", "Last index of the Raft log", raft.last_log_index);
     out.gauge("walrus_raft_last_applied_index", "Last applied Raft log index", raft.last_applied.map(|id| id.index));
     out.gauge("walrus_raft_is_leader", "1 on the Raft leader", u64::from(raft.current_leader == Some(raft.id)));
+    balance(&mut out, node_of(raft.id), &broker.balance);
     lags(&mut out, &broker.consumers);
     let build = Info::new([("version", broker.version.clone()), ("backend", broker.backend.clone())]);
     // The encoder appends `_info`.
@@ -126,6 +129,20 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
     // Writing to a `String` cannot fail.
     let _ = encode(&mut text, &out.0);
     text
+}
+
+/// Adds the progress of balancing.
+fn balance(out: &mut Scrape, me: NodeId, balance: &BalanceMetrics) {
+    let disk = balance.nodes.iter().find(|share| share.node == me).map(|share| share.disk).unwrap_or_default();
+    out.counter("walrus_balance_handovers_total", "Segments that this node ended for balance", balance.handovers);
+    out.counter("walrus_balance_moved_bytes_total", "Sealed segments moved to this node", balance.moved_bytes);
+    out.gauge("walrus_balance_incoming_bytes", "Sealed segments yet to move to this node", disk.incoming_bytes);
+    out.gauge("walrus_stored_bytes", "Sealed segments that this node stores", disk.stored_bytes);
+    out.gauge(
+        "walrus_rack_exposed_segments",
+        "Segments with a write quorum in one rack",
+        balance.rack_exposed_segments,
+    );
 }
 
 /// Adds the lag and size of the Kafka consumer groups that this node coordinates.

@@ -90,6 +90,17 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
     #[arg(default_value_t = Config::default().repair_bytes_per_second)]
     pub repair_bytes_per_second: u64,
+    /// This node's rack or availability zone. The replicas of a segment are spread over racks.
+    #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
+    pub rack: Option<String>,
+    /// How long no node may have started, stopped or failed before leaders are evened out. Sealed segments move after
+    /// three times as long. Use the same value on all nodes.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().balance_delay_ms, help_heading = CLUSTER)]
+    pub balance_delay_ms: u64,
+    /// Maximum rate at which this node fetches sealed segments to even out the disks; 0 turns that off.
+    #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
+    #[arg(default_value_t = Config::default().balance_bytes_per_second)]
+    pub balance_bytes_per_second: u64,
 
     /// Address to listen on for the admin port. There is no authentication.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().admin_host, help_heading = ADMIN)]
@@ -217,6 +228,9 @@ impl Default for Config {
             raft_port: 6000,
             raft_advertise_host: None,
             repair_bytes_per_second: 50_000_000,
+            rack: None,
+            balance_delay_ms: 20_000,
+            balance_bytes_per_second: 20_000_000,
             admin_host: "127.0.0.1".into(),
             admin_port: None,
             auto_create: false,
@@ -284,6 +298,12 @@ impl Config {
         require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
         require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
         require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
+        let is_name = |rack: &String| (1..=255).contains(&rack.len());
+        require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
+        require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
+        // Repair waits for the pause after each fetch of 1 MiB.
+        let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
+        require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
         require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
         require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
         require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;

@@ -17,8 +17,8 @@ use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{PartitionInfo, Replica, SegmentInfo, State};
 
 use super::Log;
+use super::rpc::call;
 use super::rpc::messages::{LedPartition, NodeReport, ReplicaRequest, ReplicaResponse};
-use super::rpc::{call, report};
 
 /// Timeout for a node's report. A node that misses it is in no ISR.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -34,25 +34,28 @@ pub struct ReplicaStates {
     weakest: HashMap<PartitionId, usize>,
 }
 
+/// Returns the reports of those `nodes` that respond within `timeout`.
+pub async fn reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>, timeout: Duration) -> BTreeMap<NodeId, NodeReport> {
+    let mut requests = JoinSet::new();
+    for node_id in nodes {
+        let log = Arc::clone(log);
+        requests.spawn(async move {
+            match tokio::time::timeout(timeout, call(&log, node_id, ReplicaRequest::Report, &Bytes::new())).await {
+                Ok(Ok((ReplicaResponse::Report(report), _))) => Some((node_id, report)),
+                _ => None,
+            }
+        });
+    }
+    requests.join_all().await.into_iter().flatten().collect()
+}
+
 impl ReplicaStates {
     /// Requests the reports of all nodes that are not in `skipped`.
     pub async fn collect(log: &Arc<Log>, skipped: &BTreeSet<NodeId>) -> Self {
-        let me = log.config.node_id;
-        let mut requests = JoinSet::new();
-        let nodes: Vec<NodeId> = log.metadata.view(|state| state.nodes.keys().copied().collect());
-        for node_id in nodes.into_iter().filter(|node_id| *node_id != me && !skipped.contains(node_id)) {
-            let log = Arc::clone(log);
-            requests.spawn(async move {
-                match tokio::time::timeout(REPORT_TIMEOUT, call(&log, node_id, ReplicaRequest::Report, &Bytes::new()))
-                    .await
-                {
-                    Ok(Ok((ReplicaResponse::Report(report), _))) => Some((node_id, report)),
-                    _ => None,
-                }
-            });
-        }
-        let mut reports: BTreeMap<NodeId, NodeReport> = requests.join_all().await.into_iter().flatten().collect();
-        reports.insert(me, report(log));
+        let mut nodes: BTreeSet<NodeId> = log.metadata.view(|state| state.nodes.keys().copied().collect());
+        nodes.retain(|node_id| !skipped.contains(node_id));
+        nodes.insert(log.config.node_id);
+        let reports = reports(log, nodes, REPORT_TIMEOUT).await;
         log.metadata.view(|state| Self::new(state, reports))
     }
 
@@ -151,6 +154,7 @@ mod tests {
         let led = LedPartition {
             uid: SegmentUid { partition_id, number: 2 },
             high_watermark: Offset(1),
+            record_bytes: 1,
             lagging: vec![NodeId(3)],
         };
         assert_eq!(in_sync(&state, |reports| reports.get_mut(&NodeId(1)).expect("exists").led.push(led)), [1, 2]);

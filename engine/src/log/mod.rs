@@ -10,6 +10,7 @@
 
 pub mod append;
 pub mod backlog;
+pub mod balance;
 #[cfg(test)]
 mod golden;
 pub mod in_sync;
@@ -38,6 +39,7 @@ use walrus_peer::rpc::RpcPool;
 use walrus_store::Store;
 
 use self::backlog::Backlog;
+use self::balance::Balance;
 use self::partition::Partition;
 use self::partition::producer_budget::ProducerBudget;
 use self::partition::reader::ReadBudget;
@@ -92,6 +94,7 @@ pub struct Log {
     pub cleaned: AtomicBool,
     /// Segments that this node has yet to catch up with.
     pub backlog: Backlog,
+    pub balance: Balance,
     pub shutdown: Shutdown,
 }
 
@@ -121,6 +124,7 @@ impl Log {
             applied_here,
             cleaned: AtomicBool::new(false),
             backlog: Backlog::default(),
+            balance: Balance::default(),
             shutdown: Shutdown::default(),
         }
     }

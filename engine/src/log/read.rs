@@ -77,7 +77,16 @@ pub async fn read_elsewhere(
     limits: Limits,
     rejection: BrokerError,
 ) -> Result<Read, ReadError> {
-    let read = read_sealed(log, partition, number, limits).await?;
+    let uid = SegmentUid { partition_id: partition.id, number };
+    let replicas = replicas_of(log, uid);
+    let mut read = read_sealed(log, partition, &replicas, limits).await?;
+    // The replica may just have moved to another node.
+    if read.is_none() && log.lease.is_valid() && log.metadata.catch_up().await.is_ok() {
+        let current = replicas_of(log, uid);
+        if current != replicas {
+            read = read_sealed(log, partition, &current, limits).await?;
+        }
+    }
     // Repair finds missing records by itself, so only corruption is reported.
     if read.is_some()
         && matches!(rejection.kind, ErrorKind::Corrupt | ErrorKind::Internal)
@@ -85,24 +94,35 @@ pub async fn read_elsewhere(
         && entry.segment.is_some()
     {
         let index = limits.offset.since(entry.base_offset);
-        log.replicas.record_corruption(SegmentUid { partition_id: partition.id, number }, index);
+        log.replicas.record_corruption(uid, index);
     }
     read.ok_or(ReadError::Rejected(rejection))
 }
 
-/// Reads a sealed segment from any other replica. Returns `None` if none returns records.
+/// Returns the nodes in a segment's replica set.
+fn replicas_of(log: &Log, uid: SegmentUid) -> Vec<NodeId> {
+    let nodes = |state: &State| {
+        let segments = &state.partition_by_id(uid.partition_id)?.segments;
+        let segment = &segments[segments.binary_search_by_key(&uid.number, |segment| segment.number).ok()?];
+        Some(segment.replicas.iter().map(|replica| replica.node_id).collect())
+    };
+    log.metadata.view(nodes).unwrap_or_default()
+}
+
+/// Reads a sealed segment from any of `replicas`. Returns `None` if none returns records.
 async fn read_sealed(
     log: &Arc<Log>,
     partition: &Partition,
-    number: u64,
+    replicas: &[NodeId],
     limits: Limits,
 ) -> Result<Option<Read>, ReadError> {
     // The semaphore is never closed.
     let _turn = log.fetches.acquire().await;
     let index = *log.metadata.applied().borrow();
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index };
-    let mut to_ask = other_replicas(log, partition, number);
-    to_ask.sort_by_key(|node_id| log.liveness.failed_recently(*node_id));
+    let mut to_ask = replicas.to_vec();
+    // This node comes last. It can help only if the replica has just moved here.
+    to_ask.sort_by_key(|node_id| (*node_id == log.config.node_id, log.liveness.failed_recently(*node_id)));
     // The second pass retries the slow nodes without the short timeout.
     for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
@@ -125,17 +145,6 @@ async fn read_sealed(
     Ok(None)
 }
 
-/// Returns the other nodes that hold a segment.
-fn other_replicas(log: &Log, partition: &Partition, number: u64) -> Vec<NodeId> {
-    let others = log.metadata.view(|state| {
-        let segments = &state.partition_by_id(partition.id)?.segments;
-        let segment = &segments[segments.binary_search_by_key(&number, |segment| segment.number).ok()?];
-        let nodes = segment.replicas.iter().map(|replica| replica.node_id);
-        Some(nodes.filter(|node_id| *node_id != log.config.node_id).collect())
-    });
-    others.unwrap_or_default()
-}
-
 /// The part of a summary that its reader needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
@@ -155,7 +164,7 @@ pub async fn summary_anywhere(log: &Arc<Log>, partition: &Partition, number: u64
     let mut has_source = partition.segment(number).is_some();
     // A slow node is worth waiting for only if the records would have to come from such a node too.
     for is_patient in [false, true] {
-        for node_id in other_replicas(log, partition, number) {
+        for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.config.node_id) {
             if best.end() == count || if is_patient { has_source } else { log.liveness.failed_recently(node_id) } {
                 continue;
             }

@@ -30,7 +30,7 @@ use crate::groups::cursors::checkpoint::{Committer, commit_moved};
 use crate::groups::cursors::expiry;
 use crate::log::Log;
 use crate::log::lifecycle::{
-    disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
+    balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
 use crate::server::{Listener, peers};
 use crate::{admin, broker, server};
@@ -123,6 +123,7 @@ impl Node {
             tokio::spawn(watchdog::run(Arc::clone(&broker.log))),
             tokio::spawn(disk_full::run(Arc::clone(&broker.log))),
             tokio::spawn(repair::run(Arc::clone(&broker.log))),
+            tokio::spawn(balancer::run(Arc::clone(&broker.log))),
             tokio::spawn(readiness::run(Arc::clone(&broker.log))),
             tokio::spawn(peers::run(data_connections, Arc::clone(&broker))),
         ];
@@ -308,6 +309,7 @@ async fn open(
         health: Arc::clone(store.health()),
         node_id: config.node_id,
         disk_id: format!("{:032x}", store.disk_id()),
+        rack: config.rack.clone(),
         peer_address: host_port(config.peer_host(), port.map_or(config.raft_port, |address| address.port())),
         listener: peer_listener,
         client_address: listeners[0].advertised.clone(),

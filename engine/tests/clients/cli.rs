@@ -152,6 +152,7 @@ fn json_output_is_one_value_per_command() {
     assert_eq!(json(&["state", "logs"])["next_offset"], 3);
     assert_eq!(json(&["topics"])[0]["topic"], "logs");
     assert_eq!(json(&["metrics"])["id"], 1);
+    assert_eq!(json(&["balance"])[0]["node"], 1);
     assert!(json(&["ping"])["round_trip_us"].as_u64().expect("a number") > 0);
     cli(&broker, &["delete", "logs"]).succeeded();
     assert_eq!(json(&["topics"]), Value::Array(Vec::new()));

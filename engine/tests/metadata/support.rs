@@ -72,6 +72,7 @@ impl MetadataCluster {
             health: std::sync::Arc::default(),
             node_id,
             disk_id: format!("disk {node_id}.{}", self.disks.get(&node_id).unwrap_or(&0)),
+            rack: None,
             peer_address: listener.local_addr().expect("the listener is bound").to_string(),
             listener: Some(listener),
             client_address: format!("client {node_id}"),

@@ -128,6 +128,10 @@ impl Host {
             raft_advertise_host: Some(self.name()),
             seeds,
             join,
+            // Short enough for handovers and moves to happen between faults.
+            balance_delay_ms: 400,
+            // Nodes 1 and 4 share a rack, so the fourth node takes its replicas from the first.
+            rack: Some(format!("rack-{}", self.id.0 % FOUNDERS)),
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then.
             writeback_backlog_bytes: Some(1024),

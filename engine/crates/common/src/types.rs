@@ -93,7 +93,7 @@ pub enum Rotation {
     /// Leadership moves to the next node at every rollover.
     #[default]
     Always,
-    /// The leader stays, unless another node leads at least two fewer partitions.
+    /// The leader stays, until the cluster moves it to even out the nodes.
     Balance,
 }
 

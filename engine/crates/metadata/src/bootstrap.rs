@@ -68,6 +68,8 @@ pub struct Setup {
     pub node_id: NodeId,
     /// Disk id of the data directory, in hexadecimal.
     pub disk_id: String,
+    /// The node's rack, if it has one.
+    pub rack: Option<String>,
     /// Listener for other nodes. `None` for a single node that accepts no peers.
     pub listener: Option<DetachedListener>,
     /// Address advertised to other nodes.
@@ -192,6 +194,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     let info = NodeInfo {
         generation: 0,
         disk_id: setup.disk_id.clone(),
+        rack: setup.rack.clone(),
         incarnation_id,
         peer_address: setup.peer_address.clone(),
         client_address: setup.client_address.clone(),

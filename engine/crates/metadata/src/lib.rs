@@ -21,6 +21,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
+pub mod balance;
 mod bootstrap;
 mod controller;
 mod error;
@@ -42,6 +43,7 @@ use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{PeerListener, Peers};
 
+use self::balance::Leases;
 use self::bootstrap::Started;
 pub use self::bootstrap::{ELECTION_MS, Setup};
 pub use self::error::MetadataError;
@@ -142,6 +144,11 @@ impl Metadata {
     /// Returns the node id of the Raft leader, if this node knows one.
     pub fn leader(&self) -> Option<NodeId> {
         self.raft_node.leader()
+    }
+
+    /// Returns the leases on which the placement of new segments is based, or `None` unless this is the Raft leader.
+    pub fn leases(&self) -> Option<Leases> {
+        self.raft_node.leads().then(|| self.raft_node.leases(self.raft_node.clock.now()))
     }
 
     /// Returns whether this node votes. A node with a new disk does so only once its previous identity no longer counts

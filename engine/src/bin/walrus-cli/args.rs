@@ -88,7 +88,7 @@ pub(crate) struct ShellLine {
     pub(crate) command: Command,
 }
 
-/// A subcommand. Each corresponds to a verb of the text protocol.
+/// A subcommand. Most correspond to a verb of the text protocol.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a topic; succeeds if it already exists with the same settings
@@ -130,6 +130,8 @@ pub(crate) enum Command {
     },
     /// Show the node's metrics
     Metrics,
+    /// Show each node's rack, leaders and stored bytes, and the segments that have yet to move to it
+    Balance,
     /// Append records as one atomic batch, or the lines of stdin (`-`) in large batches
     #[command(disable_help_flag = true)]
     Append {

@@ -124,6 +124,10 @@ impl Session {
                 let metrics = self.client()?.metrics()?.to_owned();
                 Ok(self.output.document(&metrics)?)
             }
+            Command::Balance => {
+                let metrics: Value = serde_json::from_str(self.client()?.metrics()?).unwrap_or_default();
+                self.list(&metrics["walrus"]["balance"]["nodes"].to_string(), "the node has not joined a cluster yet")
+            }
             Command::Append { topic, records, .. } if records == &["-"] => self.bulk(Verb::Append, topic),
             Command::Append { topic, records, .. } => self.append(topic, records),
             Command::Fetch { topic, offset, max_records, follow } => self.fetch(topic, offset, *max_records, *follow),
@@ -385,8 +389,9 @@ fn table(objects: &[Value], color: bool) -> io::Result<()> {
     }
     // Put the identifying columns first.
     columns.sort_by_key(|column| match column.as_str() {
-        "topic" | "group" => 0,
-        "partition" => 1,
+        "topic" | "group" | "node" => 0,
+        "partition" | "rack" => 1,
+        "incoming_bytes" | "incoming_segments" => 3,
         _ => 2,
     });
     if columns.is_empty() {

@@ -23,7 +23,11 @@ use crate::output::{escape, paint};
 use crate::words;
 
 /// The shell's own commands, with their help texts.
-pub(crate) const BUILTINS: [(&str, &str); 2] = [("help", "list the verbs, or explain one"), ("exit", "quit the shell")];
+pub(crate) const BUILTINS: [(&str, &str); 3] = [
+    ("balance", "show each node's leaders and stored bytes"),
+    ("help", "list the verbs, or explain one"),
+    ("exit", "quit the shell"),
+];
 
 /// Maximum number of lines in the history.
 const HISTORY_LINES: usize = 10_000;
@@ -166,7 +170,7 @@ fn parse(line: &str) -> Result<Line, Failure> {
         }
         // Accept the protocol's spelling, `LEAVE 3 lost`.
         "leave" if words.len() == 3 && words[2] == "lost" => words[2].insert_str(0, "--"),
-        "create" => {}
+        "create" | "balance" => {}
         verb if Verb::from_name(&verb.to_ascii_uppercase()).is_none() => {
             return Err(Failure::Usage(format!("there is no verb `{verb}`; `help` lists them")));
         }

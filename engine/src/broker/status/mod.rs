@@ -8,10 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 use walrus_common::platform::exec;
-use walrus_common::types::Offset;
+use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
-pub use self::types::{BrokerMetrics, GroupLag, NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics};
+pub use self::types::{
+    BalanceMetrics, BrokerMetrics, GroupLag, NodeShare, NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics,
+};
 use super::Broker;
 use crate::error::BrokerError;
 use crate::log::in_sync::ReplicaStates;
@@ -243,6 +245,25 @@ fn lease_remaining_ms(broker: &Broker) -> Option<u64> {
     Some(broker.log.metadata.lease().remaining_ms()).filter(|left| *left < LONGEST_MS)
 }
 
+fn balance_metrics(broker: &Broker) -> BalanceMetrics {
+    let balance = &broker.log.balance;
+    let disks = balance.disks.lock().clone();
+    broker.log.metadata.view(|state| {
+        let share = |node: &NodeId| NodeShare {
+            node: *node,
+            rack: state.rack(*node).map(str::to_owned),
+            leaders: state.partitions.values().filter(|info| info.last().leader == *node).count() as u64,
+            disk: disks.get(node).copied().unwrap_or_default(),
+        };
+        BalanceMetrics {
+            handovers: balance.handovers.load(Ordering::Relaxed),
+            moved_bytes: balance.moved_bytes.load(Ordering::Relaxed),
+            rack_exposed_segments: state.rack_exposed_segments() as u64,
+            nodes: state.nodes.keys().map(share).collect(),
+        }
+    })
+}
+
 fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
     let counters = &broker.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -277,5 +298,6 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         records_in: count(&counters.records_in),
         bytes_in: count(&counters.bytes_in),
         bytes_out: count(&counters.bytes_out),
+        balance: balance_metrics(broker),
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId};
 use walrus_metadata::RaftMetrics;
+use walrus_metadata::balance::disks::DiskUsage;
 use walrus_metadata::state::{Loss, TopicConfig};
 
 /// The `STATE` response. Its first five fields are those of the original Walrus.
@@ -124,6 +125,27 @@ pub struct BrokerMetrics {
     pub records_in: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
+    pub balance: BalanceMetrics,
+}
+
+/// How even the cluster is, and what this node has done about it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BalanceMetrics {
+    pub handovers: u64,
+    pub moved_bytes: u64,
+    pub rack_exposed_segments: u64,
+    pub nodes: Vec<NodeShare>,
+}
+
+/// One node's share of the leaders and of the sealed segments.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeShare {
+    pub node: NodeId,
+    pub rack: Option<String>,
+    pub leaders: u64,
+    #[serde(flatten)]
+    pub disk: DiskUsage,
 }
 
 /// The lag of a Kafka consumer group, summed over the partitions of one topic.

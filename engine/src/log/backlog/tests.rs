@@ -22,6 +22,7 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
             NodeInfo {
                 generation: 0,
                 disk_id,
+                rack: None,
                 incarnation_id: INCARNATION_ID,
                 peer_address,
                 client_address,

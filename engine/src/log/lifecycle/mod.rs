@@ -4,10 +4,12 @@
 //! metadata ──applied──▶ reconciler ─┬─▶ opens segments as leader or follower
 //!                                   └─▶ recovery (the leader failed) ──▶ SealAndOpen
 //! full, old or failed ──▶ rollover ──▶ SealAndOpen
+//! uneven nodes ──▶ balancer ──▶ rollover
 //! sealed ──▶ repair (incomplete, corrupt or missing replicas) ──▶ data_loss (no replica is complete)
 //!        └─▶ retention ──▶ removal
 //! ```
 
+pub mod balancer;
 pub mod data_loss;
 pub mod decommission;
 pub mod disk_full;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::types::NodeId;
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Closing, Command, Phase, Placement, SegmentAt};
 use walrus_store::{Segment, StoreError};
@@ -82,12 +83,20 @@ pub fn start(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment, fail
 /// Rolls over many partitions with batched commands, and waits until the metadata shows the outcome. The Raft leader
 /// chooses the next leaders.
 pub async fn hand_over(log: &Arc<Log>, partitions: Vec<Arc<Partition>>) {
+    hand_over_to(log, partitions.into_iter().map(|partition| (partition, NodeId::NONE)).collect()).await;
+}
+
+/// Like [`hand_over`], but requests the next leader of each partition.
+pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeId)>) {
     let mut closings = JoinSet::new();
-    for partition in partitions {
+    for (partition, leader) in partitions {
         let open = partition.chain().last().segment.clone();
         if let Some(segment) = open.filter(|segment| stop_assigning(log, &partition, segment, None)) {
             let log = Arc::clone(log);
-            closings.spawn(async move { close(&log, &partition, &segment).await.map(|closing| (partition, closing)) });
+            closings.spawn(async move {
+                let next = Placement { leader, ..Placement::default() };
+                close(&log, &partition, &segment).await.map(|closing| (partition, Closing { next, ..closing }))
+            });
         }
     }
     let (mut drained, mut stuck) = (Vec::new(), Vec::new());

@@ -161,9 +161,10 @@ impl LocalReplicas {
         unreadable
     }
 
-    /// Protects a replica from removal while a proposal to add it to the replica set is in flight.
-    pub fn offer(&self, uid: SegmentUid) {
-        self.offered.lock().insert(uid);
+    /// Protects a replica from removal while a proposal to add it to the replica set is in flight. Returns false
+    /// if the outcome of an earlier proposal is still unknown.
+    pub fn offer(&self, uid: SegmentUid) -> bool {
+        self.offered.lock().insert(uid)
     }
 
     /// Ends the protection of [`LocalReplicas::offer`] once the proposal's outcome is applied.

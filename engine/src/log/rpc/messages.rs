@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::QuorumStatus;
+use walrus_metadata::balance::Handover;
 use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
@@ -69,6 +70,8 @@ pub enum ReplicaRequest {
     Report,
     /// Asks the Raft leader for the progress of the Raft group.
     Quorum,
+    /// Asks a leader to roll over segments, in order to balance the cluster.
+    HandOver { handovers: Vec<Handover> },
 }
 
 /// The state of one node's replicas: see [`crate::log::in_sync`].
@@ -76,6 +79,8 @@ pub enum ReplicaRequest {
 pub struct NodeReport {
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
+    /// The node is shutting down.
+    pub is_stopping: bool,
     /// Ids of the partitions in which the node lacks data.
     pub lagging: BTreeSet<PartitionId>,
     /// The partitions that the node leads.
@@ -89,6 +94,8 @@ pub struct LedPartition {
     pub uid: SegmentUid,
     /// The first offset that is not committed.
     pub high_watermark: Offset,
+    /// Average stored size of a record in the open segment, or 0 if it is empty.
+    pub record_bytes: u64,
     /// Node ids of the followers that lag in the open segment.
     pub lagging: Vec<NodeId>,
 }

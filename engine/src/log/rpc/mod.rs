@@ -24,7 +24,7 @@ use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, decode_call, encode_call};
-pub use self::report::report;
+use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
 use super::replication::messages::Spec;
@@ -34,7 +34,7 @@ use crate::log::Log;
 
 /// Timeout for a response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a remote read, which may involve a slow disk.
+/// Timeout for a remote read or a handover, which may involve a slow disk.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of idle connections per node.
 pub const IDLE_MAX: usize = 4;
@@ -56,7 +56,8 @@ pub async fn call(
     if node_id == log.config.node_id {
         return Ok(answer(log, call, batches).await);
     }
-    let timeout = if matches!(call, ReplicaRequest::Records { .. }) { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
+    let is_slow = matches!(call, ReplicaRequest::Records { .. } | ReplicaRequest::HandOver { .. });
+    let timeout = if is_slow { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
     let asked = tokio::time::timeout(timeout, ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     log.liveness.record(node_id, answer.is_ok());
@@ -128,6 +129,10 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.metadata.quorum_status()), Bytes::new()),
+        ReplicaRequest::HandOver { handovers } => {
+            let is_done = log.balance.request(handovers).await;
+            return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
+        }
         // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
@@ -141,6 +146,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::Records { .. }
         | ReplicaRequest::Summary { .. }
         | ReplicaRequest::Report
+        | ReplicaRequest::HandOver { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
         ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
@@ -329,12 +335,16 @@ fn is_closed(state: &State, uid: SegmentUid) -> bool {
 
 /// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
-    let is_sealed = log.metadata.view(|state| {
-        let segments = state.partition_by_id(spec.uid.partition_id).map(|partition| partition.segments.as_slice());
-        let segment = segments.unwrap_or_default().iter().find(|segment| segment.number == spec.uid.number);
-        segment.is_some_and(|segment| matches!(segment.phase, Phase::Sealed { .. }))
+    let is_listed_if_sealed = log.metadata.view(|state| {
+        let segments = &state.partition_by_id(spec.uid.partition_id)?.segments;
+        let segment = segments.iter().find(|segment| segment.number == spec.uid.number)?;
+        matches!(segment.phase, Phase::Sealed { .. }).then(|| log.replicas.is_named(&segment.replicas))
     });
-    if is_sealed
+    // The replica has moved away. A handle that outlived its file would pass for complete if the replica moved back.
+    if is_listed_if_sealed == Some(false) {
+        return Err(StoreError::Closed);
+    }
+    if is_listed_if_sealed.is_some()
         && let Some(segment) =
             log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid.number))
     {

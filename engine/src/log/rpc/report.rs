@@ -1,6 +1,9 @@
-//! Describes the local replicas for other nodes, which compute the ISR from these reports.
+//! Describes the local replicas for other nodes, which compute the ISR and the load from these reports.
 
 use std::sync::Arc;
+
+use walrus_metadata::state::segment_spec;
+use walrus_store::Segment;
 
 use super::messages::{LedPartition, NodeReport};
 use crate::log::Log;
@@ -11,10 +14,13 @@ pub fn report(log: &Log) -> NodeReport {
     let describe = |partition: &Arc<Partition>| {
         let uid = partition.segment_uid();
         let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
-        LedPartition { uid, high_watermark: partition.acknowledged_bounds().1, lagging }
+        let average = |open: Segment| segment_spec::record_bytes(open.size_bytes()).checked_div(open.local_end());
+        let record_bytes = partition.led_segment().and_then(average).unwrap_or(0);
+        LedPartition { uid, high_watermark: partition.acknowledged_bounds().1, record_bytes, lagging }
     };
     NodeReport {
         incarnation_id: log.metadata.incarnation_id(),
+        is_stopping: log.shutdown.is_leaving(),
         lagging: log.metadata.view(|state| log.backlog.lagging_partitions(state, &log.replicas.me)),
         led: log.partitions.all().iter().filter(|partition| partition.is_led_here()).map(describe).collect(),
     }

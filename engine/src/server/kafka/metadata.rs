@@ -79,7 +79,7 @@ pub(super) fn address_of(address: &str) -> (String, i32) {
 pub(super) fn nodes(state: &State, listener: &str) -> Vec<(NodeId, MetadataResponseBroker)> {
     let nodes = state.nodes.iter().filter_map(|(node_id, node)| {
         let (host, port) = address_of(node.address_of(listener)?);
-        Some((*node_id, MetadataResponseBroker { node_id: broker_id(*node_id), host, port, rack: None }))
+        Some((*node_id, MetadataResponseBroker { node_id: broker_id(*node_id), host, port, rack: node.rack.clone() }))
     });
     nodes.collect()
 }

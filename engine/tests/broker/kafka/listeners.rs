@@ -58,6 +58,12 @@ fn forward(mapping: TcpListener, target: SocketAddr) {
 }
 
 #[test]
+fn the_broker_list_names_the_rack() {
+    let broker = TestBroker::start_with(|config| config.rack = Some("zone-a".into()));
+    assert_eq!(metadata(&mut Client::connect(&broker)).brokers[0].rack.as_deref(), Some("zone-a"));
+}
+
+#[test]
 fn a_client_behind_a_port_mapping_is_sent_to_the_mapped_port() {
     let mapping = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let mapped = mapping.local_addr().expect("is bound");

@@ -1,5 +1,6 @@
 //! Nodes that are killed, paused or restarted, or whose clock is wrong.
 
+mod balance;
 mod coordinators_killed;
 mod followers_killed;
 mod full_stop;

@@ -134,11 +134,13 @@ impl Load {
         history
     }
 
-    /// Stops a load started by [`Load::put_to_each`] and returns the history of each topic.
+    /// Stops a load started by [`Load::put_to_each`] and returns the history of each topic. Each has the errors of all.
     pub fn finish_each(self) -> Vec<(String, History)> {
         let shared = Arc::clone(&self.shared);
-        let mut histories: Vec<_> = shared.topics.iter().map(|topic| (topic.clone(), History::default())).collect();
-        for sent in self.finish().sent {
+        let History { sent, errors, .. } = self.finish();
+        let empty = || History { errors: errors.clone(), ..History::default() };
+        let mut histories: Vec<_> = shared.topics.iter().map(|topic| (topic.clone(), empty())).collect();
+        for sent in sent {
             histories[shared.topic_number(sent.id.sequence)].1.sent.push(sent);
         }
         histories

@@ -74,9 +74,18 @@ impl UnderLoad {
 
     /// Stops the load, then verifies and returns its history.
     pub fn verify(self) -> History {
+        self.finish().1
+    }
+
+    /// Stops the load, verifies its history and returns the cluster.
+    pub fn verify_and_keep(self) -> Cluster {
+        self.finish().0
+    }
+
+    fn finish(self) -> (Cluster, History) {
         let mut history = self.load.finish();
         self.others.into_iter().for_each(|load| history.merge(load.finish()));
         self.cluster.verify(&self.topic, history.clone());
-        history
+        (self.cluster, history)
     }
 }

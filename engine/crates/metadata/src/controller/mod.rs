@@ -17,9 +17,11 @@ use openraft::raft::ClientWriteResponse;
 use openraft::{BasicNode, ServerState};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
+use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
 
 use self::placement::LeaderCounts;
+use crate::balance::Leases;
 use crate::raft::RaftNode;
 use crate::raft::types::{Batch, RaftId, TypeConfig};
 use crate::rpc::Rejection;
@@ -130,15 +132,8 @@ fn fill_in(
         return Err(Rejection::Full);
     }
     let now = raft_node.clock.now();
-    let (mut live, full) = {
-        let granter = raft_node.granter();
-        (granter.live(now), granter.full())
-    };
+    let Leases { live, full } = raft_node.leases(now);
     raft_node.view.read(|state| {
-        // Ignore leases of old incarnations: a restarted node registers before it gets a new lease.
-        live.retain(|node_id, incarnation_id| {
-            state.nodes.get(node_id).is_some_and(|node| node.incarnation_id == *incarnation_id)
-        });
         if let Command::RegisterNode { node_id, info } = command
             && info.generation == state.next_generation(*node_id)
         {
@@ -218,6 +213,21 @@ pub(crate) async fn watch_leadership(raft_node: Arc<RaftNode>) {
 }
 
 impl RaftNode {
+    /// Returns the leases that this node has granted as the Raft leader.
+    pub(crate) fn leases(&self, now: Instant) -> Leases {
+        let (mut live, full) = {
+            let granter = self.granter();
+            (granter.live(now), granter.full())
+        };
+        // Ignore leases of old incarnations: a restarted node registers before it gets a new lease.
+        self.view.read(|state| {
+            live.retain(|node_id, incarnation_id| {
+                state.nodes.get(node_id).is_some_and(|node| node.incarnation_id == *incarnation_id)
+            });
+        });
+        Leases { live, full }
+    }
+
     /// Grants a lease to an incarnation and records whether its disk is `full`. Returns the index that the node must
     /// apply before the lease takes effect.
     pub(crate) async fn grant(&self, node_id: NodeId, incarnation_id: u64, full: bool) -> Result<u64, Rejection> {

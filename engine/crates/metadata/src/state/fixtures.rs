@@ -1,8 +1,10 @@
 //! Metadata for the tests of this crate and of the crates above it. A test overrides the fields that it depends on.
 
-use walrus_common::types::{AckPolicy, Durability, Rotation, split_partition};
+use std::collections::BTreeMap;
 
-use super::{Command, PartitionInfo, Placement, State, TopicConfig};
+use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation, split_partition};
+
+use super::{Command, NodeInfo, PartitionInfo, Placement, Replica, State, TopicConfig};
 
 /// Returns the settings of a topic with one partition, segments of 10 records or 1,000 bytes, and no retention limit.
 pub fn topic_config(replicas: u32) -> TopicConfig {
@@ -31,6 +33,29 @@ pub fn partition() -> PartitionInfo {
     let mut state = State::default();
     state.apply(&create_topic("t", 3));
     state.named("t").clone()
+}
+
+/// Returns a replica on the disk that the node has in [`cluster_in_racks`].
+pub fn replica(node_id: u64) -> Replica {
+    Replica { node_id: NodeId(node_id), disk_id: format!("disk {node_id}") }
+}
+
+/// Returns a cluster of nodes 1, 2, ... in these racks, where `""` means none. Node N has incarnation id 10 × N.
+pub fn cluster_in_racks(racks: &[&str]) -> State {
+    let mut state = State::default();
+    for (node_id, rack) in (1..).zip(racks) {
+        let info = NodeInfo {
+            generation: 0,
+            disk_id: replica(node_id).disk_id,
+            rack: (!rack.is_empty()).then(|| (*rack).to_owned()),
+            incarnation_id: 10 * node_id,
+            peer_address: String::new(),
+            client_address: String::new(),
+            listeners: BTreeMap::new(),
+        };
+        state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
+    }
+    state
 }
 
 impl State {

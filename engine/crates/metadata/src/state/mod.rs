@@ -14,6 +14,7 @@ mod command;
 pub mod fixtures;
 mod gaps;
 mod nodes;
+mod racks;
 pub mod seal_times;
 pub mod segment_spec;
 mod survivor;
@@ -48,6 +49,9 @@ pub struct NodeInfo {
     pub generation: u64,
     /// Disk id of its data directory, in hexadecimal.
     pub disk_id: String,
+    /// Nodes in one rack may fail together, so a segment's replicas are spread over racks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
     /// Id of its latest incarnation.
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,

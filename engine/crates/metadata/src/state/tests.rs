@@ -65,6 +65,7 @@ fn move_to(segment: SegmentAt, offset: u64, generation: u64) -> Command {
 
 pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command {
     let info = NodeInfo {
+        rack: None,
         generation,
         disk_id: disk_id.into(),
         incarnation_id: 1,

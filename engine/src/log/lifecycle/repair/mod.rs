@@ -5,14 +5,16 @@
 //! | the local replica is incomplete or missing | fetch the rest from another node, or record a loss if none has it |
 //! | the local replica has corrupt records | overwrite them with another replica's bytes |
 //! | a segment is under-replicated and has no replica here | fetch it, fsync it, and propose `SetReplicas` |
+//! | this node stores less than the others | the same, in place of another node's replica: see [`mover`] |
 //!
-//! Each batch is verified on arrival. Candidates for a new replica take turns in ring order: the first starts at once,
-//! and each further one waits another [`GRACE`].
+//! Each batch is verified on arrival. Candidates for a new replica take turns in ring order, unused racks first: the
+//! first starts at once, and each further one waits another [`GRACE`].
 //!
 //! The segments of a round are repaired concurrently, within [`limits`]. A segment gives up its slot once its bytes
 //! are written, so the store fsyncs many files together and the Raft leader puts many `SetReplicas` into one entry.
 
 mod limits;
+mod mover;
 mod transfer;
 
 use std::collections::{HashMap, HashSet};
@@ -31,6 +33,7 @@ use walrus_metadata::state::{Command, NodeInfo, Outcome, PartitionInfo, Phase, R
 use walrus_store::{Segment, StoreError};
 
 use self::limits::Limits;
+use self::mover::Mover;
 use self::transfer::{blocking, open, pull, repair_ranges, repair_reported_corruption};
 use super::{data_loss, decommission, removal};
 use crate::log::Log;
@@ -98,7 +101,7 @@ impl RepairState {
 struct Job {
     partition_id: PartitionId,
     info: SegmentInfo,
-    /// The replicas whose disks still exist.
+    /// The replicas that stay in the set: those whose disks still exist, except one that is being moved.
     surviving: Vec<Replica>,
     kind: Kind,
 }
@@ -143,9 +146,10 @@ pub async fn run(log: Arc<Log>) {
     log.metadata.view(|state| log.backlog.initialize(state, &log.replicas.me, log.metadata.incarnation_id()));
     let limits = Arc::new(Limits::new(log.config.repair_bytes_per_second));
     let mut memory = RepairState::default();
+    let mut mover = Mover::new(log.config.balance_bytes_per_second);
     let rounds = async {
         loop {
-            let more = round(&log, &limits, &mut memory).await;
+            let more = round(&log, &limits, &mut memory).await || mover.round(&log).await;
             tokio::time::sleep(if more { Duration::ZERO } else { INTERVAL }).await;
         }
     };
@@ -279,10 +283,12 @@ fn plan_partition(
 fn turn(log: &Log, state: &State, surviving: &[Replica], uid: SegmentUid) -> u32 {
     let has = |node_id: &&NodeId| surviving.iter().any(|replica| replica.node_id == **node_id);
     let takes = |node_id: &&NodeId| !has(node_id) && !state.leaving.contains(*node_id);
-    let others: Vec<NodeId> = state.nodes.keys().filter(takes).copied().collect();
-    let first = (uid.partition_id.0 + uid.number) as usize % others.len().max(1);
-    let mut ring = others.iter().cycle().skip(first).take(others.len());
-    ring.position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
+    let mut ring: Vec<NodeId> = state.nodes.keys().filter(takes).copied().collect();
+    let first = (uid.partition_id.0 + uid.number) as usize % ring.len().max(1);
+    ring.rotate_left(first);
+    let staying: Vec<Replica> = surviving.iter().filter(|one| !state.leaving.contains(&one.node_id)).cloned().collect();
+    ring.sort_by_key(|node_id| state.replicas_in_rack_of(*node_id, &staying));
+    ring.iter().position(|node_id| *node_id == log.config.node_id).unwrap_or(0) as u32
 }
 
 /// Repairs one segment. Returns whether the local replica is complete; if not, the segment has changed.
@@ -439,10 +445,13 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, job:
     let incarnation_id = log.metadata.incarnation_id();
     let command = Command::SetReplicas { incarnation_id, uid, from: job.info.replicas.clone(), to };
     // Protect the replica from removal: the proposal may commit before the local metadata shows it.
-    log.replicas.offer(uid);
+    let is_first_offer = log.replicas.offer(uid);
     // After an error the protection stays, because the proposal may still commit.
     let outcome = log.metadata.propose(command).await.map_err(io::Error::other)?;
-    log.replicas.withdraw(uid);
+    // So may an earlier one: once the replica has moved back, the replica set matches its `from` again.
+    if is_first_offer {
+        log.replicas.withdraw(uid);
+    }
     log.replicas.remove(uid);
     if outcome == Outcome::Stale {
         return Err(io::Error::other("the replica set changed during the repair"));

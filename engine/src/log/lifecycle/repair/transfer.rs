@@ -51,12 +51,22 @@ pub(super) async fn pull(
 ) -> io::Result<()> {
     let count = segment.sealed_count().unwrap_or(0);
     while segment.local_end() < count {
-        let from = segment.local_end();
-        let (bytes, _) = fetch(log, limits, partition, &job.info, from).await?;
-        let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.fence_epoch()));
-        blocking(move || store(&segment, epoch, &bytes)).await?;
+        pull_next(log, limits, partition, segment, job).await?;
     }
     Ok(())
+}
+
+/// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`].
+pub(super) async fn pull_next(
+    log: &Arc<Log>,
+    limits: &Limits,
+    partition: &Partition,
+    segment: &Segment,
+    job: &Job,
+) -> io::Result<()> {
+    let (bytes, _) = fetch(log, limits, partition, &job.info, segment.local_end()).await?;
+    let (segment, epoch) = (segment.clone(), job.info.epoch.max(segment.fence_epoch()));
+    blocking(move || store(&segment, epoch, &bytes)).await
 }
 
 fn store(segment: &Segment, epoch: Epoch, bytes: &Bytes) -> Result<(), BatchError> {

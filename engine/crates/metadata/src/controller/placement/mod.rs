@@ -1,11 +1,14 @@
 //! Chooses the leader and replicas of new segments, and the recoverer of fenced ones. The Raft leader fills these into
 //! a proposal just before appending it, because only it knows which leases are valid.
 
+mod ring;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use walrus_common::types::{NodeId, Rotation};
 
+use crate::balance::Leases;
 use crate::rpc::Rejection;
 use crate::state::{Command, Incarnation, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
@@ -62,10 +65,10 @@ pub(crate) fn fill_in(
                 let last = partition.last();
                 // A leader that is stopping, has failed or is stuck must not lead the next segment.
                 let may_stay = !closing.hands_over && last.phase == Phase::Open;
+                let requested = Some(closing.next.leader).filter(|node_id| may_stay && leaders.contains(node_id));
                 let next = match config.rotation {
-                    Rotation::Balance if may_stay => {
-                        balanced(led.get_or_insert_with(|| leader_counts(state)), &leaders, last.leader)
-                    }
+                    _ if requested.is_some() => requested,
+                    Rotation::Balance if may_stay && leaders.contains(&last.leader) => Some(last.leader),
                     Rotation::Always if is_alone => next_leader(&leaders, last.leader),
                     // Spread partitions that move together over several nodes.
                     _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), &leaders, last.leader),
@@ -113,26 +116,13 @@ fn leader_counts(state: &State) -> LeaderCounts {
     led
 }
 
-/// Keeps the current leader unless it is ineligible or another node leads at least two partitions fewer, and updates
-/// `led`. Clients cache leaders and notice a change late, so a move must be worth its cost.
-fn balanced(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
-    let count = |node_id: &NodeId| led.get(node_id).copied().unwrap_or_default();
-    let least_loaded = leaders.iter().copied().min_by_key(count)?;
-    if leaders.contains(&leader) && count(&leader) < count(&least_loaded) + 2 {
-        return Some(leader);
-    }
-    // Saturating, because the same request may arrive twice.
-    led.entry(leader).and_modify(|led| *led = led.saturating_sub(1));
-    *led.entry(least_loaded).or_default() += 1;
-    Some(least_loaded)
-}
-
 /// Returns the least loaded node other than `leader`, breaking ties in ring order, and updates `led`. Keeps `leader` if
 /// it is the only candidate.
 fn another_leader(led: &mut LeaderCounts, leaders: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
     let count = |node_id: &NodeId| led.get(node_id).copied().unwrap_or_default();
     let others = leaders.range((Excluded(leader), Unbounded)).chain(leaders.range(..leader)).copied();
     let Some(next) = others.min_by_key(count) else { return next_leader(leaders, leader) };
+    // Saturating, because the same request may arrive twice.
     led.entry(leader).and_modify(|led| *led = led.saturating_sub(1));
     *led.entry(next).or_default() += 1;
     Some(next)
@@ -190,19 +180,18 @@ fn write_quorum(replica_count: usize) -> usize {
     replica_count / 2 + 1
 }
 
-/// Builds a replica set from `leader` and the live nodes that follow it in ring order, up to the replication factor.
+/// Returns the replicas that a new segment with this leader would get, or none if it could not be placed.
+pub(crate) fn next_replicas(state: &State, leases: &Leases, replication_factor: u32, leader: NodeId) -> Vec<Replica> {
+    let (live, _) = candidates(state, &leases.live, &leases.full, replication_factor);
+    place(state, &live, replication_factor, leader).map(|placement| placement.replicas).unwrap_or_default()
+}
+
+/// Builds a replica set from `leader` and the live nodes that follow it in the [`ring`], up to the replication factor.
 /// Fails if they are fewer than the write quorum.
 fn place(state: &State, live: &LiveNodes, replication_factor: u32, leader: NodeId) -> Result<Placement, Rejection> {
     let replica_count = replica_count(state, replication_factor);
     let write_quorum = write_quorum(replica_count);
-    let ring = live.range(leader..).chain(live.range(..leader));
-    let replicas: Vec<Replica> = ring
-        .filter_map(|(node_id, _)| {
-            let disk_id = state.nodes.get(node_id)?.disk_id.clone();
-            Some(Replica { node_id: *node_id, disk_id })
-        })
-        .take(replica_count)
-        .collect();
+    let replicas = ring::replicas(state, live, leader, replica_count);
     match live.get(&leader) {
         Some(leader_incarnation) if replicas.len() >= write_quorum => Ok(Placement {
             leader,

@@ -1,7 +1,7 @@
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 
 use super::*;
-use crate::state::{Closing, NodeInfo, fixtures};
+use crate::state::{Closing, fixtures};
 
 /// Fills in a command that is alone in its entry.
 fn fill_in(
@@ -15,19 +15,7 @@ fn fill_in(
 }
 
 fn state(nodes: u64) -> State {
-    let mut state = State::default();
-    for node_id in 1..=nodes {
-        let info = NodeInfo {
-            generation: 0,
-            disk_id: format!("disk {node_id}"),
-            incarnation_id: 10 * node_id,
-            peer_address: String::new(),
-            client_address: String::new(),
-            listeners: BTreeMap::new(),
-        };
-        state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
-    }
-    state
+    fixtures::cluster_in_racks(&vec![""; nodes as usize])
 }
 
 fn live(nodes: &[u64]) -> LiveNodes {
@@ -175,7 +163,7 @@ fn the_next_leader_is_the_next_live_node() {
 }
 
 #[test]
-fn partitions_are_assigned_round_robin_and_keep_their_leaders_while_balanced() {
+fn partitions_are_assigned_round_robin_and_keep_their_leaders() {
     let mut state = state(3);
     let mut create = create(3);
     if let Command::CreateTopic { config, .. } = &mut create {
@@ -190,7 +178,15 @@ fn partitions_are_assigned_round_robin_and_keep_their_leaders_while_balanced() {
     };
     assert_eq!(next(&state, PartitionId(4), &[1, 2, 3], false), 2, "three partitions against two");
     assert_eq!(next(&state, PartitionId(4), &[1, 2, 3], true), 3, "the leader is shutting down");
-    assert_eq!(next(&state, PartitionId(4), &[1, 3], false), 1, "the leader is down");
+    assert_eq!(next(&state, PartitionId(4), &[1, 3], false), 3, "the leader is down");
+    let requested = |leader, alive: &[u64], hands_over| {
+        let next = Placement { leader: NodeId(leader), ..Placement::default() };
+        let closing = Closing { next, hands_over, ..closing(first_of(PartitionId(4))) };
+        next_leaders(&state, vec![closing], alive, &mut None)[0]
+    };
+    assert_eq!(requested(1, &[1, 2, 3], false), 1);
+    assert_eq!(requested(1, &[2, 3], false), 2, "the requested leader is down");
+    assert_eq!(requested(2, &[1, 2, 3], true), 3, "the requested leader is shutting down");
 }
 
 /// Commands have a size limit.
@@ -228,10 +224,10 @@ fn partitions_that_move_together_are_spread_over_nodes() {
     assert_eq!(next_leaders(&state, closings, &[1, 2, 3], &mut None), [2, 3, 2, 3]);
 }
 
-/// Each segment is sealed by its own command, as when all reach their maximum age together.
+/// Each segment is sealed by its own command, as when their recoveries finish together.
 #[test]
 fn segments_that_end_together_do_not_all_go_to_the_node_that_leads_the_fewest() {
-    let mut state = state(3);
+    let mut state = state(4);
     let mut create = create(3);
     if let Command::CreateTopic { config, .. } = &mut create {
         (config.partitions, config.rotation) = (30, Rotation::Balance);
@@ -240,10 +236,10 @@ fn segments_that_end_together_do_not_all_go_to_the_node_that_leads_the_fewest() 
     state.apply(&create);
     let (mut led, mut leaders) = (None, LeaderCounts::new());
     for partition in state.partitions.values() {
-        let next = next_leaders(&state, vec![closing(first_of(partition.id))], &[1, 2, 3], &mut led);
+        let next = next_leaders(&state, vec![closing(first_of(partition.id))], &[3, 4], &mut led);
         *leaders.entry(NodeId(next[0])).or_default() += 1;
     }
-    assert!(leaders.values().all(|led| (9..=11).contains(led)), "{leaders:?}");
+    assert_eq!(leaders, LeaderCounts::from([(NodeId(3), 15), (NodeId(4), 15)]));
 }
 
 /// Without a placement, the partition's next segment would never have a leader.

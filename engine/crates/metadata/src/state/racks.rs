@@ -1,0 +1,70 @@
+//! Queries about racks. A node without a rack counts as a rack of its own.
+
+use walrus_common::types::NodeId;
+
+use super::{Replica, SegmentInfo, State};
+
+impl State {
+    /// Returns the rack that a node was started with.
+    pub fn rack(&self, node_id: NodeId) -> Option<&str> {
+        self.nodes.get(&node_id)?.rack.as_deref()
+    }
+
+    /// Returns true if both nodes fail when one rack does.
+    pub fn share_rack(&self, a: NodeId, b: NodeId) -> bool {
+        a == b || self.rack(a).is_some_and(|rack| self.rack(b) == Some(rack))
+    }
+
+    /// Counts the replicas that are in the rack of `node_id`.
+    pub fn replicas_in_rack_of(&self, node_id: NodeId, replicas: &[Replica]) -> usize {
+        replicas.iter().filter(|replica| self.share_rack(node_id, replica.node_id)).count()
+    }
+
+    /// Counts the replicated segments that have a whole write quorum in one rack. Losing that rack can lose
+    /// acknowledged records.
+    pub fn rack_exposed_segments(&self) -> usize {
+        if self.nodes.values().all(|node| node.rack.is_none()) {
+            return 0;
+        }
+        let is_exposed = |segment: &&SegmentInfo| {
+            let quorum = (segment.write_quorum as usize).max(2);
+            let replicas = &segment.replicas;
+            replicas.iter().any(|replica| self.replicas_in_rack_of(replica.node_id, replicas) >= quorum)
+        };
+        self.partitions.values().flat_map(|partition| &partition.segments).filter(is_exposed).count()
+    }
+
+    /// Returns a rack whose loss would leave Raft without a majority.
+    pub fn critical_rack(&self) -> Option<&str> {
+        let racks = || self.nodes.values().filter_map(|node| node.rack.as_deref());
+        racks().find(|rack| 2 * racks().filter(|other| other == rack).count() >= self.nodes.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::fixtures::{cluster_in_racks, create_topic, replica};
+
+    #[test]
+    fn a_rack_is_critical_if_the_others_are_no_majority() {
+        assert_eq!(cluster_in_racks(&["a", "a", "b", "b", "c", "c"]).critical_rack(), None);
+        assert_eq!(cluster_in_racks(&["a", "b", "b", "c"]).critical_rack(), Some("b"));
+        assert_eq!(cluster_in_racks(&["", "", "a"]).critical_rack(), None);
+    }
+
+    #[test]
+    fn a_segment_is_exposed_if_one_rack_holds_a_write_quorum() {
+        let exposed = |nodes: &[u64], write_quorum| {
+            let mut state = cluster_in_racks(&["a", "a", "b", "c", "", ""]);
+            state.apply(&create_topic("t", 3));
+            let segment = &mut state.partitions.values_mut().next().expect("was created").segments[0];
+            (segment.replicas, segment.write_quorum) = (nodes.iter().copied().map(replica).collect(), write_quorum);
+            state.rack_exposed_segments()
+        };
+        assert_eq!(exposed(&[1, 2, 3], 2), 1);
+        assert_eq!(exposed(&[1, 3, 4], 2), 0);
+        assert_eq!(exposed(&[1, 5, 6], 2), 0);
+        assert_eq!(exposed(&[1, 2, 3, 4, 5], 3), 0);
+        assert_eq!(exposed(&[1], 1), 0, "a topic with one replica does not ask to survive a failure");
+    }
+}

@@ -1,0 +1,46 @@
+//! The state that the [balancer](super::lifecycle::balancer) shares with the rest of the node.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
+use walrus_common::types::NodeId;
+use walrus_metadata::balance::Handover;
+use walrus_metadata::balance::disks::DiskUsage;
+
+/// Handovers for this node to carry out, and the channel that confirms them.
+type Request = (Vec<Handover>, oneshot::Sender<()>);
+
+/// The requests for handovers, and the progress of balancing.
+pub struct Balance {
+    sender: mpsc::Sender<Request>,
+    receiver: AsyncMutex<mpsc::Receiver<Request>>,
+    /// Number of open segments that this node has rolled over on request.
+    pub handovers: AtomicU64,
+    /// Size of the sealed segments that have moved to this node.
+    pub moved_bytes: AtomicU64,
+    /// The disks of all nodes, as of this node's last plan.
+    pub disks: Mutex<BTreeMap<NodeId, DiskUsage>>,
+}
+
+impl Default for Balance {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(1);
+        let (handovers, moved_bytes, disks) = Default::default();
+        Balance { sender, receiver: AsyncMutex::new(receiver), handovers, moved_bytes, disks }
+    }
+}
+
+impl Balance {
+    /// Has this node carry out handovers, and waits for that. Returns false if it is busy with others or declines.
+    pub async fn request(&self, handovers: Vec<Handover>) -> bool {
+        let (confirm, confirmed) = oneshot::channel();
+        self.sender.try_send((handovers, confirm)).is_ok() && confirmed.await.is_ok()
+    }
+
+    /// Waits for the next request.
+    pub(super) async fn next_request(&self) -> Option<Request> {
+        self.receiver.lock().await.recv().await
+    }
+}

@@ -1,0 +1,152 @@
+//! Evens out the leaders and followers of open segments, by asking their leaders to roll over early.
+//!
+//! ```text
+//!  Raft leader                                    leader of a partition
+//!   │── Report, to every usable node ────────────▶│ high watermarks, from which the load follows
+//!   │   plan, once the nodes have been stable     │
+//!   │── HandOver ────────────────────────────────▶│ an ordinary rollover that names the next leader
+//! ```
+//! The plan comes from [`walrus_metadata::balance`]. No state is persisted, and safety depends on none of it: a late or
+//! repeated request names a segment that is no longer open, and the controller still checks the next leader's lease.
+
+mod load;
+pub mod pacing;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use walrus_common::types::NodeId;
+use walrus_metadata::balance::{Handover, Leases, plan_handovers};
+
+use self::load::Loads;
+use self::pacing::{Backoff, Stability};
+use super::rollover;
+use crate::log::rpc::call;
+use crate::log::rpc::messages::{NodeReport, ReplicaRequest, ReplicaResponse};
+use crate::log::{Log, in_sync};
+
+/// Maximum number of handovers per request. Their writers all wait until the last of the new segments is open.
+const HANDOVERS_MAX: usize = 50;
+/// Timeout for the nodes' reports. It is generous, because a missing report restarts the wait for a stable cluster.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state that the Raft leader keeps between rounds.
+#[derive(Default)]
+struct Balancer {
+    loads: Loads,
+    stability: Stability,
+    backoff: Backoff,
+    /// A whole plan has been carried out since the nodes last changed.
+    has_caught_up: bool,
+}
+
+/// Plans whenever this node is the Raft leader, and carries out requests, until the broker stops.
+pub async fn run(log: Arc<Log>) {
+    let rounds = async {
+        let (mut balancer, mut critical_rack) = (Balancer::default(), None);
+        loop {
+            tokio::time::sleep(pacing::interval(&log.config)).await;
+            warn_of_critical_rack(&log, &mut critical_rack);
+            match log.metadata.leases().filter(|_| log.metadata.view(|state| state.nodes.len() > 1)) {
+                Some(leases) => balancer.round(&log, &leases).await,
+                None => balancer = Balancer::default(),
+            }
+        }
+    };
+    tokio::select! {
+        () = rounds => {}
+        () = serve(&log) => {}
+        () = log.shutdown.stopping() => {}
+    }
+}
+
+fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
+    let critical = log.metadata.view(|state| state.critical_rack().map(str::to_owned));
+    if let Some(rack) = critical.as_ref().filter(|_| critical != *known) {
+        tracing::warn!(
+            rack,
+            "the cluster cannot survive the loss of this rack, because the other nodes are no majority; \
+             spread the nodes evenly over at least three racks"
+        );
+    }
+    *known = critical;
+}
+
+/// Returns `nodes` if the same processes have reported and none of them is stopping.
+pub fn all_running(
+    nodes: BTreeMap<NodeId, u64>,
+    reports: &BTreeMap<NodeId, NodeReport>,
+) -> Option<BTreeMap<NodeId, u64>> {
+    let is_running = |(node_id, incarnation_id): (&NodeId, &u64)| {
+        reports.get(node_id).is_some_and(|report| report.incarnation_id == *incarnation_id && !report.is_stopping)
+    };
+    nodes.iter().all(is_running).then_some(nodes)
+}
+
+impl Balancer {
+    async fn round(&mut self, log: &Arc<Log>, leases: &Leases) {
+        let nodes = log.metadata.view(|state| leases.usable(state));
+        let reports = in_sync::reports(log, nodes.keys().copied().collect(), REPORT_TIMEOUT).await;
+        let (now, interval) = (Instant::now(), pacing::interval(&log.config));
+        log.metadata.view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
+        if self.stability.observe(all_running(nodes, &reports), now)
+            < Duration::from_millis(log.config.balance_delay_ms)
+        {
+            (self.backoff, self.has_caught_up) = (Backoff::default(), false);
+            return;
+        }
+        if !self.backoff.is_over(interval, now) {
+            return;
+        }
+        let plan =
+            log.metadata.view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
+        let partitions: usize = plan.handovers.values().map(Vec::len).sum();
+        if partitions > 0 {
+            tracing::info!(partitions, "rolling over segments to balance the cluster");
+        }
+        if request(log, plan.handovers).await && !plan.is_partial {
+            self.has_caught_up = true;
+            if partitions > 0 {
+                self.backoff.start(interval, now);
+            }
+        }
+    }
+}
+
+/// Sends the handovers to their leaders, one request at a time. Returns true if all have been carried out.
+async fn request(log: &Arc<Log>, by_leader: BTreeMap<NodeId, Vec<Handover>>) -> bool {
+    let mut is_done = true;
+    for (node_id, handovers) in by_leader {
+        for some in handovers.chunks(HANDOVERS_MAX) {
+            let request = ReplicaRequest::HandOver { handovers: some.to_vec() };
+            if !matches!(call(log, node_id, request, &Bytes::new()).await, Ok((ReplicaResponse::Pong, _))) {
+                tracing::info!(node = %node_id, "failed to hand over partitions for balancing; will plan again");
+                is_done = false;
+                break;
+            }
+        }
+    }
+    is_done
+}
+
+/// Carries out the requests for the partitions that this node leads.
+async fn serve(log: &Arc<Log>) {
+    while let Some((handovers, confirm)) = log.balance.next_request().await {
+        if log.shutdown.is_leaving() || !log.lease.is_valid() {
+            continue;
+        }
+        let still_open = |Handover { segment, to }| {
+            let partition = log.partitions.by_id(segment.uid.partition_id)?;
+            (partition.is_led_here() && partition.last_at() == segment).then_some((partition, to))
+        };
+        let partitions: Vec<_> = handovers.into_iter().filter_map(still_open).collect();
+        log.balance.handovers.fetch_add(partitions.len() as u64, Ordering::Relaxed);
+        rollover::hand_over_to(log, partitions).await;
+        // The caller may have timed out.
+        let _ = confirm.send(());
+    }
+}
