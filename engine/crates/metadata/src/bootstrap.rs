@@ -1,9 +1,10 @@
 //! Start-up of the Raft thread: founds, joins or resumes a cluster, then spawns the background tasks.
 //!
 //! ```text
-//! directory          --join   action
+//! directory          flag     action
 //! has an identity    any      resume as the same member
-//! empty              given    join under the next generation of the node id
+//! empty              --join   join under the next generation of the node id
+//! empty              --seeds  join, or found a cluster if all seeds are empty: see `seeds`
 //! empty              none     found a cluster, unless an existing one contacts this node first:
 //!                             then the node has lost its disk, and rejoins that cluster
 //! a file is missing  any      fail with `MetadataError::Forgotten`
@@ -12,7 +13,8 @@
 //! A node whose metadata directory is empty but whose store holds a cluster's records can only rejoin that cluster. It
 //! never founds a new one.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -32,7 +34,7 @@ use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
 use walrus_store::Health;
 
 use crate::controller::{decommission, failure_detector, membership};
-use crate::identity::{Identity, Origin};
+use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::self_check::SelfCheck;
 use crate::lease::{DEFAULT_LENGTH, Granter, Lease, self_check};
 use crate::raft::log::{RaftLog, file};
@@ -42,7 +44,7 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
 use crate::raft::{RaftNode, fast_election, overload, read_index};
 use crate::state::NodeInfo;
-use crate::{MetadataError, controller, identity};
+use crate::{MetadataError, controller, identity, offline, seeds};
 
 /// Raft heartbeat interval.
 const HEARTBEAT_MS: u64 = 50;
@@ -93,12 +95,18 @@ pub struct Setup {
     pub node_id: NodeId,
     /// Disk id of the data directory, in hexadecimal.
     pub disk_id: String,
+    /// The node's rack, if it has one.
+    pub rack: Option<String>,
     /// Listener for other nodes. `None` for a single node that accepts no peers.
     pub listener: Option<DetachedListener>,
     /// Address advertised to other nodes.
     pub peer_address: String,
-    /// Address advertised to clients.
+    /// Address advertised to the clients of the first listener.
     pub client_address: String,
+    /// See [`NodeInfo::listeners`].
+    pub client_listeners: BTreeMap<String, String>,
+    /// Addresses of the seeds, which may include this node. With `join`, they found no cluster.
+    pub seeds: Vec<String>,
     /// Addresses of members of the cluster to join.
     pub join: Vec<String>,
     /// True if a cluster may know this node's address from before. A node with an empty directory then waits briefly to
@@ -116,6 +124,8 @@ pub(crate) struct Started {
     pub(crate) raft_node: Arc<RaftNode>,
     pub(crate) listener: PeerListener,
     pub(crate) foreign: watch::Receiver<Option<Hello>>,
+    /// This node founded its cluster from an empty directory, which may have been a mistake.
+    pub(crate) is_founder: bool,
 }
 
 /// The result of start-up, with the Raft thread's runtime.
@@ -133,10 +143,14 @@ impl Files {
     fn open(setup: &Setup) -> Result<Self, MetadataError> {
         let dir = &setup.dir;
         std::fs::create_dir_all(dir).map_err(|error| MetadataError::io("create", dir, error))?;
+        offline::complete_replacement(dir)?;
         let (identity_path, log_path, snapshot_path) = (identity::path_in(dir), dir.join("log"), dir.join("snapshot"));
         let identity = Identity::read(&identity_path)?;
         if let Some(identity) = &identity {
-            check_identity(setup, &identity_path, identity)?;
+            if identity.node_id != setup.node_id {
+                return Err(MetadataError::OtherNode { path: dir.clone(), node_id: identity.node_id });
+            }
+            identity.check(&identity_path, setup.member.as_ref())?;
             match file::read_stamp(&log_path)? {
                 None => return Err(MetadataError::forgotten(&log_path, "is missing or empty")),
                 found if !setup.stamp.accepts(found) => return Err(MetadataError::forgotten(&log_path, MISMATCH)),
@@ -164,27 +178,6 @@ impl Files {
     }
 }
 
-/// Error text for a file that exists but does not match the rest of the data directory.
-const MISMATCH: &str = "does not match the data directory (it is from a backup or another node)";
-
-/// Checks that this node may start as the member that its identity file names.
-fn check_identity(setup: &Setup, path: &Path, identity: &Identity) -> Result<(), MetadataError> {
-    if identity.node_id != setup.node_id {
-        return Err(MetadataError::OtherNode { path: setup.dir.clone(), node_id: identity.node_id });
-    }
-    if let Some(member) = &identity.claimed_by {
-        return Err(MetadataError::Claimed { path: path.to_owned(), member: member.clone() });
-    }
-    // The identity may be newer than the store's record: the node may have rejoined and crashed before updating the
-    // store.
-    let is_last =
-        |last: &Member| last.cluster_id == identity.member().cluster_id && last.generation <= identity.generation;
-    if setup.member.as_ref().is_none_or(is_last) {
-        return Ok(());
-    }
-    Err(MetadataError::forgotten(path, MISMATCH))
-}
-
 /// Starts everything on the current runtime, which must be the Raft thread's.
 async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError> {
     let incarnation_id =
@@ -196,10 +189,10 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         incarnation_id,
         address: setup.peer_address.clone(),
         membership: OnceLock::new(),
+        former_clusters: OnceLock::new(),
     });
     if let Some(identity) = &files.identity {
-        // Cannot fail: the cell was just created.
-        let _ = local.membership.set(identity.membership());
+        identity.present_as(&local);
     }
     let view = files.machine.view();
     if setup.listener.is_none() && view.read(|state| state.nodes.len() > 1) {
@@ -227,22 +220,28 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     let info = NodeInfo {
         generation: 0,
         disk_id: setup.disk_id.clone(),
+        rack: setup.rack.clone(),
         incarnation_id,
         peer_address: setup.peer_address.clone(),
         client_address: setup.client_address.clone(),
+        listeners: setup.client_listeners.clone(),
     };
     let identity = match files.identity.clone() {
         Some(identity) => identity,
-        None => find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?,
+        None => {
+            let identity = find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?;
+            identity.write(&files.identity_path)?;
+            identity
+        }
     };
-    // Already set if the directory had an identity.
-    let _ = local.membership.set(identity.membership());
+    identity.present_as(&local);
     let info = NodeInfo { generation: identity.generation, ..info };
     // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
+    let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
-    spawn_tasks(&raft_node, queue, incoming, setup.join);
-    Ok(Started { raft_node, listener, foreign })
+    spawn_tasks(&raft_node, queue, incoming, [setup.seeds, setup.join].concat());
+    Ok(Started { raft_node, listener, foreign, is_founder })
 }
 
 /// Joins or founds a cluster when the directory is empty.
@@ -255,6 +254,13 @@ async fn find_cluster(
     mut foreign: watch::Receiver<Option<Hello>>,
 ) -> Result<Identity, MetadataError> {
     let mut join = setup.join.clone();
+    if join.is_empty()
+        && !setup.seeds.is_empty()
+        && let Some(joined) =
+            seeds::join(peers, &setup.seeds, (setup.node_id, info), setup.member.as_ref(), &foreign).await
+    {
+        return Ok(Identity::joined(setup.node_id, joined));
+    }
     if join.is_empty() && setup.address_is_known && !is_alone {
         let called = timeout(FOUNDING_PAUSE, foreign.wait_for(Option::is_some)).await;
         if let Ok(Ok(hello)) = called
@@ -271,17 +277,14 @@ async fn find_cluster(
         // Founding a new cluster would discard the records of the old one.
         return Err(MetadataError::forgotten(&files.identity_path, "is missing"));
     }
-    let identity = if join.is_empty() {
+    Ok(if join.is_empty() {
         let cluster_id =
             random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &setup.dir, error))?;
         Identity::new(cluster_id, setup.node_id, 0, Origin::Founding)
     } else {
         let joined = membership::join(peers, &join, setup.node_id, info, setup.member.as_ref()).await?;
-        let cluster_id = u128::from_str_radix(&joined.cluster_id, 16).unwrap_or(0);
-        Identity::new(cluster_id, setup.node_id, joined.generation, Origin::Joined)
-    };
-    identity.write(&files.identity_path)?;
-    Ok(identity)
+        Identity::joined(setup.node_id, joined)
+    })
 }
 
 type Queue = mpsc::Receiver<controller::Proposal>;
@@ -304,7 +307,7 @@ async fn start_raft(
     if identity.origin == Origin::Founding {
         if files.log.is_pristine() {
             let member = BasicNode::new(setup.peer_address.clone());
-            raft.initialize([(raft_id, member)].into_iter().collect::<std::collections::BTreeMap<_, _>>())
+            raft.initialize([(raft_id, member)].into_iter().collect::<BTreeMap<_, _>>())
                 .await
                 .map_err(|error| stopped(&error))?;
         }

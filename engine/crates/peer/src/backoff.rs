@@ -45,8 +45,9 @@ pub struct Backoff {
 struct Symptoms {
     /// Total weight of the current succession of symptoms.
     weight: u32,
-    /// When the last of them ended.
+    /// When the last symptom ended, and the last one that added weight.
     last: Option<Instant>,
+    counted: Option<Instant>,
     /// When the current factor was last needed.
     needed: Option<Instant>,
 }
@@ -92,11 +93,16 @@ impl Backoff {
     }
 
     fn add(&self, symptoms: &mut Symptoms, length: Duration, weight: u32) {
-        let since_last = symptoms.last.map_or(Duration::MAX, |last| last.elapsed());
+        let since = |time: Option<Instant>| time.map_or(Duration::MAX, |time| time.elapsed());
+        if since(symptoms.last.replace(Instant::now())).saturating_sub(length) > self.scale(SUCCESSION) {
+            symptoms.weight = 0;
+        }
         // One stall delays everything that is in flight, and must count only once.
-        let Some(gap) = since_last.checked_sub(length) else { return };
-        symptoms.weight = weight + if gap <= self.scale(SUCCESSION) { symptoms.weight } else { 0 };
-        symptoms.last = Some(Instant::now());
+        if since(symptoms.counted) < length {
+            return;
+        }
+        symptoms.weight += weight;
+        symptoms.counted = symptoms.last;
         if symptoms.weight >= WEIGHT_LIMIT {
             symptoms.weight = 0;
             if self.factor() < FACTOR_MAX {

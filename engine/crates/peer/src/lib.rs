@@ -51,6 +51,17 @@ pub enum PeerError {
     Rejected { node_id: NodeId, address: String, reason: &'static str },
 }
 
+impl PeerError {
+    /// Returns the cause, without the node and its address.
+    pub fn reason(&self) -> &str {
+        match self {
+            PeerError::UnknownNode(_) => "its address is unknown",
+            PeerError::Unreachable { reason, .. } => reason,
+            PeerError::Rejected { reason, .. } => reason,
+        }
+    }
+}
+
 /// A data connection whose handshake is complete. The owner defines the protocol spoken on it.
 #[derive(Debug)]
 pub struct DataConnection {
@@ -98,6 +109,8 @@ pub struct Local {
     pub address: String,
     /// Unset until the node has founded or joined a cluster.
     pub membership: OnceLock<Membership>,
+    /// The clusters that lost their majority and were replaced by this node's cluster. Set with `membership`.
+    pub former_clusters: OnceLock<Vec<u128>>,
 }
 
 impl Local {
@@ -128,11 +141,32 @@ pub struct Peers {
     /// repeatedly.
     replaced: Arc<AtomicBool>,
     backoff: Arc<Backoff>,
+    /// The address of a node that has reported this node's cluster as one of its former clusters.
+    superseded_by: watch::Sender<Option<String>>,
 }
 
 impl Peers {
     pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>, backoff: Backoff) -> Self {
-        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default(), backoff: Arc::new(backoff) }
+        Peers {
+            local,
+            lookup,
+            learned: Arc::default(),
+            replaced: Arc::default(),
+            backoff: Arc::new(backoff),
+            superseded_by: watch::Sender::new(None),
+        }
+    }
+
+    /// Returns the ids of the clusters that this node's cluster has replaced.
+    pub fn former_clusters(&self) -> &[u128] {
+        self.local.former_clusters.get().map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Waits until a node reports that a new cluster has replaced this node's cluster, and returns its address.
+    pub async fn superseded(&self) -> String {
+        let mut reports = self.superseded_by.subscribe();
+        // The wait cannot fail, because `self` holds a sender.
+        reports.wait_for(Option::is_some).await.ok().and_then(|address| address.clone()).unwrap_or_default()
     }
 
     /// Returns the factor for every timeout that waits for another node.
@@ -201,6 +235,10 @@ impl Peers {
             Verdict::Welcome => Ok((stream, answer)),
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),
+            Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
+                self.superseded_by.send_replace(Some(address.to_owned()));
+                Err(rejected("its cluster has replaced this one"))
+            }
             Verdict::Replaced => {
                 if !self.replaced.swap(true, Ordering::Relaxed) {
                     tracing::error!("{REPLACED}");
@@ -221,9 +259,14 @@ impl Peers {
     }
 
     async fn found_at(&self, address: &str, node_id: NodeId, incarnation_id: u64) -> Option<Membership> {
-        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
-        let (_, answer) = self.greet(address, NodeId::NONE, Purpose::Control).await.ok()?;
+        let answer = self.probe(address).await.ok()?;
         ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
+    }
+
+    /// Asks the node at `address` for its identity, whichever cluster it belongs to.
+    pub async fn probe(&self, address: &str) -> Result<HelloReply, PeerError> {
+        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
+        Ok(self.greet(address, NodeId::NONE, Purpose::Control).await?.1)
     }
 
     /// Connects and exchanges the handshake, without checking the verdict.
@@ -314,12 +357,18 @@ impl Acceptor {
             {
                 Verdict::Replaced
             }
+            Verdict::OtherCluster if self.peers.former_clusters().contains(&hello.membership.cluster_id) => {
+                Verdict::Replaced
+            }
             verdict => verdict,
         };
         let answer = HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
         handshake::answer(&mut stream, &answer).await?;
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
-            self.foreign.send_replace(Some(hello.clone()));
+            let earlier = self.foreign.send_replace(Some(hello.clone()));
+            if earlier.is_none() && membership.cluster_id != 0 {
+                tracing::error!(member = %hello.address, "another cluster lists this node; there may be two clusters");
+            }
         }
         if verdict != Verdict::Welcome {
             return Ok(());
@@ -365,7 +414,8 @@ mod tests {
     /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
     fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
         let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-        let local = Local { node_id, incarnation_id: 1, address: address.into(), membership };
+        let local =
+            Local { node_id, incarnation_id: 1, address: address.into(), membership, former_clusters: OnceLock::new() };
         let of_others = of_others.to_owned();
         let known = move |node_id| NodeRecord {
             address: (node_id == NodeId(1)).then(|| of_others.clone()),

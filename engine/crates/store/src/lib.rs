@@ -27,6 +27,7 @@ mod backend;
 pub mod disk;
 mod error;
 pub mod format;
+pub mod inspect;
 mod recovery;
 mod replica;
 mod segment;
@@ -58,6 +59,7 @@ pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
 pub use self::segment::lend::{FileRange, OpenLoan, RecordBytes};
 use self::segment::state::{FooterState, State};
+pub use self::segment::summary::{ProducerBatch, Summary};
 use self::write::background_fsync::Background;
 use self::write::backlog::Backlog;
 pub use self::write::backlog::Role;
@@ -82,6 +84,8 @@ pub struct StoreConfig {
     /// Page-cache data not yet on the device at which [`Segment::is_throttled`] applies, in bytes. Defaults to just
     /// below the threshold of the kernel's own writeback.
     pub backlog_bytes: Option<u64>,
+    /// Memory for the producer batches in the [summaries](Summary) of open segments, in bytes. Defaults to 32 MiB.
+    pub summary_bytes: usize,
     /// Leaves every write to the store's threads, as if the kernel were throttling writers.
     #[cfg(test)]
     pub(crate) hand_over_always: bool,
@@ -97,6 +101,7 @@ impl StoreConfig {
             // Tests damage files by hand, and an fsync in the meantime would change what recovery expects.
             flush_interval_ms: if cfg!(test) { 3_600_000 } else { 5_000 },
             backlog_bytes: None,
+            summary_bytes: 32 << 20,
             #[cfg(test)]
             hand_over_always: false,
         }
@@ -197,6 +202,7 @@ pub(crate) struct Shared {
     slow_writes: write::group_commit::SlowWrites,
     journal: write::journal::Journal,
     readers: segment::read::Readers,
+    summary_budget: segment::summary::Budget,
     background: Background,
     backlog: Arc<Backlog>,
     spares: write::spare::Spares,
@@ -270,6 +276,7 @@ impl Store {
             slow_writes: write::group_commit::SlowWrites::new(),
             journal: write::journal::Journal::new(config.data_dir.join("journal"), identity.journal_id()),
             readers: segment::read::Readers::default(),
+            summary_budget: segment::summary::Budget::new(config.summary_bytes),
             background,
             backlog,
             spares: write::spare::Spares::default(),
@@ -399,6 +406,11 @@ impl Store {
     /// Returns the size of a segment's file in bytes, or 0 if it has none.
     pub fn file_bytes(&self, uid: SegmentUid) -> u64 {
         std::fs::metadata(self.running.shared.files.path(uid)).map_or(0, |file| file.len())
+    }
+
+    /// Returns the size of the segments' file system in bytes, if it is known.
+    pub fn total_bytes(&self) -> Option<u64> {
+        rustix::fs::statvfs(self.running.shared.files.dir()).ok().map(|stats| stats.f_blocks * stats.f_frsize)
     }
 
     /// Returns the free bytes on the segments' file system, or 0 if unknown.

@@ -10,6 +10,8 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
+use walrus_metadata::QuorumStatus;
+use walrus_metadata::balance::Handover;
 use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
@@ -58,8 +60,18 @@ pub enum ReplicaRequest {
         /// The segment's record count according to the metadata.
         count: u64,
     },
+    /// Requests the [`walrus_store::Summary`] of the node's replica.
+    Summary {
+        uid: SegmentUid,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
     /// Requests a [`NodeReport`].
     Report,
+    /// Asks the Raft leader for the progress of the Raft group.
+    Quorum,
+    /// Asks a leader to roll over segments, in order to balance the cluster.
+    HandOver { handovers: Vec<Handover> },
 }
 
 /// The state of one node's replicas: see [`crate::log::in_sync`].
@@ -67,6 +79,8 @@ pub enum ReplicaRequest {
 pub struct NodeReport {
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
+    /// The node is shutting down.
+    pub is_stopping: bool,
     /// Ids of the partitions in which the node lacks data.
     pub lagging: BTreeSet<PartitionId>,
     /// The partitions that the node leads.
@@ -80,6 +94,8 @@ pub struct LedPartition {
     pub uid: SegmentUid,
     /// The first offset that is not committed.
     pub high_watermark: Offset,
+    /// Average stored size of a record in the open segment, or 0 if it is empty.
+    pub record_bytes: u64,
     /// Node ids of the followers that lag in the open segment.
     pub lagging: Vec<NodeId>,
 }
@@ -123,8 +139,12 @@ pub enum ReplicaResponse {
     },
     /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
+    /// The encoded summary is attached.
+    Summary,
     /// The response to [`ReplicaRequest::Report`].
     Report(NodeReport),
+    /// The response to [`ReplicaRequest::Quorum`], or `None` if the node is not the Raft leader.
+    Quorum(Option<QuorumStatus>),
     /// The request failed.
     Failed { reason: String },
 }

@@ -16,7 +16,7 @@ use walrus_common::platform::exec;
 use walrus_common::platform::net::TcpStream;
 use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid};
 use walrus_metadata::CaughtUp;
-use walrus_metadata::state::{SegmentInfo, State};
+use walrus_metadata::state::State;
 use walrus_peer::frame::read_frame;
 use walrus_peer::{DataConnection, rpc};
 #[cfg(feature = "sim")]
@@ -24,7 +24,7 @@ use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
 
 use self::messages::{FenceReply, NOT_OPEN_YET, ReplicaRequest, ReplicaResponse, decode_call, encode_call};
-pub use self::report::report;
+use self::report::report;
 use super::partition::reader;
 use super::partition::reader::Limits;
 use super::replication::messages::Spec;
@@ -34,7 +34,7 @@ use crate::log::Log;
 
 /// Timeout for a response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a remote read, which may involve a slow disk.
+/// Timeout for a remote read or a handover, which may involve a slow disk.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of idle connections per node.
 pub const IDLE_MAX: usize = 4;
@@ -56,7 +56,8 @@ pub async fn call(
     if node_id == log.config.node_id {
         return Ok(answer(log, call, batches).await);
     }
-    let timeout = if matches!(call, ReplicaRequest::Records { .. }) { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
+    let is_slow = matches!(call, ReplicaRequest::Records { .. } | ReplicaRequest::HandOver { .. });
+    let timeout = if is_slow { RECORDS_TIMEOUT } else { CALL_TIMEOUT };
     let asked = tokio::time::timeout(log.scaled(timeout), ask(log, node_id, &call, batches)).await;
     let answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     log.liveness.record(node_id, answer.is_ok());
@@ -121,7 +122,17 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { .. } => return records(log, &call).await,
+        ReplicaRequest::Summary { uid, index } => {
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
+            return (ReplicaResponse::Summary, partition.summary(uid.number).await.encode().into());
+        }
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
+        ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.metadata.quorum_status()), Bytes::new()),
+        ReplicaRequest::HandOver { handovers } => {
+            let is_done = log.balance.request(handovers).await;
+            return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
+        }
         // Current metadata identifies upcoming segments. The fence is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.metadata.was_ready()).await;
@@ -131,9 +142,12 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     }
     let (log, batches) = (Arc::clone(log), batches.clone());
     let answered = exec::spawn_blocking(move || match call {
-        ReplicaRequest::Follow { .. } | ReplicaRequest::Records { .. } | ReplicaRequest::Report => {
-            Ok((ReplicaResponse::Pong, Bytes::new()))
-        }
+        ReplicaRequest::Follow { .. }
+        | ReplicaRequest::Records { .. }
+        | ReplicaRequest::Summary { .. }
+        | ReplicaRequest::Report
+        | ReplicaRequest::HandOver { .. }
+        | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store records. The Raft leader picks none without a lease.
         ReplicaRequest::Ping if !log.lease.is_valid() => Err(BatchError::from(StoreError::Closed)),
         ReplicaRequest::Ping => log
@@ -321,8 +335,15 @@ fn is_closed(state: &State, uid: SegmentUid) -> bool {
 
 /// Returns the local replica of a segment, whether it is sealed or not.
 fn find(log: &Log, spec: SegmentSpec) -> Result<Segment, StoreError> {
-    let is_sealed = log.metadata.view(|state| state.segment(spec.uid).is_some_and(SegmentInfo::is_sealed));
-    if is_sealed
+    let is_listed_if_sealed = log.metadata.view(|state| {
+        let segment = state.segment(spec.uid)?;
+        segment.is_sealed().then(|| log.replicas.is_named(&segment.replicas))
+    });
+    // The replica has moved away. A handle that outlived its file would pass for complete if the replica moved back.
+    if is_listed_if_sealed == Some(false) {
+        return Err(StoreError::Closed);
+    }
+    if is_listed_if_sealed.is_some()
         && let Some(segment) =
             log.partitions.by_id(spec.uid.partition_id).and_then(|partition| partition.segment(spec.uid.number))
     {

@@ -4,11 +4,13 @@
 mod admin;
 mod bad_requests;
 mod client;
+mod cluster;
 mod compression;
 mod fetch;
 mod fuzz;
 mod groups;
 mod limits;
+mod listeners;
 mod offsets;
 mod produce;
 mod producers;

@@ -1,9 +1,12 @@
 //! Nodes that are killed, paused or restarted, or whose clock is wrong.
 
+mod balance;
+mod coordinators_killed;
 mod followers_killed;
 mod full_stop;
 mod leader_killed;
 mod one_node;
 mod paused_leader;
 mod rolling_restart;
+mod seeds;
 mod wrong_clock;

@@ -44,14 +44,17 @@ pub struct Closing {
     /// After a recovery, the replicas known to hold all `count` records. They become the segment's replica set. `None`
     /// keeps the current set.
     pub holders: Option<Vec<Replica>>,
-    /// Placement of the next segment.
+    /// Placement of the next segment. A proposer may name its leader, which the Raft leader accepts if it is live.
     pub next: Placement,
     /// Cursors that moved since they were last committed.
     pub cursors: Vec<CursorMove>,
     /// True if the leader is shutting down or cannot make progress, so that another node should lead the next segment.
     #[serde(default)]
     pub hands_over: bool,
-    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms). Only the segment's leader knows it.
+    /// See [`SegmentInfo::max_time_ms`](crate::state::SegmentInfo::max_time_ms).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_time_ms: Option<i64>,
+    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
     /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::short).

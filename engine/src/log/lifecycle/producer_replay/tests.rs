@@ -127,3 +127,41 @@ fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
     };
     assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
 }
+
+/// The first segment's records are corrupt, so only its summary can tell what the producer has stored.
+#[test]
+fn producer_state_is_loaded_without_reading_records() {
+    let dir = tempdir().expect("a directory");
+    let node = Running::start(1, dir.path(), &[]);
+    node.client().call_raw(b"REGISTER t tier=page-cache").expect("registered");
+    let partition = node.log().partitions.get("t").expect("it is there");
+    let first = partition.chain().last().segment.clone().expect("it is open");
+    let last = RECORDS as i32 - 1;
+    (0..=last).for_each(|number| eventually("it is stored", || produce(&node, number)));
+    assert!(node.runtime.block_on(first.finished()));
+    let path = dir.path().join("segments").join(format!("{:016x}-{:010}.seg", partition.id, 1));
+    let records = walrus_store::format::DATA_START as usize..first.size_bytes() as usize;
+    drop((first, partition, node));
+    let mut bytes = std::fs::read(&path).expect("it is there");
+    bytes[records].fill(0);
+    std::fs::write(&path, bytes).expect("it is written");
+    let nodes = [Running::start(1, dir.path(), &[])];
+    assert_eq!(produce_to_leader(&nodes, last - 4), i64::from(last - 4), "a retry is deduplicated");
+}
+
+/// With one replica and rotating leaders, a new leader has no replica of the previous segment.
+#[test]
+fn a_node_without_a_replica_gets_the_summary_from_another_node() {
+    let dirs = [(); 2].map(|()| tempdir().expect("a directory"));
+    let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    nodes[0].client().call_raw(b"REGISTER t replicas=1 rotate=always").expect("registered");
+    (0..=RECORDS as i32).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
+    for node in &nodes {
+        let partition = eventually("it knows the seal", || {
+            node.log().partitions.get("t").filter(|partition| partition.chain().last().number > 1)
+        });
+        let stretch = node.runtime.block_on(from_summary(node.log(), &partition, Offset(0), &mut 0));
+        let last = stretch.expect("a summary").batches.pop().map(|(offset, stamp)| (offset, stamp.last));
+        assert_eq!(last, Some((Offset(RECORDS - 1), RECORDS as i32 - 1)));
+    }
+}

@@ -1,0 +1,439 @@
+//! The node's configuration, read once at start-up from flags and environment variables.
+//!
+//! A renamed flag keeps its old name as a hidden alias.
+
+mod address;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Parser;
+use walrus_common::types::{Durability, NodeId, PARTITIONS_MAX};
+use walrus_metadata::Timeouts;
+use walrus_store::StoreConfig;
+
+pub use self::address::{ListenerConfig, host_port};
+
+/// Upper limit for `--max-frame-bytes`.
+pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;
+/// Write buffer space that a batch needs in addition to its records.
+const BATCH_OVERHEAD_BYTES: usize = 64 << 10;
+/// Lower limit for `--request-memory-bytes`: enough for the replies that one connection can have queued.
+const REQUEST_MEMORY_BYTES_MIN: usize = 1 << 20;
+
+// The sections of `--help`.
+const NODE: &str = "Node";
+const CLIENTS: &str = "Client port";
+const CLUSTER: &str = "Cluster";
+const ADMIN: &str = "Admin port";
+const TOPICS: &str = "Topics";
+const GROUPS: &str = "Consumer groups";
+const STORAGE: &str = "Storage";
+const MEMORY: &str = "Memory";
+const LIMITS: &str = "Request limits and timeouts";
+
+/// The configuration of one node. `Config::parse()` reads the command line and the environment, while
+/// `Config::default()` reads neither. The comments on the fields are the text of `--help`.
+#[derive(Debug, Clone, Parser)]
+#[command(
+    name = "walrus",
+    version,
+    about = "Walrus: a Kafka-compatible distributed log. Without --seeds or --join, it runs as a single-node broker.",
+    after_help = "Example:\n  walrus --node-id 1 --data-dir ./data\n  walrus-cli register logs && walrus-cli put logs 'hello world' && walrus-cli get logs"
+)]
+pub struct Config {
+    /// This node's id, unique in the cluster, from 1 to 65535.
+    #[arg(long, value_name = "ID", default_value_t = Config::default().node_id, help_heading = NODE)]
+    pub node_id: NodeId,
+    /// Directory for all data of this node. It is created if it does not exist.
+    #[arg(long, default_value = "./data", value_name = "DIR", help_heading = NODE)]
+    pub data_dir: PathBuf,
+    /// Log level (error, warn, info, debug, trace), or a comma-separated list of module=level.
+    #[arg(long = "log", env = "RUST_LOG", value_name = "FILTER", help_heading = NODE)]
+    #[arg(default_value_t = Config::default().log_filter)]
+    pub log_filter: String,
+
+    /// Address to listen on for clients. There is no authentication, so expose it only to a trusted network.
+    #[arg(long, value_name = "HOST", default_value_t = Config::default().client_host, help_heading = CLIENTS)]
+    pub client_host: String,
+    /// Port for clients of both protocols; 0 picks a free port.
+    #[arg(long, value_name = "PORT", default_value_t = Config::default().client_port, help_heading = CLIENTS)]
+    pub client_port: u16,
+    /// Host that clients should connect to. Defaults to the listen address, or to the advertised peer host if that is
+    /// 0.0.0.0.
+    #[arg(long, value_name = "HOST", help_heading = CLIENTS)]
+    pub client_advertise_host: Option<String>,
+    /// A named client port, in place of the --client-* flags; may be repeated. Kafka clients receive the advertised
+    /// addresses of the listener that they connected to. List first the one that the other nodes can reach.
+    #[arg(long = "listener", value_name = "NAME=HOST:PORT[,advertise=HOST:PORT]", help_heading = CLIENTS)]
+    #[arg(conflicts_with_all = ["client_host", "client_port", "client_advertise_host"])]
+    pub listeners: Vec<ListenerConfig>,
+
+    /// Peer addresses of all nodes, or of a majority, separated by commas. Use the same list on every node at every
+    /// start. The seeds found a cluster when all of them are running and empty.
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", help_heading = CLUSTER)]
+    pub seeds: Vec<String>,
+    /// Peer addresses of a cluster to join, separated by commas. The node then never founds one, even as a seed.
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", help_heading = CLUSTER)]
+    pub join: Vec<String>,
+    /// Address to listen on for other nodes.
+    #[arg(long, visible_alias = "peer-host", value_name = "HOST", help_heading = CLUSTER)]
+    #[arg(default_value_t = Config::default().raft_host)]
+    pub raft_host: String,
+    /// Port for Raft and replication traffic between nodes; 0 picks a free port. A single node starts even if the port
+    /// is in use.
+    #[arg(long, visible_alias = "peer-port", value_name = "PORT", help_heading = CLUSTER)]
+    #[arg(default_value_t = Config::default().raft_port)]
+    pub raft_port: u16,
+    /// Host that other nodes should connect to. Defaults to `--raft-host`.
+    #[arg(long, value_name = "HOST", help_heading = CLUSTER)]
+    pub raft_advertise_host: Option<String>,
+    /// Maximum rate at which this node fetches sealed segments to repair replicas.
+    #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
+    #[arg(default_value_t = Config::default().repair_bytes_per_second)]
+    pub repair_bytes_per_second: u64,
+    /// How long this node may be silent before other nodes take over its partitions. It grows up to 16-fold while the
+    /// cluster is overloaded.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().lease_timeout_ms, help_heading = CLUSTER)]
+    pub lease_timeout_ms: u64,
+    /// How long the Raft leader may be silent before this node starts an election. It grows up to 16-fold while the
+    /// cluster is overloaded.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().election_timeout_ms, help_heading = CLUSTER)]
+    pub election_timeout_ms: u64,
+    /// This node's rack or availability zone. The replicas of a segment are spread over racks.
+    #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
+    pub rack: Option<String>,
+    /// How long no node may have started, stopped or failed before leaders are evened out. Sealed segments move after
+    /// three times as long. Use the same value on all nodes.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().balance_delay_ms, help_heading = CLUSTER)]
+    pub balance_delay_ms: u64,
+    /// Maximum rate at which this node fetches sealed segments to even out the disks; 0 turns that off.
+    #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
+    #[arg(default_value_t = Config::default().balance_bytes_per_second)]
+    pub balance_bytes_per_second: u64,
+
+    /// Address to listen on for the admin port. There is no authentication.
+    #[arg(long, value_name = "HOST", default_value_t = Config::default().admin_host, help_heading = ADMIN)]
+    pub admin_host: String,
+    /// Serve the status page, `/metrics`, `/healthz` and `/readyz` on this port; 0 picks a free port.
+    #[arg(long, value_name = "PORT", help_heading = ADMIN)]
+    pub admin_port: Option<u16>,
+
+    /// Create an unknown topic when a `PUT` or `APPEND` writes to it.
+    #[arg(long, help_heading = TOPICS)]
+    pub auto_create: bool,
+    /// Create an unknown topic when a Kafka client requests its metadata, unless the client opts out.
+    #[arg(long, action = clap::ArgAction::Set, value_name = "BOOL", help_heading = TOPICS)]
+    #[arg(default_value_t = Config::default().kafka_auto_create)]
+    pub kafka_auto_create: bool,
+    /// Default number of partitions for topics that Kafka clients create.
+    #[arg(long, value_name = "COUNT", default_value_t = Config::default().kafka_partitions, help_heading = TOPICS)]
+    pub kafka_partitions: u32,
+    /// Default durability of new topics: `page-cache` acknowledges writes before fsync, `synced` after it.
+    #[arg(long, alias = "default-tier", value_name = "LEVEL", help_heading = TOPICS)]
+    #[arg(default_value_t = Config::default().default_durability)]
+    pub default_durability: Durability,
+    /// Default maximum number of records per segment for new topics.
+    #[arg(long = "max-segment-entries", env = "WALRUS_MAX_SEGMENT_ENTRIES", value_name = "COUNT")]
+    #[arg(default_value_t = Config::default().segment_entries, help_heading = TOPICS)]
+    pub segment_entries: u64,
+    /// Default maximum segment size for new topics.
+    #[arg(long = "max-segment-bytes", env = "WALRUS_MAX_SEGMENT_BYTES", value_name = "BYTES", help_heading = TOPICS)]
+    #[arg(default_value_t = Config::default().segment_bytes)]
+    pub segment_bytes: u64,
+    /// Maximum number of partitions in the cluster, across all topics.
+    #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_partitions, help_heading = TOPICS)]
+    pub max_partitions: usize,
+    /// Interval between retention checks.
+    #[arg(long, visible_alias = "retention-check-ms", env = "WALRUS_MONITOR_CHECK_MS", value_name = "MS")]
+    #[arg(default_value_t = Config::default().monitor_check_ms, help_heading = TOPICS)]
+    pub monitor_check_ms: u64,
+
+    /// Delete cursors and committed offsets that have been unused for this long, like `offsets.retention.minutes` in
+    /// Kafka; 0 keeps them forever.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().group_retention_ms, help_heading = GROUPS)]
+    pub group_retention_ms: u64,
+    /// Minimum session timeout that a Kafka consumer may request.
+    #[arg(long, value_name = "MS", help_heading = GROUPS)]
+    #[arg(default_value_t = Config::default().group_min_session_timeout_ms)]
+    pub group_min_session_timeout_ms: u64,
+    /// Maximum session timeout that a Kafka consumer may request.
+    #[arg(long, value_name = "MS", help_heading = GROUPS)]
+    #[arg(default_value_t = Config::default().group_max_session_timeout_ms)]
+    pub group_max_session_timeout_ms: u64,
+    /// Maximum number of `GET` cursors in the cluster. A group has one per partition that it reads.
+    #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_cursors, help_heading = GROUPS)]
+    pub max_cursors: usize,
+
+    /// Maximum time until the fsync of `page-cache` records starts. With up to 50 active partitions it starts within a
+    /// tenth of this time.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().flush_interval_ms, help_heading = STORAGE)]
+    pub flush_interval_ms: u64,
+    /// Amount of `page-cache` data not yet on the device at which heavy writers are slowed to the device's speed. Lower
+    /// values shorten bursts and what a power failure can lose. Defaults to just below `vm.dirty_background_ratio`,
+    /// falling under sustained load.
+    #[arg(long, value_name = "BYTES", help_heading = STORAGE)]
+    pub writeback_backlog_bytes: Option<u64>,
+    /// Use blocking I/O even if `io_uring` is available.
+    #[arg(long, env = "WALRUS_DISABLE_IO_URING", help_heading = STORAGE)]
+    #[arg(value_parser = clap::builder::FalseyValueParser::new())]
+    pub disable_io_uring: bool,
+
+    /// Memory for records that have not been written to their segment yet.
+    #[arg(long, alias = "pool-bytes", value_name = "BYTES", help_heading = MEMORY)]
+    #[arg(default_value_t = Config::default().write_buffer_bytes)]
+    pub write_buffer_bytes: usize,
+    /// Memory for the requests of all connections. Replies get the same amount again, and cursor read-ahead a quarter
+    /// of it.
+    #[arg(long, alias = "connection-bytes", value_name = "BYTES", help_heading = MEMORY)]
+    #[arg(default_value_t = Config::default().request_memory_bytes)]
+    pub request_memory_bytes: usize,
+    /// Size of a connection's read buffer.
+    #[arg(long, value_name = "BYTES", default_value_t = Config::default().read_buffer_bytes, help_heading = MEMORY)]
+    pub read_buffer_bytes: usize,
+    /// Memory for the sequence numbers of idempotent producers. When it is full, the producers that have been idle
+    /// longest are evicted. The summaries of open segments get up to half as much again.
+    #[arg(long, value_name = "BYTES", default_value_t = Config::default().producer_state_bytes, help_heading = MEMORY)]
+    pub producer_state_bytes: usize,
+    /// Memory for Kafka consumer groups and their committed offsets. Each of the 16 partitions of `__consumer_offsets`
+    /// gets an equal share.
+    #[arg(long, value_name = "BYTES", default_value_t = Config::default().group_state_bytes, help_heading = MEMORY)]
+    pub group_state_bytes: usize,
+
+    /// Maximum number of client connections. Further ones are rejected.
+    #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_connections, help_heading = LIMITS)]
+    pub max_connections: usize,
+    /// Maximum size of a text protocol frame or a Kafka record batch.
+    #[arg(long, value_name = "BYTES", default_value_t = Config::default().max_frame_bytes, help_heading = LIMITS)]
+    pub max_frame_bytes: usize,
+    /// How long a request waits for a partition leader, for a cursor to be stored or for reply memory before it fails.
+    #[arg(long, alias = "write-wait-ms", value_name = "MS", help_heading = LIMITS)]
+    #[arg(default_value_t = Config::default().request_timeout_ms)]
+    pub request_timeout_ms: u64,
+    /// Maximum time that a fetch may wait for new records.
+    #[arg(long, alias = "fetch-wait-ms-max", value_name = "MS", help_heading = LIMITS)]
+    #[arg(default_value_t = Config::default().max_fetch_wait_ms)]
+    pub max_fetch_wait_ms: u64,
+    /// How long a client may take to finish sending a frame, or to read a reply.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().frame_timeout_ms, help_heading = LIMITS)]
+    pub frame_timeout_ms: u64,
+    /// Close connections that send no request for this long.
+    #[arg(long, value_name = "MS", default_value_t = Config::default().idle_timeout_ms, help_heading = LIMITS)]
+    pub idle_timeout_ms: u64,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Config {
+            node_id: NodeId(1),
+            data_dir: PathBuf::from("./data"),
+            log_filter: "info,openraft=off".into(),
+            client_host: "127.0.0.1".into(),
+            client_port: 9091,
+            client_advertise_host: None,
+            listeners: Vec::new(),
+            seeds: Vec::new(),
+            join: Vec::new(),
+            raft_host: "127.0.0.1".into(),
+            raft_port: 6000,
+            raft_advertise_host: None,
+            repair_bytes_per_second: 50_000_000,
+            lease_timeout_ms: Timeouts::default().lease.as_millis() as u64,
+            election_timeout_ms: Timeouts::default().election.as_millis() as u64,
+            rack: None,
+            balance_delay_ms: 20_000,
+            balance_bytes_per_second: 20_000_000,
+            admin_host: "127.0.0.1".into(),
+            admin_port: None,
+            auto_create: false,
+            kafka_auto_create: true,
+            kafka_partitions: 1,
+            default_durability: Durability::PageCache,
+            segment_entries: 1_000_000,
+            segment_bytes: 1 << 30,
+            max_partitions: 50_000,
+            monitor_check_ms: 10_000,
+            group_retention_ms: 7 * 24 * 3_600_000,
+            group_min_session_timeout_ms: 6_000,
+            group_max_session_timeout_ms: 1_800_000,
+            max_cursors: 200_000,
+            flush_interval_ms: 5_000,
+            writeback_backlog_bytes: None,
+            disable_io_uring: false,
+            write_buffer_bytes: 64 << 20,
+            request_memory_bytes: 128 << 20,
+            read_buffer_bytes: 256 << 10,
+            producer_state_bytes: 64 << 20,
+            group_state_bytes: 128 << 20,
+            max_connections: 20_000,
+            max_frame_bytes: 8 << 20,
+            request_timeout_ms: 5_000,
+            max_fetch_wait_ms: 60_000,
+            frame_timeout_ms: 30_000,
+            idle_timeout_ms: 3_600_000,
+        }
+    }
+}
+
+/// An invalid setting.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{flag}: {problem}")]
+pub struct ConfigError {
+    /// The flag, including its leading dashes.
+    pub flag: &'static str,
+    /// What is wrong with its value.
+    pub problem: String,
+}
+
+fn require(holds: bool, flag: &'static str, problem: &str) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
+}
+
+impl Config {
+    /// Checks value ranges and the constraints between settings.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        require(self.node_id != NodeId::NONE, "--node-id", "node ids start at 1")?;
+        require(self.node_id < NodeId(65_536), "--node-id", "node ids must be below 65536")?;
+        let partitions = 1..=PARTITIONS_MAX;
+        require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
+        require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
+        require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
+        require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
+        require(
+            (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
+            "--group-min-session-timeout-ms",
+            "must be at least 1 and at most --group-max-session-timeout-ms",
+        )?;
+        require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
+        require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
+        require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
+        require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
+        require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
+        require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
+        require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
+        require(
+            (self.election_timeout_ms..=60_000).contains(&self.lease_timeout_ms),
+            "--lease-timeout-ms",
+            "must be at most 60,000 and at least --election-timeout-ms, or every election would interrupt all writes",
+        )?;
+        let is_name = |rack: &String| (1..=255).contains(&rack.len());
+        require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
+        require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
+        // Repair waits for the pause after each fetch of 1 MiB.
+        let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
+        require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
+        require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
+        require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
+        require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;
+        require(
+            self.max_frame_bytes <= CLIENT_FRAME_BYTES_MAX,
+            "--max-frame-bytes",
+            "must be at most 128 MiB (134217728), or the largest frame could not be replicated",
+        )?;
+        require(
+            self.write_buffer_bytes / 2 >= self.max_frame_bytes + BATCH_OVERHEAD_BYTES,
+            "--write-buffer-bytes",
+            "must be at least twice --max-frame-bytes plus 128 KiB, or the largest frame could never be stored",
+        )?;
+        require(
+            self.request_memory_bytes >= REQUEST_MEMORY_BYTES_MIN.max(4 * self.max_frame_bytes),
+            "--request-memory-bytes",
+            "must be at least four times --max-frame-bytes, and at least 1 MiB",
+        )?;
+        require(
+            self.read_buffer_bytes <= self.request_memory_bytes / 4,
+            "--read-buffer-bytes",
+            "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
+        )?;
+        self.validate_addresses()?;
+        require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
+        require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
+    }
+
+    /// Returns the timeouts that detect failed nodes.
+    pub fn timeouts(&self) -> Timeouts {
+        let [lease, election] = [self.lease_timeout_ms, self.election_timeout_ms].map(Duration::from_millis);
+        Timeouts { lease, election }
+    }
+
+    /// Returns the store's part of the configuration.
+    pub fn store_config(&self) -> StoreConfig {
+        StoreConfig {
+            disable_io_uring: self.disable_io_uring,
+            pool_bytes: self.write_buffer_bytes,
+            flush_interval_ms: self.flush_interval_ms,
+            backlog_bytes: self.writeback_backlog_bytes,
+            summary_bytes: self.producer_state_bytes / 2,
+            ..StoreConfig::new(&self.data_dir)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn defaults_are_valid_and_the_same_on_the_command_line() {
+        // Pass `--log`, because `RUST_LOG` may be set in the test environment.
+        let typed = Config::parse_from(["walrus", "--log", &Config::default().log_filter]);
+        typed.validate().expect("defaults are valid");
+        assert_eq!(format!("{typed:?}"), format!("{:?}", Config::default()));
+    }
+
+    #[test]
+    fn an_alias_has_the_same_effect_as_its_flag() {
+        let parse = |arguments: &[&str]| format!("{:?}", Config::try_parse_from(arguments).expect("is accepted"));
+        for (flag, alias, value) in [
+            ("--default-durability", "--default-tier", "synced"),
+            ("--write-buffer-bytes", "--pool-bytes", "7"),
+            ("--request-memory-bytes", "--connection-bytes", "7"),
+            ("--request-timeout-ms", "--write-wait-ms", "7"),
+            ("--max-fetch-wait-ms", "--fetch-wait-ms-max", "7"),
+            ("--raft-host", "--peer-host", "node1"),
+            ("--raft-port", "--peer-port", "7"),
+            ("--monitor-check-ms", "--retention-check-ms", "7"),
+        ] {
+            assert_eq!(parse(&["walrus", alias, value]), parse(&["walrus", flag, value]), "{alias}");
+            assert_ne!(parse(&["walrus", alias, value]), parse(&["walrus"]), "{alias}");
+        }
+    }
+
+    #[test]
+    fn the_help_hides_old_flag_names() {
+        let help = Config::command().render_long_help().to_string();
+        for old in ["default-tier", "pool-bytes", "connection-bytes", "write-wait-ms", "fetch-wait-ms-max"] {
+            assert!(!help.contains(old), "{old}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_setting_names_its_flag() {
+        let config = Config { write_buffer_bytes: 1 << 20, ..Config::default() };
+        assert_eq!(config.validate().expect_err("too small").flag, "--write-buffer-bytes");
+    }
+
+    #[test]
+    fn a_wildcard_peer_host_requires_an_advertised_host() {
+        for host in ["0.0.0.0", "::", "[::]"] {
+            let config = Config { raft_host: host.into(), ..Config::default() };
+            assert_eq!(config.validate().expect_err("cannot be advertised").flag, "--raft-advertise-host");
+            let named = Config { raft_advertise_host: Some("node1".into()), client_host: host.into(), ..config };
+            named.validate().expect("a host is advertised");
+            let bound = "0.0.0.0:9091".parse().expect("an address");
+            assert_eq!(named.client_listeners()[0].advertised(bound, named.peer_host()), "node1:9091");
+        }
+    }
+
+    #[test]
+    fn an_advertised_host_must_not_have_a_port_or_scheme() {
+        for (host, is_valid) in
+            [("node1", true), ("10.0.0.1", true), ("[::1]", true), ("node1:9092", false), ("PLAINTEXT://node1", false)]
+        {
+            let config = Config { client_advertise_host: Some(host.into()), ..Config::default() };
+            assert_eq!(config.validate().is_ok(), is_valid, "{host}");
+        }
+    }
+}

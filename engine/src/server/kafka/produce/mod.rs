@@ -1,0 +1,327 @@
+//! `Produce`: appends one record batch to each partition, and responds once all are committed.
+//!
+//! [`order`] explains how an idempotent producer's batches stay in order when one of them fails.
+
+pub(super) mod order;
+pub(super) mod validation;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
+
+use self::order::FAILURE_WINDOW;
+use super::connection::{Connection, Header, Request};
+use super::errors::Code;
+use super::internal_name;
+use super::leader_wait::ProducedPartitions;
+use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
+use super::wire::Malformed;
+use crate::broker::RETRY_INTERVAL;
+use crate::error::{BrokerError, ErrorKind};
+use crate::groups::kafka;
+use crate::log::Log;
+use crate::log::append::{Accepted, Blocked, Payload};
+use crate::log::partition::Partition;
+use crate::server::connection::{Close, PendingResponses};
+
+/// Maximum number of pending requests per connection.
+const REQUESTS_MAX: usize = 1024;
+/// The oldest supported version. Older ones carry message formats that Walrus does not store.
+const VERSION_MIN: i16 = 3;
+/// From this version on, batches may be compressed with zstd.
+const ZSTD_VERSION: i16 = 7;
+
+/// The queue of a connection's pending `Produce` responses.
+#[derive(Default)]
+pub(in crate::server) struct PendingProduces {
+    queue: VecDeque<Reply>,
+    /// When an accepted batch last failed. Idempotent batches are rejected for [`FAILURE_WINDOW`] afterwards, so that
+    /// they cannot overtake its retry.
+    failed_at: Option<Instant>,
+}
+
+struct Reply {
+    header: Header,
+    /// True for `acks=0`. The client expects no response, and would match one to the wrong request.
+    is_acks_zero: bool,
+    /// The topic names in request order, each with its number of entries in `partitions`.
+    topics: Vec<(Box<str>, usize)>,
+    partitions: Vec<PartitionAppend>,
+    /// Number of leading partitions that have completed.
+    completed: usize,
+}
+
+/// The state of one partition's batch.
+struct PartitionAppend {
+    index: i32,
+    /// The append, until it has completed.
+    accepted: Option<(Arc<Partition>, Accepted)>,
+    code: Code,
+    /// Offset of the first record, or −1 if the batch was rejected.
+    base_offset: i64,
+}
+
+impl PartitionAppend {
+    fn rejected(index: i32, code: Code) -> Self {
+        PartitionAppend { index, accepted: None, code, base_offset: -1 }
+    }
+
+    fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
+        let Some((partition, accepted)) = &self.accepted else { return Poll::Ready(()) };
+        accepted.poll_outcome(cx, log, partition).map(|outcome| {
+            if let Some(rejection) = outcome.rejection {
+                (self.code, self.base_offset) = (rejection.kind.into(), -1);
+            }
+            self.accepted = None;
+        })
+    }
+}
+
+impl Connection {
+    /// Appends the batches of one request and queues its response.
+    pub(super) async fn produce(&mut self, request: Request<'_>) -> Result<(), Close> {
+        // The transactional id is ignored. Transactions are not supported, and transactional batches are rejected.
+        let ProduceRequest { acks, topic_data, .. } = request.decode()?;
+        let now = Instant::now();
+        self.leader_deadline.begin_request(now);
+        self.pending_retries.begin_request(now);
+        self.channel.pending_responses.failed_at.take_if(|failed| now >= *failed + FAILURE_WINDOW);
+        for topic in &topic_data {
+            topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name, sent.index));
+        }
+        let mut partitions = Vec::new();
+        for topic in &topic_data {
+            for sent in &topic.partition_data {
+                let partition = if (-1..=1).contains(&acks) {
+                    self.append(topic.name, sent.index, sent.records.unwrap_or_default(), request.header.version)
+                        .await?
+                } else {
+                    PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks)
+                };
+                partitions.push(partition);
+            }
+        }
+        if acks == 0 && partitions.iter().any(|partition| partition.code != Code::None) {
+            // With `acks=0`, closing the connection is the only way to make the client refresh its metadata.
+            return Err(Malformed.into());
+        }
+        let topics = topic_data.iter().map(|topic| (topic.name.into(), topic.partition_data.len())).collect();
+        self.channel.pending_responses.push(Reply {
+            header: request.header,
+            is_acks_zero: acks == 0,
+            topics,
+            partitions,
+            completed: 0,
+        });
+        Ok(())
+    }
+
+    /// Validates one batch and appends it.
+    async fn append(&mut self, name: &str, index: i32, batch: &[u8], version: i16) -> Result<PartitionAppend, Close> {
+        let rejected = |code| Ok(PartitionAppend::rejected(index, code));
+        if version < VERSION_MIN {
+            return rejected(Code::UnsupportedVersion);
+        }
+        if kafka::is_internal(name) {
+            return rejected(Code::InvalidTopic);
+        }
+        let Some(name) = internal_name(name, index) else { return rejected(Code::UnknownTopicOrPartition) };
+        if batch.len() > self.channel.broker.log.config.max_frame_bytes {
+            return rejected(Code::MessageTooLarge);
+        }
+        let batch = match RecordBatch::parse(batch) {
+            Ok(batch) if batch.is_zstd() && version < ZSTD_VERSION => {
+                return rejected(Code::UnsupportedCompressionType);
+            }
+            Ok(batch) => batch,
+            Err(bad) => {
+                tracing::debug!(partition = %name, %bad, "rejected a record batch");
+                return rejected(bad.into());
+            }
+        };
+        if batch.times.about_ms() > now_ms() as i64 + TIME_AHEAD_MS_MAX {
+            return rejected(Code::InvalidTimestamp);
+        }
+        if batch.is_compressed()
+            && let Err(bad) = self.validator.validate(&self.channel.broker.log.read_budget.decoders, batch).await
+        {
+            tracing::debug!(partition = %name, %bad, "rejected a compressed record batch");
+            return rejected(bad.into());
+        }
+        let Some(stamp) = batch.stamp else { return self.append_batch(&name, index, batch, false).await };
+        let is_behind = self.pending_retries.has_earlier(&name, stamp);
+        let partition = self.append_batch(&name, index, batch, is_behind).await?;
+        if !is_behind || partition.code == Code::None {
+            self.pending_retries.record_outcome(&name, stamp, partition.code);
+        }
+        Ok(partition)
+    }
+
+    /// Appends a valid batch, waiting for a leader if there is none. `is_behind` is true if an earlier batch of the
+    /// same producer still has to be retried.
+    async fn append_batch(
+        &mut self,
+        name: &str,
+        index: i32,
+        batch: RecordBatch<'_>,
+        is_behind: bool,
+    ) -> Result<PartitionAppend, Close> {
+        let rejected = |code| Ok(PartitionAppend::rejected(index, code));
+        let limit = Duration::from_millis(self.channel.broker.log.config.request_timeout_ms);
+        loop {
+            if batch.stamp.is_some() && self.channel.pending_responses.failed_at.is_some() {
+                return rejected(Code::NotLeaderOrFollower);
+            }
+            let log = Arc::clone(&self.channel.broker.log);
+            let partition = match log.partitions.get(name) {
+                Some(partition) => partition,
+                None if self.leader_deadline.is_over(Instant::now(), limit) => {
+                    return rejected(Code::NotLeaderOrFollower);
+                }
+                None => match self.channel.send_while(Box::pin(log.partition(name))).await? {
+                    Ok(partition) => partition,
+                    Err(rejection) => return Ok(self.reject(name, index, &rejection)),
+                },
+            };
+            match log.append(&partition, Payload::Batch { batch, is_behind }) {
+                Ok(accepted) => {
+                    self.channel.broker.counters.add_records(accepted.count);
+                    let base_offset = accepted.first_offset().0 as i64;
+                    return Ok(PartitionAppend {
+                        index,
+                        accepted: Some((partition, accepted)),
+                        code: Code::None,
+                        base_offset,
+                    });
+                }
+                Err(Blocked::Duplicate(offset)) => {
+                    return Ok(PartitionAppend {
+                        index,
+                        accepted: None,
+                        code: Code::None,
+                        base_offset: offset.0 as i64,
+                    });
+                }
+                // The client refreshes its metadata and retries at the leader.
+                Err(Blocked::Elsewhere(_)) => return rejected(Code::NotLeaderOrFollower),
+                Err(Blocked::NoLease | Blocked::RollingOver | Blocked::OtherSegment)
+                    if self.leader_deadline.is_over(Instant::now(), limit) =>
+                {
+                    return rejected(Code::NotLeaderOrFollower);
+                }
+                Err(Blocked::RollingOver) => {
+                    // See `leader_wait`. A waiting request also holds its buffer, which other clients may need.
+                    let delays_others = matches!(self.produced_to, ProducedPartitions::Several)
+                        || self.channel.broker.buffers.is_scarce();
+                    if delays_others && log.is_recovering(&partition) {
+                        return rejected(Code::NotLeaderOrFollower);
+                    }
+                    // Wait in short steps, because a rollover that cannot finish turns into a recovery.
+                    let _ =
+                        self.channel.send_while(Box::pin(timeout(RETRY_INTERVAL, partition.wait_writable()))).await?;
+                }
+                Err(Blocked::Rejected(rejection)) if is_behind && rejection.kind == ErrorKind::NotReady => {
+                    return rejected(Code::NotLeaderOrFollower);
+                }
+                Err(Blocked::Deleted) => {}
+                Err(blocked) => {
+                    if let Err(rejection) = self.channel.unblock(&partition, blocked).await? {
+                        return Ok(self.reject(name, index, &rejection));
+                    }
+                }
+            }
+        }
+    }
+
+    fn reject(&mut self, partition: &str, index: i32, rejection: &BrokerError) -> PartitionAppend {
+        if rejection.kind == ErrorKind::NotReady {
+            self.leader_deadline.expire(Instant::now());
+        }
+        tracing::debug!(partition, %rejection, "rejected a record batch");
+        PartitionAppend::rejected(index, rejection.kind.into())
+    }
+}
+
+impl PendingProduces {
+    /// Restarts the window in which batches sent behind a failed one are rejected. Called after a wait during which
+    /// such batches stayed unread.
+    pub(super) fn restart_failure_window(&mut self) {
+        self.failed_at = self.failed_at.map(|_| Instant::now());
+    }
+
+    fn push(&mut self, reply: Reply) {
+        // Start replicating all partitions at once. They are awaited one by one, which would serialize the round trips.
+        for (_, accepted) in reply.partitions.iter().filter_map(|partition| partition.accepted.as_ref()) {
+            if accepted.segment.has_other_replicas() {
+                accepted.segment.start_writing();
+            }
+        }
+        self.queue.push_back(reply);
+    }
+}
+
+impl PendingResponses for PendingProduces {
+    fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    fn is_full(&self) -> bool {
+        self.queue.len() >= REQUESTS_MAX
+    }
+
+    fn poll_responses(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()> {
+        while let Some(reply) = self.queue.front_mut() {
+            while let Some(partition) = reply.partitions.get_mut(reply.completed) {
+                let was_accepted = partition.accepted.is_some();
+                if partition.poll_complete(cx, log).is_pending() {
+                    return Poll::Pending;
+                }
+                if was_accepted && partition.code != Code::None {
+                    self.failed_at = Some(Instant::now());
+                }
+                reply.completed += 1;
+            }
+            if !reply.is_acks_zero {
+                reply.put(out);
+            }
+            self.queue.pop_front();
+        }
+        Poll::Ready(())
+    }
+
+    fn release_memory(&mut self) {
+        if self.queue.is_empty() {
+            self.queue = VecDeque::new();
+        }
+    }
+}
+
+impl Drop for PartitionAppend {
+    /// Writes the accepted records even though the client no longer waits for them.
+    fn drop(&mut self) {
+        if let Some((_, accepted)) = &self.accepted {
+            accepted.segment.write_pending();
+        }
+    }
+}
+
+impl Reply {
+    fn put(&self, out: &mut Vec<u8>) {
+        let mut partitions = self.partitions.iter().map(|partition| PartitionProduceResponse {
+            index: partition.index,
+            error_code: partition.code,
+            base_offset: partition.base_offset,
+            ..Default::default()
+        });
+        let responses = self.topics.iter().map(|(name, count)| TopicProduceResponse {
+            name,
+            partition_responses: partitions.by_ref().take(*count).collect(),
+        });
+        self.header.put_response(out, &ProduceResponse { responses: responses.collect(), ..Default::default() });
+    }
+}
