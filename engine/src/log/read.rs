@@ -99,11 +99,7 @@ pub async fn read_elsewhere(
 
 /// Returns the nodes in a segment's replica set.
 fn replicas_of(log: &Log, uid: SegmentUid) -> Vec<NodeId> {
-    let nodes = |state: &State| {
-        let segments = &state.partition_by_id(uid.partition_id)?.segments;
-        let segment = &segments[segments.binary_search_by_key(&uid.number, |segment| segment.number).ok()?];
-        Some(segment.replicas.iter().map(|replica| replica.node_id).collect())
-    };
+    let nodes = |state: &State| Some(state.segment(uid)?.replicas.iter().map(|replica| replica.node_id).collect());
     log.metadata.view(nodes).unwrap_or_default()
 }
 

@@ -16,6 +16,7 @@ use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u128;
 use walrus_common::types::{DirectoryStamp, Member, NodeId};
+use walrus_peer::backoff::Backoff;
 use walrus_peer::{Local, NodeRecord, Peers};
 
 use crate::MetadataError;
@@ -110,7 +111,7 @@ impl StoppedMetadata {
             membership: OnceLock::new(),
             former_clusters: OnceLock::new(),
         };
-        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()));
+        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), Backoff::default());
         for node_id in self.other_members() {
             let reply = peers.probe(&self.state.nodes[&node_id].peer_address).await;
             if reply.is_ok_and(|reply| reply.membership.cluster_id == self.identity.cluster_id()) {

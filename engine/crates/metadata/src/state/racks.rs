@@ -26,12 +26,12 @@ impl State {
         if self.nodes.values().all(|node| node.rack.is_none()) {
             return 0;
         }
-        let is_exposed = |segment: &&SegmentInfo| {
+        let is_exposed = |segment: &SegmentInfo| {
             let quorum = (segment.write_quorum as usize).max(2);
             let replicas = &segment.replicas;
             replicas.iter().any(|replica| self.replicas_in_rack_of(replica.node_id, replicas) >= quorum)
         };
-        self.partitions.values().flat_map(|partition| &partition.segments).filter(is_exposed).count()
+        self.partitions.values().map(|partition| partition.segments.count_by_replicas(is_exposed)).sum()
     }
 
     /// Returns a rack whose loss would leave Raft without a majority.
@@ -57,8 +57,9 @@ mod tests {
         let exposed = |nodes: &[u64], write_quorum| {
             let mut state = cluster_in_racks(&["a", "a", "b", "c", "", ""]);
             state.apply(&create_topic("t", 3));
-            let segment = &mut state.partitions.values_mut().next().expect("was created").segments[0];
-            (segment.replicas, segment.write_quorum) = (nodes.iter().copied().map(replica).collect(), write_quorum);
+            state.partitions.values_mut().next().expect("was created").segments.edit(0, |segment| {
+                (segment.replicas, segment.write_quorum) = (nodes.iter().copied().map(replica).collect(), write_quorum);
+            });
             state.rack_exposed_segments()
         };
         assert_eq!(exposed(&[1, 2, 3], 2), 1);

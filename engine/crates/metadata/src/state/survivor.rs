@@ -84,10 +84,11 @@ impl State {
             };
             assert!(self.seal_and_open(&closing, at_ms), "the closing names the last segment at its epoch");
             let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
-            let open = partition.segments.last_mut().expect("a chain is never empty");
+            let mut open = partition.segments.pop().expect("a chain is never empty");
             open.number = open.number.max(highest.get(&partition_id).map_or(0, |number| number + 1));
             open.base_offset += OFFSETS_SKIPPED;
             let tail = open.base_offset;
+            partition.segments.push(open);
             partition.lost.last_mut().expect("a possible loss leaves a gap").next = tail;
             missing.push(Loss { from, next: tail, exact: false });
             Remains { partition_id, records: partition.records_between(partition.first_offset(), tail), missing }
@@ -102,9 +103,9 @@ impl PartitionInfo {
     fn keep_sealed(&mut self, replica: &Replica, held: &Holdings) -> Vec<Loss> {
         let (mut missing, mut index): (Vec<Loss>, usize) = (Vec::new(), 0);
         while let Phase::Sealed { count, .. } = self.segments[index].phase {
-            let segment = &mut self.segments[index];
-            segment.replicas = vec![replica.clone()];
-            segment.incomplete.clear();
+            self.segments
+                .edit(index, |segment| (segment.replicas, segment.incomplete) = (vec![replica.clone()], Vec::new()));
+            let segment = &self.segments[index];
             // A segment has one writer, so a file holds a prefix of it even if the node is not listed as a replica.
             let uid = SegmentUid { partition_id: self.id, number: segment.number };
             let left = held.files.get(&uid).map_or(0, |(records, _)| *records);
@@ -136,13 +137,14 @@ mod tests {
         state.apply(&fixtures::create_topic("t", 3));
         let partition = state.partitions.values_mut().next().expect("a partition");
         let (partition_id, open) = (partition.id, partition.last().clone());
-        partition.segments = (1..=5).map(|_| open.clone()).collect();
-        for (number, segment) in (1..).zip(&mut partition.segments) {
+        let mut segments = vec![open; 5];
+        for (number, segment) in (1..).zip(&mut segments) {
             (segment.number, segment.base_offset) = (number, Offset(10 * (number - 1)));
             if number < 5 {
                 segment.phase = Phase::Sealed { count: 10, bytes: 100, at_ms: 0 };
             }
         }
+        partition.segments = segments.into();
         let uid = |number| SegmentUid { partition_id, number };
         let unknown = SegmentUid { partition_id: PartitionId(70), number: 1 };
         let files = [(uid(1), 10), (uid(2), 4), (uid(4), 10), (uid(5), 3), (uid(6), 1), (unknown, 1)];

@@ -111,7 +111,8 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
             entry.sealed_count.is_some() && recent.is_some_and(|recent| entry.end_offset() <= recent)
         };
         // Preload only from local replicas, because remote reads can be slow.
-        let has_replicas = chain.segments.iter().all(|entry| entry.segment.is_some() || is_old(entry));
+        let has_replicas =
+            chain.segments.iter().rev().take_while(|entry| !is_old(entry)).all(|entry| entry.segment.is_some());
         // Skip this during a local rollover: this node could accept batches before the replay ends.
         has_replicas && chain.opened().number == open.number && matches!(chain.route(), Route::Node(_))
     };
