@@ -34,6 +34,18 @@ pub enum ErrorKind {
     /// The producer was fenced by a newer epoch of the same producer id. The request had no effect.
     #[serde(rename = "OldProducer")]
     InvalidProducerEpoch,
+    /// A topic setting is unknown or has an invalid value. The request had no effect.
+    InvalidConfig,
+    /// A record or batch exceeds the topic's size limit. It was not stored.
+    MessageTooLarge,
+    /// A record violates one of the topic's other limits. Its batch was not stored.
+    InvalidRecord,
+    /// A record's timestamp is outside the range that the topic allows. Its batch was not stored.
+    InvalidTimestamp,
+    /// The partition has fewer replicas than the topic requires. The request had no effect.
+    NotEnoughReplicas,
+    /// The records are stored, but on fewer replicas than the topic requires.
+    NotEnoughReplicasAfterAppend,
     /// No leader or no quorum is available. The request had no effect.
     NotReady,
     /// No response arrived in time. The request may have taken effect.

@@ -139,7 +139,7 @@ impl ClusterView {
             "fully_replicated": !states.is_under_replicated(state, info),
             "replicas_wanted": state.topic_of(info).config.replicas,
             "write_quorum": last.write_quorum,
-            "tier": state.topic_of(info).config.durability,
+            "tier": state.topic_of(info).config.effective_durability(),
             "losses": info.losses,
         })
     }

@@ -18,6 +18,7 @@ mod partitions;
 pub mod reassign;
 mod replica_states;
 pub mod route_appends;
+pub mod settings;
 pub mod status;
 pub mod topics;
 pub mod unreachable;

@@ -22,6 +22,7 @@ use super::{Broker, RETRY_INTERVAL, forward, topics};
 use crate::error::BrokerError;
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::{Partition, Route};
+use crate::log::rules;
 
 /// Routes the writes of one socket read, grouped by partition.
 pub struct AppendRouter<'a> {
@@ -35,6 +36,8 @@ struct PartitionWrite<'a> {
     take: SplitPolicy,
     /// The records that have no outcome yet.
     rest: &'a [&'a [u8]],
+    /// Number of leading records of `rest` that the next attempt covers. The record after them is too large.
+    admitted: usize,
     /// The route and segment at the last attempt. Any change from it justifies an immediate retry, even a change that
     /// happened while the response was in flight.
     tried: Option<(Route, SegmentAt)>,
@@ -77,6 +80,7 @@ impl<'a> AppendRouter<'a> {
             partition,
             take: SplitPolicy::UpToLimit,
             rest: records,
+            admitted: 0,
             tried: None,
             parts: Vec::new(),
         });
@@ -89,6 +93,7 @@ impl<'a> AppendRouter<'a> {
             partition,
             take: SplitPolicy::AllOrNone,
             rest: records,
+            admitted: 0,
             tried: None,
             parts: Vec::new(),
         });
@@ -130,7 +135,13 @@ impl<'a> AppendRouter<'a> {
             for index in &indices {
                 let group = &self.groups[*index];
                 if let Ok(partition) = &group.partition {
-                    put_group(&mut message, &partition.name, partition.last_at(), group.take, group.rest);
+                    put_group(
+                        &mut message,
+                        &partition.name,
+                        partition.last_at(),
+                        group.take,
+                        &group.rest[..group.admitted],
+                    );
                 }
             }
             // The node leads all these partitions, so watching one is enough to notice that it was deposed.
@@ -210,8 +221,17 @@ impl PartitionWrite<'_> {
                 self.look_up(broker).await;
                 continue;
             };
+            // The leader checks this too, but it would reject the records behind an oversized one along with it.
+            let rules = partition.chain().rules;
+            match rules::admit_records(&rules, self.rest, self.take) {
+                Ok(admitted) => self.admitted = admitted.len(),
+                Err(rejection) => {
+                    self.reject_first(if self.take == SplitPolicy::AllOrNone { self.rest.len() } else { 1 }, rejection);
+                    continue;
+                }
+            }
             self.tried = Some(partition.route_and_last());
-            match broker.log.append(&partition, Payload::Records(self.rest, self.take)) {
+            match broker.log.append(&partition, Payload::Records(&self.rest[..self.admitted], self.take)) {
                 Ok(accepted) => {
                     self.rest = &self.rest[accepted.count as usize..];
                     self.parts.push(Part::Here(partition, accepted));
@@ -244,7 +264,12 @@ impl PartitionWrite<'_> {
 
     /// Rejects all records that have no outcome yet.
     fn reject(&mut self, rejection: BrokerError) {
-        let count = std::mem::take(&mut self.rest).len() as u32;
+        self.reject_first(self.rest.len(), rejection);
+    }
+
+    fn reject_first(&mut self, count: usize, rejection: BrokerError) {
+        self.rest = &self.rest[count..];
+        let count = count as u32;
         if count > 0 {
             self.parts.push(Part::Elsewhere {
                 first_offset: Offset::default(),

@@ -1,15 +1,22 @@
 //! Handles the requests that change cluster metadata: creating, changing and deleting topics, and removing nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, Offset, PARTITIONS_MAX, PartitionId, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_metadata::lease;
-use walrus_metadata::state::{Command, ConfigChange, Outcome, Placement, State, TopicConfig};
+use walrus_metadata::state::{
+    AppendRules, Command, ConfigChange, Outcome, PartitionInfo, Phase, Placement, SEGMENT_BYTES, State, TopicConfig,
+};
 
 use super::Broker;
+use super::settings::{self, Change};
+use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
 use crate::log::lifecycle::producer_replay;
@@ -43,7 +50,41 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
             "a topic cannot be called `.` or `..`; choose another name",
         ));
     }
-    let config = config_of(broker, settings);
+    let is_new = propose_creation(broker, name, config_of(&broker.log.config, settings)).await?;
+    if is_new { Ok(()) } else { check_settings(broker, name, settings) }
+}
+
+/// Creates a topic with Kafka's settings, or only validates the request. Unlike [`register`], this fails if the topic
+/// exists. Returns the config that the topic has or would have.
+pub async fn create(
+    broker: &Broker,
+    name: &str,
+    settings: TopicSettings,
+    changes: &[Change<'_>],
+    validate_only: bool,
+) -> Result<TopicConfig, BrokerError> {
+    let node = &broker.log.config;
+    let requested = settings::alter(config_of(node, settings), changes, node)?;
+    let config = if name == kafka::TOPIC { config_of(node, kafka::topic_settings()) } else { requested };
+    let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
+    broker.log.catch_up().await?;
+    if broker.log.partitions.get(name).is_some() {
+        return Err(exists());
+    }
+    if validate_only {
+        check_partition_limit(broker, name, config.partitions).await?;
+    } else if !propose_creation(broker, name, config.clone()).await? {
+        // A proposal can arrive twice, so a topic with these very settings may be this request's own.
+        let is_same = |state: &State| state.topics.get(name).is_some_and(|topic| topic.config == config);
+        if !broker.log.metadata.view(is_same) {
+            return Err(exists());
+        }
+    }
+    Ok(config)
+}
+
+/// Creates a topic, and returns false if one with this name exists.
+async fn propose_creation(broker: &Broker, name: &str, config: TopicConfig) -> Result<bool, BrokerError> {
     // Consumer groups must work in a cluster that is at its limit.
     let is_exempt = name == kafka::TOPIC;
     let _reserved =
@@ -53,7 +94,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
     let outcome = broker.log.metadata.propose(command).await?;
     // Wait even if another request created the topic first, because this node may not have opened it yet.
     broker.log.wait_reconciled().await;
-    if matches!(outcome, Outcome::Created(_)) { Ok(()) } else { check_settings(broker, name, settings) }
+    Ok(matches!(outcome, Outcome::Created(_)))
 }
 
 /// Checks that `--max-partitions` allows `count` new partitions of this topic, without creating them.
@@ -62,19 +103,23 @@ pub async fn check_partition_limit(broker: &Broker, name: &str, count: u32) -> R
 }
 
 /// Builds a topic's config from `settings`, with this node's defaults for the missing values.
-pub fn config_of(broker: &Broker, settings: TopicSettings) -> TopicConfig {
+pub(super) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
     let partitions = settings.partitions.unwrap_or(1);
     TopicConfig {
         partitions,
         rotation: settings.rotation.unwrap_or(if partitions > 1 { Rotation::Balance } else { Rotation::Always }),
-        compact: settings.compact.unwrap_or_default(),
+        compact: false,
         replicas: settings.replicas.unwrap_or(REPLICAS_DEFAULT),
-        durability: settings.durability.unwrap_or(broker.log.config.default_durability),
+        durability: settings.durability.unwrap_or(node.default_durability),
         acks: settings.acks.unwrap_or_default(),
-        segment_entries: settings.segment_entries.unwrap_or(broker.log.config.segment_entries),
-        segment_bytes: settings.segment_bytes.unwrap_or(broker.log.config.segment_bytes),
+        segment_entries: settings.segment_entries.unwrap_or(node.segment_entries),
+        segment_bytes: settings.segment_bytes.unwrap_or(node.segment_bytes),
         retention_bytes: settings.retention_bytes,
         retention_ms: settings.retention_ms,
+        segment_ms: None,
+        flush: false,
+        append: AppendRules::default(),
+        overrides: settings.segment_bytes.iter().map(|bytes| (SEGMENT_BYTES.to_owned(), bytes.to_string())).collect(),
     }
 }
 
@@ -87,10 +132,11 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
             same(settings.partitions.map(u64::from), config.partitions.into())
                 && settings.rotation.is_none_or(|rotation| rotation == config.rotation)
                 && same(settings.replicas.map(u64::from), config.replicas.into())
-                && settings.durability.is_none_or(|durability| durability == config.durability)
+                && settings.durability.is_none_or(|durability| durability == config.effective_durability())
                 && settings.acks.is_none_or(|acks| acks == config.acks)
                 && same(settings.segment_entries, config.segment_entries)
-                && same(settings.segment_bytes, config.segment_bytes)
+                && (same(settings.segment_bytes, config.segment_bytes)
+                    || same(settings.segment_bytes, config.effective_segment_bytes()))
                 && same_limit(settings.retention_bytes, config.retention_bytes)
                 && same_limit(settings.retention_ms, config.retention_ms),
         )
@@ -130,17 +176,53 @@ fn reject_internal(name: &str) -> Result<(), BrokerError> {
     Err(BrokerError::new(ErrorKind::BadRequest, text))
 }
 
-/// Changes a topic's config for all its partitions.
-pub async fn configure(broker: &Broker, name: &str, changes: Vec<ConfigChange>) -> Result<(), BrokerError> {
+/// Changes a topic's settings, or only validates the changes. Once this returns `Ok`, no node accepts a write under the
+/// old settings.
+pub async fn configure(
+    broker: &Arc<Broker>,
+    name: &str,
+    changes: &[Change<'_>],
+    validate_only: bool,
+) -> Result<(), BrokerError> {
     reject_internal(name)?;
     broker.log.catch_up().await?;
-    let found = broker.log.metadata.view(|state| state.topics.get(name).map(|topic| (topic.id, topic.configured)));
-    let (id, configured) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
-    propose_and_apply(
-        broker,
-        Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes },
-    )
-    .await
+    let found = broker
+        .log
+        .metadata
+        .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
+    let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
+    let config = settings::alter(current.clone(), changes, &broker.log.config)?;
+    if validate_only {
+        return Ok(());
+    }
+    // MirrorMaker and operators repeat unchanged settings periodically. A retry after a timeout must still wait below.
+    if config != current {
+        tracing::info!(topic = name, settings = ?config.overrides, "changing topic settings at a client's request");
+        let changes = vec![ConfigChange::Replace(Box::new(config))];
+        propose_and_apply(broker, Command::ConfigureTopic { name: name.to_owned(), id, configured, changes }).await?;
+    }
+    wait_until_in_effect(broker, name).await
+}
+
+/// Waits until each leader of a topic has confirmed that it applied the current metadata, or has been replaced. Also
+/// waits briefly for the other nodes, so that a client reads the new settings from any of them.
+async fn wait_until_in_effect(broker: &Arc<Broker>, name: &str) -> Result<(), BrokerError> {
+    let leaders = |state: &State| -> BTreeSet<NodeId> {
+        let open = state.partitions_of(name).map(PartitionInfo::last).filter(|last| last.phase == Phase::Open);
+        open.map(|last| last.leader).collect()
+    };
+    let deadline = Instant::now() + Duration::from_millis(broker.log.config.request_timeout_ms);
+    let unreachable = broker.unreachable.check(&broker.log).await;
+    let mut nodes = broker.log.metadata.view(leaders);
+    broker.log.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));
+    loop {
+        nodes = &wait_until_all_applied(broker, nodes).await & &broker.log.metadata.view(leaders);
+        let Some(node_id) = nodes.first() else { return Ok(()) };
+        if Instant::now() >= deadline {
+            let text = format!("the settings are stored, but node {node_id} has not applied them yet; try again");
+            return Err(BrokerError::new(ErrorKind::Timeout, text));
+        }
+    }
 }
 
 /// Deletes a partition's records below `upto`, or all of them, and returns the new log start offset. Fails on any node
@@ -191,20 +273,26 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
         return Err(BrokerError::unknown_topic(name));
     };
     broker.log.wait_reconciled().await;
-    let mut waits = JoinSet::new();
-    for leader in leaders {
-        let broker = Arc::clone(broker);
-        waits.spawn(async move { wait_until_applied(&broker, leader).await });
-    }
-    waits.join_all().await;
+    wait_until_all_applied(broker, leaders).await;
     Ok(())
 }
 
+/// Calls [`wait_until_applied`] for all `nodes` at once, and returns those that did not confirm.
+async fn wait_until_all_applied(broker: &Arc<Broker>, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let mut waits = JoinSet::new();
+    for node_id in nodes {
+        let broker = Arc::clone(broker);
+        waits.spawn(async move { (!wait_until_applied(&broker, node_id).await).then_some(node_id) });
+    }
+    waits.join_all().await.into_iter().flatten().collect()
+}
+
 /// Waits until `node_id` has applied everything that this node has applied, or its current lease has expired. A new
-/// lease is just as good, because it counts only once the node has applied the log up to the grant.
-async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) {
+/// lease is just as good, because it counts only once the node has applied the log up to the grant. Returns true if the
+/// node confirmed.
+async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) -> bool {
     if node_id == broker.log.config.node_id {
-        return;
+        return true;
     }
     let lease_expired = tokio::time::sleep(lease::WAITED);
     let index = *broker.log.metadata.applied().borrow();
@@ -215,8 +303,8 @@ async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) {
         }
     };
     tokio::select! {
-        () = applied => {}
-        () = lease_expired => {}
+        () = applied => true,
+        () = lease_expired => false,
     }
 }
 

@@ -6,16 +6,17 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
 use walrus_common::records::Records;
 use walrus_common::records::kafka::{ProducerSequence, RecordBatch};
 use walrus_common::types::{NodeId, Offset};
-use walrus_metadata::state::SegmentAt;
+use walrus_metadata::state::{AppendRules, SegmentAt};
 use walrus_store::{Role, Segment, SplitPolicy, StoreError};
 
-use super::Log;
 use super::lifecycle::rollover;
 use super::partition::producer_state::BatchStatus;
 use super::partition::{AppendState, Partition};
+use super::{Log, rules};
 use crate::error::{BrokerError, ErrorKind};
 
 /// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
@@ -34,8 +35,8 @@ pub enum Payload<'a> {
     /// the original.
     ///
     /// `is_behind` means that an earlier batch of this producer was rejected and will be retried, so this batch must
-    /// not be mistaken for the producer's first.
-    Batch { batch: RecordBatch<'a>, is_behind: bool },
+    /// not be mistaken for the producer's first. `acks_all` is false if the producer waives `min.insync.replicas`.
+    Batch { batch: RecordBatch<'a>, is_behind: bool, acks_all: bool },
 }
 
 /// Records that have been assigned offsets. They may be acknowledged once they are committed.
@@ -46,8 +47,12 @@ pub struct Accepted {
     pub base_offset: Offset,
     /// Index of the first record within the segment.
     pub first_index: u64,
-    /// Number of records accepted. With [`SplitPolicy::UpToLimit`], the remainder must go to the next segment.
+    /// Number of records accepted. With [`SplitPolicy::UpToLimit`], the caller must append the remainder again.
     pub count: u64,
+    /// The timestamp that the leader gave the records of a Kafka batch, if the topic uses `LogAppendTime`.
+    pub append_time_ms: Option<u64>,
+    /// The `min.insync.replicas` that the acknowledgement depends on, or 0.
+    min_replicas: u32,
 }
 
 /// The final outcome of an append.
@@ -72,11 +77,11 @@ impl Accepted {
         log: &Arc<Log>,
         partition: &Arc<Partition>,
     ) -> Poll<AppendOutcome> {
-        match self.segment.poll_committed(self.first_index + self.count, cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(())) => Poll::Ready(AppendOutcome { stored: self.count, rejection: None }),
-            Poll::Ready(Err(error)) => Poll::Ready(self.failed(&error, log, partition)),
-        }
+        let end = self.first_index + self.count;
+        self.segment.poll_committed(end, cx).map(|result| match result {
+            Ok(()) if self.segment.committed() >= end => AppendOutcome { stored: self.count, rejection: None },
+            result => self.uncommitted(result.err(), log, partition),
+        })
     }
 
     /// Async form of [`Accepted::poll_outcome`].
@@ -84,14 +89,39 @@ impl Accepted {
         std::future::poll_fn(|cx| self.poll_outcome(cx, log, partition)).await
     }
 
-    /// Builds the outcome of a failed append. Records committed before the failure stay committed.
+    /// Builds the outcome of an append that failed, or that a recovery decided. Records committed before a failure stay
+    /// committed.
     #[cold]
-    fn failed(&self, error: &StoreError, log: &Arc<Log>, partition: &Arc<Partition>) -> AppendOutcome {
-        let stored = self.segment.acknowledged_end().saturating_sub(self.first_index).min(self.count);
-        if error.ends_segment() {
+    fn uncommitted(&self, error: Option<StoreError>, log: &Arc<Log>, partition: &Arc<Partition>) -> AppendOutcome {
+        if let Some(error) = error.as_ref().filter(|error| error.ends_segment()) {
             rollover::start(log, partition, &self.segment, Some(error));
         }
-        AppendOutcome { stored, rejection: Some(error.clone().into()) }
+        let below = |end: u64| end.saturating_sub(self.first_index).min(self.count);
+        let stored = if error.is_some() { below(self.segment.acknowledged_end()) } else { self.count };
+        let committed = below(self.segment.committed());
+        if stored > committed
+            && let Err(rejection) = rules::check_sealed(log, partition, self.first_offset(), self.min_replicas)
+        {
+            return AppendOutcome { stored: committed, rejection: Some(rejection) };
+        }
+        AppendOutcome { stored, rejection: error.map(Into::into) }
+    }
+}
+
+/// The segment that accepts an append on this node.
+struct Target {
+    segment: Segment,
+    base_offset: Offset,
+    /// The rules that were in effect together with `segment`.
+    rules: AppendRules,
+    /// The `min.insync.replicas` that applies to the append, or 0.
+    min_replicas: u32,
+}
+
+impl Target {
+    fn accepted(self, first_index: u64, count: u64, append_time_ms: Option<u64>) -> Accepted {
+        let Target { segment, base_offset, min_replicas, .. } = self;
+        Accepted { segment, base_offset, first_index, count, append_time_ms, min_replicas }
     }
 }
 
@@ -121,20 +151,26 @@ pub enum Blocked {
     Rejected(BrokerError),
 }
 
+impl From<BrokerError> for Blocked {
+    fn from(rejection: BrokerError) -> Self {
+        Blocked::Rejected(rejection)
+    }
+}
+
 impl Log {
     /// Appends records to a partition, and starts a rollover if they fill the segment.
     pub fn append(self: &Arc<Self>, partition: &Arc<Partition>, payload: Payload<'_>) -> Result<Accepted, Blocked> {
-        if let Payload::Batch { batch, is_behind } = payload
+        if let Payload::Batch { batch, is_behind, acks_all } = payload
             && let Some(stamp) = batch.stamp
         {
-            return append_idempotent(self, partition, batch, stamp, is_behind);
+            return append_idempotent(self, partition, batch, stamp, is_behind, acks_all);
         }
-        let (segment, base_offset) = open_segment(partition)?;
-        let spec = segment.spec();
+        let target = open_segment(self, partition, !matches!(payload, Payload::Batch { acks_all: false, .. }))?;
+        let spec = target.segment.spec();
         if matches!(payload, Payload::Forwarded { at, .. } if at != SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
             return Err(Blocked::OtherSegment);
         }
-        append_to(self, partition, segment, base_offset, payload)
+        append_to(self, partition, target, payload)
     }
 
     /// Waits until a write buffer is free or a short timeout expires. Retry the append in either case, because another
@@ -151,12 +187,14 @@ fn append_idempotent(
     batch: RecordBatch<'_>,
     stamp: ProducerSequence,
     is_behind: bool,
+    acks_all: bool,
 ) -> Result<Accepted, Blocked> {
     // Hold the lock until the batch is recorded: a retry may arrive on another connection.
     let mut producers = partition.producers();
-    let (segment, base_offset) = open_segment(partition)?;
+    let target = open_segment(log, partition, acks_all)?;
+    let base_offset = target.base_offset;
     let open = partition.chain().opened();
-    if open.number != segment.spec().uid.number {
+    if open.number != target.segment.spec().uid.number {
         return Err(Blocked::RollingOver);
     }
     if !producers.follow(open) {
@@ -176,20 +214,20 @@ fn append_idempotent(
         Err(rejection) => return Err(Blocked::Rejected(rejection)),
     };
     match status {
-        BatchStatus::Duplicate(offset) if offset < base_offset => Err(Blocked::Duplicate(offset)),
-        BatchStatus::Duplicate(offset) => {
-            let (first_index, count) = (offset - base_offset, batch.count());
-            Ok(Accepted { segment, base_offset, first_index, count })
+        BatchStatus::Duplicate(offset) if offset < base_offset => {
+            rules::check_sealed(log, partition, offset, target.min_replicas)?;
+            Err(Blocked::Duplicate(offset))
         }
+        BatchStatus::Duplicate(offset) => Ok(target.accepted(offset - base_offset, batch.count(), None)),
         // The batch is committed if everything before the later batch is.
-        BatchStatus::DuplicateBefore(offset) if offset <= base_offset + segment.committed() => {
+        BatchStatus::DuplicateBefore(offset) if offset <= base_offset + target.segment.committed() => {
             Err(Blocked::Rejected(BrokerError::duplicate_batch()))
         }
         BatchStatus::DuplicateBefore(_) => {
             Err(Blocked::Rejected(BrokerError::new(ErrorKind::Timeout, "the batch is not committed yet")))
         }
         BatchStatus::New => {
-            let accepted = append_to(log, partition, segment, base_offset, Payload::Batch { batch, is_behind })?;
+            let accepted = append_to(log, partition, target, Payload::Batch { batch, is_behind, acks_all })?;
             let is_added = producers.record(stamp, accepted.first_offset(), accepted.count, Instant::now());
             drop(producers);
             log.producer_budget.charge(usize::from(is_added), &log.partitions);
@@ -198,50 +236,68 @@ fn append_idempotent(
     }
 }
 
-/// Returns the segment that accepts appends on this node, and its base offset.
-fn open_segment(partition: &Partition) -> Result<(Segment, Offset), Blocked> {
+/// Returns the segment that accepts appends on this node. With `acks_all`, it must have `min.insync.replicas` replicas.
+fn open_segment(log: &Log, partition: &Partition, acks_all: bool) -> Result<Target, Blocked> {
     let chain = partition.chain();
     let last = chain.last();
-    match (&chain.writing, &last.segment) {
-        (AppendState::Open, Some(segment)) => Ok((segment.clone(), last.base_offset)),
-        (AppendState::Open, None) | (AppendState::RollingOver, _) => Err(Blocked::RollingOver),
-        (AppendState::Elsewhere(node_id), _) => Err(Blocked::Elsewhere(*node_id)),
-        (AppendState::Rejecting(rejection), _) => Err(Blocked::Rejected(rejection.clone())),
-        (AppendState::Deleted, _) => Err(Blocked::Deleted),
-    }
+    let segment = match (&chain.writing, &last.segment) {
+        (AppendState::Open, Some(segment)) => segment.clone(),
+        (AppendState::Open, None) | (AppendState::RollingOver, _) => return Err(Blocked::RollingOver),
+        (AppendState::Elsewhere(node_id), _) => return Err(Blocked::Elsewhere(*node_id)),
+        (AppendState::Rejecting(rejection), _) => return Err(Blocked::Rejected(rejection.clone())),
+        (AppendState::Deleted, _) => return Err(Blocked::Deleted),
+    };
+    let (base_offset, rules, replicas) = (last.base_offset, chain.rules, chain.replicas);
+    drop(chain);
+    let min_replicas = rules.min_replicas.filter(|_| acks_all).unwrap_or(0);
+    rules::check_available(log, &segment, replicas, min_replicas)?;
+    Ok(Target { segment, base_offset, rules, min_replicas })
 }
 
 fn append_to(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
-    segment: Segment,
-    base_offset: Offset,
+    target: Target,
     payload: Payload<'_>,
 ) -> Result<Accepted, Blocked> {
+    let Target { segment, base_offset, rules, .. } = &target;
     if !log.lease.is_valid() {
         return Err(Blocked::NoLease);
     }
     if segment.is_throttled(Role::Leader) {
         return Err(Blocked::Throttled);
     }
+    let mut append_time_ms = None;
     let appended = match payload {
-        Payload::Records(records, take) | Payload::Forwarded { records, take, .. } => segment.try_append(records, take),
-        // The wire format of a list equals the format of the records in a stored batch.
-        Payload::List(list) => segment.try_append_list(list.as_bytes(), list.len()),
-        Payload::Batch { batch, .. } => segment.try_append_batch(batch, base_offset),
+        Payload::Records(records, take) | Payload::Forwarded { records, take, .. } => {
+            segment.try_append(rules::admit_records(rules, records, take)?, take)
+        }
+        Payload::List(list) => {
+            rules::check_size(rules, list.payload_bytes() as usize)?;
+            // The wire format of a list equals the format of the records in a stored batch.
+            segment.try_append_list(list.as_bytes(), list.len())
+        }
+        Payload::Batch { batch, .. } => {
+            let now_ms = now_ms();
+            rules::check_batch(rules, &batch, now_ms)?;
+            let mut copy = Vec::new();
+            append_time_ms = rules.log_append_time.then_some(now_ms);
+            let batch = if rules.log_append_time { batch.with_append_time(now_ms, &mut copy) } else { batch };
+            segment.try_append_batch(batch, *base_offset)
+        }
     };
     match appended {
         Ok(appended) => {
             if appended.full {
-                rollover::start(log, partition, &segment, None);
+                rollover::start(log, partition, segment, None);
             } else if appended.overruns {
-                rollover::start_when_fast(log, partition, &segment);
+                rollover::start_when_fast(log, partition, segment);
             }
-            Ok(Accepted { segment, base_offset, first_index: appended.first_index, count: appended.count })
+            Ok(target.accepted(appended.first_index, appended.count, append_time_ms))
         }
         Err(StoreError::PoolEmpty) => Err(Blocked::Pool),
         Err(StoreError::Closed) => {
-            rollover::start(log, partition, &segment, None);
+            rollover::start(log, partition, segment, None);
             Err(Blocked::RollingOver)
         }
         // The records would not fit in any segment.
@@ -249,12 +305,12 @@ fn append_to(
             Err(Blocked::Rejected(BrokerError::new(ErrorKind::BadRequest, error.to_string())))
         }
         Err(error) if error.is_shortage() => {
-            rollover::start(log, partition, &segment, Some(&error));
+            rollover::start(log, partition, segment, Some(&error));
             Err(Blocked::Rejected(error.into()))
         }
         // None of the records were appended, so it is safe to retry in the next segment.
         Err(error) => {
-            rollover::start(log, partition, &segment, Some(&error));
+            rollover::start(log, partition, segment, Some(&error));
             Err(Blocked::RollingOver)
         }
     }

@@ -19,6 +19,7 @@ pub mod partition;
 pub mod read;
 pub mod replication;
 pub mod rpc;
+pub mod rules;
 pub mod state_log;
 pub mod time_search;
 

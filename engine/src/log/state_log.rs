@@ -224,7 +224,7 @@ impl<S: StateMachine> StateLog<S> {
         }
         let encoded = kafka::from_entries(events.iter().map(S::encode), now_ms());
         let batch = RecordBatch::parse(&encoded).expect("the batch was just encoded");
-        let accepted = self.log.append(&self.partition, Payload::Batch { batch, is_behind: false })?;
+        let accepted = self.log.append(&self.partition, Payload::Batch { batch, is_behind: false, acks_all: true })?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
         if first != replayed.end || accepted.segment.spec().uid.number != replayed.segment {
             // Another writer or a rollover got in between, so the log must be replayed.

@@ -1,20 +1,14 @@
 //! An admin client that constantly changes a harmless topic config. Such changes must not restart operations in
-//! progress on the topic, or those would never finish.
+//! progress on the topic, or those would never finish. Occasionally it makes a topic synced for a moment.
 
 use std::io;
 use std::rc::Rc;
 
-use kafka_protocol::messages::IncrementalAlterConfigsRequest;
-use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
-use kafka_protocol::protocol::StrBytes;
 use walrus_common::types::split_partition;
-use walrus_testkit::frames::frame;
+use walrus_testkit::frames::{alter_request, frame};
 
 use crate::client::Client;
 use crate::load::{Shared, pause};
-
-/// Kafka's resource type for topics.
-const TOPIC: i8 = 2;
 
 pub async fn run(shared: Rc<Shared>) {
     // No segment reaches this size, so the setting has no effect.
@@ -22,21 +16,20 @@ pub async fn run(shared: Rc<Shared>) {
         if shared.stop.get() {
             return;
         }
-        let topic = &shared.topics[shared.any_topic()];
+        let topic = split_partition(&shared.topics[shared.any_topic()].name).0;
         // Failures do not matter.
-        let _ = alter(shared.any_node(), split_partition(&topic.name).0, segment_bytes).await;
+        let _ = alter(shared.any_node(), topic, "segment.bytes", Some(&segment_bytes.to_string())).await;
+        if segment_bytes % 32 == 31 {
+            for value in [Some("1"), None] {
+                pause(10, 100).await;
+                let _ = alter(shared.any_node(), topic, "flush.messages", value).await;
+            }
+        }
         pause(10, 100).await;
     }
 }
 
-async fn alter(node: u64, topic: &str, segment_bytes: u64) -> io::Result<()> {
-    let setting = AlterableConfig::default()
-        .with_name(StrBytes::from_static_str("segment.bytes"))
-        .with_value(Some(StrBytes::from_string(segment_bytes.to_string())));
-    let resource = AlterConfigsResource::default()
-        .with_resource_type(TOPIC)
-        .with_resource_name(StrBytes::from_string(topic.to_owned()))
-        .with_configs(vec![setting]);
-    let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+async fn alter(node: u64, topic: &str, setting: &str, value: Option<&str>) -> io::Result<()> {
+    let request = alter_request(topic, setting, value);
     Client::connect(node).await?.call_kafka(&frame(&request, 0, 1)).await.map(drop)
 }

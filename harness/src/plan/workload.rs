@@ -116,7 +116,7 @@ impl Case {
         u64::from(self.topics * self.partitions * self.nodes.min(3))
     }
 
-    /// Returns an eighth of the retention. Walrus would cap larger segments, and all brokers must roll over alike.
+    /// Returns an eighth of the retention. That is Walrus's default, and all brokers must roll over alike.
     pub fn segment_bytes(&self) -> Option<u64> {
         self.retention_bytes.map(|bytes| bytes / 8)
     }

@@ -140,8 +140,6 @@ pub struct TopicSettings {
     /// Number of partitions.
     pub partitions: Option<u32>,
     pub rotation: Option<Rotation>,
-    /// Whether the topic asks for log compaction. Compaction itself is not implemented yet.
-    pub compact: Option<bool>,
     /// The requested replication factor.
     pub replicas: Option<u32>,
     pub durability: Option<Durability>,
@@ -152,7 +150,7 @@ pub struct TopicSettings {
     pub segment_bytes: Option<u64>,
     /// The oldest sealed segments are deleted once a partition holds more bytes than this.
     pub retention_bytes: Option<u64>,
-    /// Segments are deleted this many milliseconds after they were sealed.
+    /// Segments are deleted once all their records are this many milliseconds old.
     pub retention_ms: Option<u64>,
 }
 

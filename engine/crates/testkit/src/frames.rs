@@ -2,8 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::indexmap::IndexMap;
+use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use kafka_protocol::messages::{ProduceRequest, RequestHeader, TopicName};
+use kafka_protocol::messages::{IncrementalAlterConfigsRequest, ProduceRequest, RequestHeader, TopicName};
 use kafka_protocol::protocol::{Encodable, Request, StrBytes};
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 
@@ -36,14 +37,34 @@ pub fn produce_to(topic: &str, partition: i32, batch: Bytes, acks: i16) -> Produ
     ProduceRequest::default().with_acks(acks).with_timeout_ms(10_000).with_topic_data(vec![topic])
 }
 
+/// Returns the request that sets one topic setting, or removes it if `value` is `None`.
+pub fn alter_request(topic: &str, setting: &str, value: Option<&str>) -> IncrementalAlterConfigsRequest {
+    let text = |text: &str| StrBytes::from_string(text.to_owned());
+    let operation = i8::from(value.is_none());
+    let config = AlterableConfig::default()
+        .with_name(text(setting))
+        .with_config_operation(operation)
+        .with_value(value.map(text));
+    let resource = AlterConfigsResource::default()
+        .with_resource_type(2)
+        .with_resource_name(text(topic))
+        .with_configs(vec![config]);
+    IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
+}
+
+/// Encodes a batch with one small record for each timestamp.
+pub fn timed_batch(times_ms: &[i64], compression: Compression) -> Bytes {
+    encode(&vec!["x"; times_ms.len()], compression, (-1, -1, 0), |at| times_ms[at])
+}
+
 /// Encodes a batch. Each record's key and timestamp are derived from its index.
 pub fn batch(values: &[impl AsRef<[u8]>], compression: Compression) -> Bytes {
-    encode(values, compression, (-1, -1, 0))
+    encode(values, compression, (-1, -1, 0), |at| 1000 + at as i64)
 }
 
 /// Encodes an idempotent batch. `producer` is the producer id, the epoch and the base sequence number.
 pub fn idempotent_batch(values: &[impl AsRef<[u8]>], producer: (i64, i16, i32)) -> Bytes {
-    encode(values, Compression::None, producer)
+    encode(values, Compression::None, producer, |at| 1000 + at as i64)
 }
 
 /// Returns `batch` with its maximum timestamp set to `ms`.
@@ -59,6 +80,7 @@ fn encode(
     values: &[impl AsRef<[u8]>],
     compression: Compression,
     (producer_id, producer_epoch, first): (i64, i16, i32),
+    time_ms: impl Fn(usize) -> i64,
 ) -> Bytes {
     let record = |at: usize, value: &[u8]| Record {
         transactional: false,
@@ -71,7 +93,7 @@ fn encode(
         offset: at as i64,
         // Sequence numbers must be consecutive, or the encoder starts a new batch for each record.
         sequence: first + at as i32,
-        timestamp: 1000 + at as i64,
+        timestamp: time_ms(at),
         key: Some(Bytes::from(format!("key {at}"))),
         value: Some(Bytes::copy_from_slice(value)),
         headers: IndexMap::from([(StrBytes::from_static_str("h"), Some(Bytes::from_static(b"1")))]),

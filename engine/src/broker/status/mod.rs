@@ -70,7 +70,7 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         possible_loss: info.lost.clone(),
         losses: info.losses,
         cursors: info.cursors.iter().map(|(group, cursor)| (group.clone(), cursor.offset)).collect(),
-        settings: state.topic_of(info).config.clone(),
+        settings: state.topic_of(info).config.effective(),
         unreadable_replicas: Vec::new(),
         partition_leaders: None,
         from_leader: false,

@@ -16,6 +16,7 @@ pub mod disk_full;
 pub mod producer_replay;
 pub mod readiness;
 pub mod reconciler;
+mod reconfigure;
 pub mod recovery;
 pub mod removal;
 pub mod repair;

@@ -18,8 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use walrus_common::injected_bugs;
-use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -27,7 +25,7 @@ use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt, SegmentInfo, State
 use walrus_store::{Segment, SegmentSpec};
 
 use super::recovery::Recovery;
-use super::{disk_full, recovery, removal, retention, rollover};
+use super::{disk_full, reconfigure, recovery, removal, retention, rollover};
 use crate::log::Log;
 use crate::log::partition::{AppendState, Chain, Partition, SegmentEntry};
 use crate::log::replication::leader::LedSegment;
@@ -142,7 +140,7 @@ fn reconcile(log: &Arc<Log>, changes: Changes) {
             log.partitions.insert(&partition);
             partition
         });
-        partition.configure(&config);
+        reconfigure::apply(log, &partition, &config, info.last());
         unwanted.append(&mut follow_chain(log, &partition, &info));
         follow_last(log, &partition, info, &mut work);
     }
@@ -393,8 +391,7 @@ fn prepare(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo) -> O
     let (segment, leading) = if last.replicas.len() == 1 {
         (log.store.create(spec), None)
     } else {
-        let needed = partition.config().acks.needed(last.write_quorum as usize, last.replicas.len());
-        let needed = if injected_bugs::is_on(Bug::AckedByOne) { 1 } else { needed };
+        let needed = reconfigure::commit_quorum(&partition.config(), last);
         let leading = LedSegment::new(at, last.replicas.clone(), needed, others, log.lease.clone());
         let leading = Arc::new(leading);
         (log.store.create_observed(spec, Arc::<LedSegment>::clone(&leading)), Some(leading))
@@ -440,7 +437,9 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
             leading.announce(&segment);
         }
         partition.take_cursors(&info);
-        partition.change(|chain| lead(log, chain, segment.clone()));
+        partition.change(|chain| lead(log, chain, segment.clone(), info.last()));
+        // The settings may have changed since the metadata opened the segment.
+        reconfigure::roll_over_if_outdated(log, &partition, &partition.config(), info.last());
         retention::rolled_over(log, &partition);
         if log.shutdown.is_leaving() {
             // The Raft leader chose this node without knowing that it is shutting down.
@@ -461,10 +460,11 @@ fn decline(log: &Arc<Log>, segments: Vec<SegmentAt>) {
     });
 }
 
-fn lead(log: &Log, chain: &mut Chain, segment: Segment) {
+fn lead(log: &Log, chain: &mut Chain, segment: Segment, info: &SegmentInfo) {
     if let Some(last) = chain.segments.back_mut() {
         last.segment = Some(segment);
     }
+    chain.replicas = info.replicas.len() as u32;
     chain.cursors_here = true;
     chain.writing = AppendState::Open;
     disk_full::reject_if_disk_blocked(log, chain);

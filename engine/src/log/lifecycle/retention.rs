@@ -1,4 +1,5 @@
-//! Trims a partition's oldest sealed segments by size, by age, or because `DeleteRecords` removed their records.
+//! Trims a partition's oldest sealed segments by size, by age, or because `DeleteRecords` removed their records. Also
+//! rolls over segments that have reached `segment.ms`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -37,6 +38,8 @@ async fn check_periodically(log: &Arc<Log>) {
     loop {
         tokio::time::sleep(Duration::from_millis(log.config.monitor_check_ms)).await;
         clock.observe(now_ms(), Instant::now());
+        let aged = log.partitions.all().into_iter().filter(|partition| has_aged(log, partition, &clock)).collect();
+        rollover::hand_over(log, aged).await;
         let with_deleted = log.metadata.view(with_deleted_records);
         for partition in log.partitions.all() {
             let config = partition.config();
@@ -46,6 +49,17 @@ async fn check_periodically(log: &Arc<Log>) {
             }
         }
     }
+}
+
+/// Returns true if this node leads the partition, and its open segment has records and has reached `segment.ms`.
+fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
+    let Some(limit) = partition.config().effective_segment_ms() else { return false };
+    if partition.led_segment().is_none_or(|open| open.committed() == 0) {
+        return false;
+    }
+    let opened_at_ms = log.metadata.view(|state| Some(state.partition_by_id(partition.id)?.last().opened_at_ms));
+    // An opening time in the future comes from a wrong clock, and must not keep the segment open.
+    opened_at_ms.zip(clock.trusted(limit)).is_some_and(|(opened_at_ms, now_ms)| now_ms.abs_diff(opened_at_ms) > limit)
 }
 
 /// Returns the ids of the partitions whose first segment starts before the log start offset.

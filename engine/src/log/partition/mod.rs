@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
-use walrus_metadata::state::{PartitionInfo, SegmentAt, TopicConfig};
+use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig};
 use walrus_store::{Segment, Summary};
 
 use self::cursors::Cursors;
@@ -84,6 +84,10 @@ pub struct Chain {
     pub cursors_here: bool,
     /// `writing` rejects appends until the disk recovers. See [`crate::log::lifecycle::disk_full`].
     pub waits_for_disk: bool,
+    /// A copy from the topic's settings, so that an append gets the rules and the segment under one lock.
+    pub rules: AppendRules,
+    /// Size of the last segment's replica set. Valid while this node leads.
+    pub replicas: u32,
 }
 
 impl Chain {
@@ -193,6 +197,8 @@ impl Partition {
                 writing: AppendState::RollingOver,
                 cursors_here: false,
                 waits_for_disk: false,
+                rules: config.effective_rules(),
+                replicas: 0,
             }),
             changed: Notify::new(),
         }
@@ -205,10 +211,9 @@ impl Partition {
 
     /// Updates the topic configuration.
     pub fn configure(&self, config: &TopicConfig) {
-        if *self.config() != *config {
-            *self.config.write() = Arc::new(config.clone());
-            self.partitions.store(config.partitions, Ordering::Relaxed);
-        }
+        *self.config.write() = Arc::new(config.clone());
+        self.partitions.store(config.partitions, Ordering::Relaxed);
+        self.chain_mut().rules = config.effective_rules();
     }
 
     /// Returns the number of partitions in this partition's topic.

@@ -23,6 +23,8 @@ pub(super) enum Code {
     CoordinatorNotAvailable = 15,
     NotCoordinator = 16,
     InvalidTopic = 17,
+    NotEnoughReplicas = 19,
+    NotEnoughReplicasAfterAppend = 20,
     InvalidRequiredAcks = 21,
     IllegalGeneration = 22,
     InconsistentGroupProtocol = 23,
@@ -91,7 +93,12 @@ impl From<ErrorKind> for Code {
     fn from(kind: ErrorKind) -> Self {
         match kind {
             ErrorKind::BadRequest => Code::InvalidRequest,
-            ErrorKind::FrameTooLarge => Code::MessageTooLarge,
+            ErrorKind::FrameTooLarge | ErrorKind::MessageTooLarge => Code::MessageTooLarge,
+            ErrorKind::InvalidConfig => Code::InvalidConfig,
+            ErrorKind::InvalidRecord => Code::InvalidRecord,
+            ErrorKind::InvalidTimestamp => Code::InvalidTimestamp,
+            ErrorKind::NotEnoughReplicas => Code::NotEnoughReplicas,
+            ErrorKind::NotEnoughReplicasAfterAppend => Code::NotEnoughReplicasAfterAppend,
             ErrorKind::UnknownTopic => Code::UnknownTopicOrPartition,
             ErrorKind::TopicExists => Code::TopicAlreadyExists,
             ErrorKind::OffsetOutOfRange { .. } => Code::OffsetOutOfRange,

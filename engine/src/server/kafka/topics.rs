@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use walrus_client::protocol::valid_name;
 use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
-use walrus_metadata::state::{ConfigChange, TopicConfig};
+use walrus_metadata::state::TopicConfig;
 
-use super::configs::{change, created_configs};
+use super::configs::created_configs;
 use super::connection::{Connection, Request};
 use super::errors::{ApiError, Code, api_error, code_and_message};
 use super::messages::topics::{
@@ -16,6 +16,7 @@ use super::messages::topics::{
 };
 use super::topic_ids::{find_topic, topic_id};
 use super::wire::Uuid;
+use crate::broker::settings::Change;
 use crate::broker::{Broker, topics};
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
@@ -37,18 +38,7 @@ impl CreatableTopic<'_> {
             _ => return Err((Code::InvalidReplicationFactor, "the replication factor must be at least 1".into())),
         };
         let rotation = Some(Rotation::Balance);
-        let mut settings =
-            TopicSettings { partitions: Some(partitions), rotation, replicas, ..TopicSettings::default() };
-        for config in &self.configs {
-            match change(broker, config.name, config.value)? {
-                Some(ConfigChange::RetentionMs(limit)) => settings.retention_ms = limit,
-                Some(ConfigChange::RetentionBytes(limit)) => settings.retention_bytes = limit,
-                Some(ConfigChange::SegmentBytes(bytes)) => settings.segment_bytes = Some(bytes),
-                Some(ConfigChange::Compact(compact)) => settings.compact = Some(compact),
-                None => {}
-            }
-        }
-        Ok(settings)
+        Ok(TopicSettings { partitions: Some(partitions), rotation, replicas, ..TopicSettings::default() })
     }
 }
 
@@ -113,22 +103,11 @@ async fn create(
 ) -> Result<(Uuid, TopicConfig), ApiError> {
     check_name(wanted.name)?;
     let settings = wanted.settings(broker)?;
-    // Unlike `REGISTER`, this fails if the topic exists, even with the same settings.
-    broker.log.catch_up().await.map_err(|rejection| api_error(&rejection))?;
-    if broker.log.partitions.get(wanted.name).is_some() {
-        return Err((Code::TopicAlreadyExists, format!("topic {} already exists", wanted.name)));
-    }
-    let config = topics::config_of(broker, settings);
-    if validate_only {
-        let checked = topics::check_partition_limit(broker, wanted.name, config.partitions).await;
-        checked.map_err(|rejection| api_error(&rejection))?;
-        return Ok((0, config));
-    }
-    topics::register(broker, wanted.name, settings).await.map_err(|rejection| api_error(&rejection))?;
-    // Return the actual config, because `__consumer_offsets` ignores the requested one. Fall back to the requested
-    // config if the topic has already been deleted again.
-    let created = broker.log.metadata.view(|state| state.topics.get(wanted.name).map(|it| (it.id, it.config.clone())));
-    Ok(created.map_or((0, config), |(first, config)| (topic_id(&broker.log, first), config)))
+    let changes: Vec<Change<'_>> = wanted.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
+    let created = topics::create(broker, wanted.name, settings, &changes, validate_only).await;
+    let config = created.map_err(|rejection| api_error(&rejection))?;
+    let first = broker.log.partitions.get(wanted.name).filter(|_| !validate_only);
+    Ok((first.map_or(0, |first| topic_id(&broker.log, first.id)), config))
 }
 
 /// Rejects invalid topic names.

@@ -10,6 +10,7 @@ use super::connection::Connection;
 use super::pending_acks::Batch;
 use crate::broker::route_appends::AppendRouter;
 use crate::broker::topics::find_or_create;
+use crate::error::ErrorKind;
 use crate::log::append::{Blocked, Payload};
 use crate::log::partition::Partition;
 use crate::server::connection::Close;
@@ -66,6 +67,10 @@ impl Connection {
                     batch.accepted(&partition, accepted);
                 }
                 Err(Blocked::Deleted) => self.writes.look_up_again(&self.channel.broker.log.partitions, group),
+                Err(Blocked::Rejected(rejection)) if rejection.kind == ErrorKind::MessageTooLarge => {
+                    rest = &rest[1..];
+                    batch.rejected(1, rejection);
+                }
                 Err(Blocked::Elsewhere(_)) => return Ok(Stored::Elsewhere { taken: records.len() - rest.len() }),
                 Err(blocked) => {
                     if let Err(rejection) = self.channel.unblock(&partition, blocked).await? {

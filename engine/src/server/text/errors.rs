@@ -11,8 +11,13 @@ pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
 
 fn code(kind: ErrorKind) -> ErrorCode {
     match kind {
-        // Only Kafka producers are idempotent, so text clients never cause the sequence and epoch errors.
+        // Clients take `FrameTooLarge` to mean that the connection is closed, so it does not suit `MessageTooLarge`.
         ErrorKind::BadRequest
+        | ErrorKind::MessageTooLarge
+        // Only Kafka clients cause the remaining ones.
+        | ErrorKind::InvalidConfig
+        | ErrorKind::InvalidRecord
+        | ErrorKind::InvalidTimestamp
         | ErrorKind::OutOfOrderSequence
         | ErrorKind::DuplicateSequence
         | ErrorKind::InvalidProducerEpoch => ErrorCode::BadRequest,
@@ -20,8 +25,8 @@ fn code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::UnknownTopic => ErrorCode::UnknownTopic,
         ErrorKind::TopicExists => ErrorCode::TopicExists,
         ErrorKind::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
-        ErrorKind::NotReady => ErrorCode::NotReady,
-        ErrorKind::Timeout => ErrorCode::Timeout,
+        ErrorKind::NotReady | ErrorKind::NotEnoughReplicas => ErrorCode::NotReady,
+        ErrorKind::Timeout | ErrorKind::NotEnoughReplicasAfterAppend => ErrorCode::Timeout,
         ErrorKind::DiskFull => ErrorCode::DiskFull,
         ErrorKind::Corrupt => ErrorCode::Corrupt,
         ErrorKind::Overloaded => ErrorCode::Overloaded,

@@ -14,6 +14,7 @@ mod listeners;
 mod offsets;
 mod produce;
 mod producers;
+mod settings;
 mod slow_clients;
 mod topics;
 mod unavailable;

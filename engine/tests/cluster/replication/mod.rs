@@ -13,6 +13,7 @@ mod paused_node;
 mod peer;
 mod repair;
 mod rotation;
+mod settings;
 mod support;
 mod suspect_replicas;
 mod transient_errors;

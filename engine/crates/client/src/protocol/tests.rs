@@ -28,7 +28,6 @@ fn settings() -> impl Strategy<Value = TopicSettings> {
         |((replicas, durability, acks), segment_entries, segment_bytes, retention_bytes, retention_ms)| TopicSettings {
             partitions: replicas,
             rotation: acks.map(|_| Rotation::Balance),
-            compact: None,
             replicas,
             durability,
             acks,

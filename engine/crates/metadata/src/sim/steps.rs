@@ -47,7 +47,7 @@ fn opened(state: &State, partition_id: PartitionId) {
         base: last.base_offset.0,
         replicas: holders.collect(),
         write_quorum: last.write_quorum,
-        synced: state.topic_of(partition).config.durability == Durability::Synced,
+        synced: last.flush || state.topic_of(partition).config.durability == Durability::Synced,
     };
     segment(last.leader, SegmentUid { partition_id, number: last.number }, step);
 }

@@ -78,10 +78,12 @@ pub struct CursorCommit {
     pub moves: Vec<CursorMove>,
 }
 
-/// A change to one topic setting. `segment_entries` cannot change, because the size of the offset gap after a possible
-/// data loss is derived from it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// A change to a topic's settings. Only older versions propose the variants that change a single setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfigChange {
+    /// Replaces all settings but three: `partitions` has its own command, existing segments depend on `durability`, and
+    /// the size of the offset gap after a possible data loss is derived from `segment_entries`.
+    Replace(Box<TopicConfig>),
     /// See [`TopicConfig::retention_ms`].
     RetentionMs(Option<u64>),
     /// See [`TopicConfig::retention_bytes`].

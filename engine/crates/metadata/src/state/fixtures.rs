@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation, split_partition};
 
-use super::{Command, NodeInfo, PartitionInfo, Placement, Replica, State, TopicConfig};
+use super::{AppendRules, Command, NodeInfo, PartitionInfo, Placement, Replica, State, TopicConfig};
 
 /// Returns the settings of a topic with one partition, segments of 10 records or 1,000 bytes, and no retention limit.
 pub fn topic_config(replicas: u32) -> TopicConfig {
@@ -19,6 +19,10 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
         segment_bytes: 1000,
         retention_bytes: None,
         retention_ms: None,
+        segment_ms: None,
+        flush: false,
+        append: AppendRules::default(),
+        overrides: BTreeMap::new(),
     }
 }
 

@@ -11,6 +11,7 @@
 //! A segment begins where its predecessor ended, or after a gap if the predecessor lost records (see [`Loss`]).
 
 mod command;
+mod config;
 pub mod fixtures;
 mod gaps;
 mod nodes;
@@ -26,10 +27,11 @@ use serde::{Deserialize, Serialize};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
+pub use self::config::{AppendRules, SEGMENT_BYTES, TopicConfig};
 pub use self::gaps::Loss;
 pub use self::nodes::DEFAULT_LISTENER;
 pub use self::survivor::{Holdings, Remains};
-pub use self::topics::{TopicConfig, TopicInfo};
+pub use self::topics::TopicInfo;
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
@@ -115,6 +117,9 @@ pub struct SegmentInfo {
     /// Number of replicas that must store a record before it is acknowledged. Recovery relies on this number, even
     /// though [`AckPolicy::All`] waits for the other replicas too.
     pub write_quorum: u32,
+    /// The value of [`TopicConfig::flush`] when the segment was opened.
+    #[serde(default, skip_serializing_if = "config::is_default")]
+    pub flush: bool,
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
@@ -306,13 +311,14 @@ impl State {
         let changed = self.commands;
         let Some(partition) = self.partition_by_id(closing.segment.uid.partition_id) else { return false };
         let gap = closing.possible_loss.then(|| self.topic_of(partition).config.indices_max());
+        let flush = self.topic_of(partition).config.flush;
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;
         let Some(mut last) = partition.segments.pop() else { return false };
         // Only the leader knows the cursors; a recoverer does not.
         let by_leader = last.phase == Phase::Open;
         let tail = partition.end_segment(last.base_offset, closing.count, gap);
-        let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, at_ms);
+        let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, flush, at_ms);
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
             (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);
@@ -422,6 +428,7 @@ pub(crate) fn open_segment(
     base_offset: Offset,
     epoch: Epoch,
     placement: &Placement,
+    flush: bool,
     at_ms: u64,
 ) -> SegmentInfo {
     SegmentInfo {
@@ -432,6 +439,7 @@ pub(crate) fn open_segment(
         leader_incarnation: placement.leader_incarnation,
         replicas: placement.replicas.clone(),
         write_quorum: placement.write_quorum,
+        flush,
         phase: Phase::Open,
         opened_at_ms: at_ms,
         max_time_ms: None,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::types::{AckPolicy, Durability, Epoch, Offset, PartitionId, Rotation};
+use walrus_common::types::{Epoch, Offset, PartitionId};
 
-use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, open_segment};
+use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig, open_segment};
 
 /// A topic: its settings and its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,43 +20,13 @@ pub struct TopicInfo {
     pub partitions: Vec<PartitionId>,
 }
 
-/// Settings of a topic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicConfig {
-    /// Number of partitions.
-    #[serde(default = "one")]
-    pub partitions: u32,
-    /// How the leader of a partition's next segment is chosen.
-    #[serde(default)]
-    pub rotation: Rotation,
-    /// True for a compacted topic. Compaction is not implemented yet, so all records are kept.
-    #[serde(default)]
-    pub compact: bool,
-    /// Replication factor. It is capped at the number of nodes when a segment is opened.
-    pub replicas: u32,
-    /// Whether records are fsynced before they are acknowledged.
-    #[serde(rename = "tier")]
-    pub durability: Durability,
-    /// How many replicas an acknowledgement waits for.
-    #[serde(default)]
-    pub acks: AckPolicy,
-    /// Number of records at which a segment rolls over.
-    pub segment_entries: u64,
-    /// Size in bytes, including batch headers, at which a segment rolls over.
-    pub segment_bytes: u64,
-    /// The oldest sealed segments are deleted while a partition is larger than this. `None`: no limit.
-    pub retention_bytes: Option<u64>,
-    /// Sealed segments older than this are deleted. `None`: no limit.
-    pub retention_ms: Option<u64>,
-}
-
-fn one() -> u32 {
-    1
-}
-
 impl TopicConfig {
-    fn change(&mut self, change: ConfigChange) {
-        match change {
+    fn change(&mut self, change: &ConfigChange) {
+        match *change {
+            ConfigChange::Replace(ref config) => {
+                let TopicConfig { partitions, durability, segment_entries, .. } = *self;
+                *self = TopicConfig { partitions, durability, segment_entries, ..TopicConfig::clone(config) };
+            }
             ConfigChange::RetentionMs(limit) => self.retention_ms = limit,
             ConfigChange::RetentionBytes(limit) => self.retention_bytes = limit,
             ConfigChange::SegmentBytes(bytes) => self.segment_bytes = bytes,
@@ -121,7 +91,7 @@ impl State {
                 id: PartitionId(number),
                 topic: name.to_owned(),
                 index,
-                segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, at_ms)],
+                segments: vec![open_segment(1, Offset::default(), Epoch::FIRST, placement, topic.config.flush, at_ms)],
                 cursors: BTreeMap::new(),
                 first_generation: 0,
                 log_start_offset: Offset::default(),
@@ -164,7 +134,7 @@ impl State {
         if !self.topics.get(name).is_some_and(is_meant) {
             return Outcome::Stale;
         }
-        self.configure(name, |config| changes.iter().for_each(|change| config.change(*change)));
+        self.configure(name, |config| changes.iter().for_each(|change| config.change(change)));
         Outcome::Applied(vec![true])
     }
 

@@ -123,7 +123,7 @@ fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
     let is_taken = |number, is_behind| {
         let bytes = frames::idempotent_batch(&["x"], (7, 0, number));
         let batch = kafka::RecordBatch::parse(&bytes).expect("a valid batch");
-        node.log().append(&partition, Payload::Batch { batch, is_behind }).is_ok()
+        node.log().append(&partition, Payload::Batch { batch, is_behind, acks_all: true }).is_ok()
     };
     assert!(!is_taken(1, true) && is_taken(0, false) && is_taken(1, true));
 }

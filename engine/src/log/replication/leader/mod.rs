@@ -29,6 +29,8 @@ use super::quorum::committed_tail;
 
 /// A follower that is at most this many bytes behind is expected to catch up shortly, and is not reported as lagging.
 const SOON_BYTES: u64 = 32 << 20;
+/// A follower counts as connected for this long after losing its connection, or while the first one is being made.
+const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
 /// The replication state of a segment that this node leads.
 pub struct LedSegment {
@@ -37,7 +39,7 @@ pub struct LedSegment {
     /// The replica set, including this node.
     pub replicas: Vec<Replica>,
     /// Number of replicas that must store a record before it is committed.
-    needed: usize,
+    pub needed: usize,
     lease: Lease,
     /// The followers' queues, in the order of `Progress::followers`.
     queues: Vec<Arc<ReplicaQueue>>,
@@ -304,6 +306,11 @@ impl LedSegment {
     /// Returns the longest time for which any follower has been disconnected.
     pub fn disconnected_for(&self) -> Option<Duration> {
         self.queues.iter().filter_map(|queue| queue.disconnected_for()).max()
+    }
+
+    /// Returns the number of replicas whose nodes are connected, including this one.
+    pub fn connected_replicas(&self) -> u32 {
+        1 + self.queues.iter().filter(|queue| queue.disconnected_for() < Some(RECONNECT_GRACE)).count() as u32
     }
 
     /// Sends all queued batches without the batching delay, because the segment is closing.

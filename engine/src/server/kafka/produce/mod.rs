@@ -11,8 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use walrus_common::platform::clock::now_ms;
-use walrus_common::records::kafka::{RecordBatch, TIME_AHEAD_MS_MAX};
+use walrus_common::records::kafka::RecordBatch;
 
 use self::order::FAILURE_WINDOW;
 use super::connection::{Connection, Header, Request};
@@ -64,11 +63,13 @@ struct PartitionAppend {
     code: Code,
     /// Offset of the first record, or −1 if the batch was rejected.
     base_offset: i64,
+    /// The timestamp that the records were given, or −1 if they keep the producer's.
+    append_time_ms: i64,
 }
 
 impl PartitionAppend {
     fn rejected(index: i32, code: Code) -> Self {
-        PartitionAppend { index, accepted: None, code, base_offset: -1 }
+        PartitionAppend { index, accepted: None, code, base_offset: -1, append_time_ms: -1 }
     }
 
     fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
@@ -98,8 +99,8 @@ impl Connection {
         for topic in &topic_data {
             for sent in &topic.partition_data {
                 let partition = if (-1..=1).contains(&acks) {
-                    self.append(topic.name, sent.index, sent.records.unwrap_or_default(), request.header.version)
-                        .await?
+                    let (batch, version) = (sent.records.unwrap_or_default(), request.header.version);
+                    self.append(topic.name, sent.index, batch, version, acks == -1).await?
                 } else {
                     PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks)
                 };
@@ -122,7 +123,14 @@ impl Connection {
     }
 
     /// Validates one batch and appends it.
-    async fn append(&mut self, name: &str, index: i32, batch: &[u8], version: i16) -> Result<PartitionAppend, Close> {
+    async fn append(
+        &mut self,
+        name: &str,
+        index: i32,
+        batch: &[u8],
+        version: i16,
+        acks_all: bool,
+    ) -> Result<PartitionAppend, Close> {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
         if version < VERSION_MIN {
             return rejected(Code::UnsupportedVersion);
@@ -134,7 +142,7 @@ impl Connection {
         if batch.len() > self.channel.broker.log.config.max_frame_bytes {
             return rejected(Code::MessageTooLarge);
         }
-        let batch = match RecordBatch::parse(batch) {
+        let mut batch = match RecordBatch::parse(batch) {
             Ok(batch) if batch.is_zstd() && version < ZSTD_VERSION => {
                 return rejected(Code::UnsupportedCompressionType);
             }
@@ -144,18 +152,15 @@ impl Connection {
                 return rejected(bad.into());
             }
         };
-        if batch.times.about_ms() > now_ms() as i64 + TIME_AHEAD_MS_MAX {
-            return rejected(Code::InvalidTimestamp);
-        }
         if batch.is_compressed()
-            && let Err(bad) = self.validator.validate(&self.channel.broker.log.read_budget.decoders, batch).await
+            && let Err(bad) = self.validator.validate(&self.channel.broker.log.read_budget.decoders, &mut batch).await
         {
             tracing::debug!(partition = %name, %bad, "rejected a compressed record batch");
             return rejected(bad.into());
         }
-        let Some(stamp) = batch.stamp else { return self.append_batch(&name, index, batch, false).await };
+        let Some(stamp) = batch.stamp else { return self.append_batch(&name, index, batch, false, acks_all).await };
         let is_behind = self.pending_retries.has_earlier(&name, stamp);
-        let partition = self.append_batch(&name, index, batch, is_behind).await?;
+        let partition = self.append_batch(&name, index, batch, is_behind, acks_all).await?;
         if !is_behind || partition.code == Code::None {
             self.pending_retries.record_outcome(&name, stamp, partition.code);
         }
@@ -170,6 +175,7 @@ impl Connection {
         index: i32,
         batch: RecordBatch<'_>,
         is_behind: bool,
+        acks_all: bool,
     ) -> Result<PartitionAppend, Close> {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
         let limit = Duration::from_millis(self.channel.broker.log.config.request_timeout_ms);
@@ -188,12 +194,13 @@ impl Connection {
                     Err(rejection) => return Ok(self.reject(name, index, &rejection)),
                 },
             };
-            match log.append(&partition, Payload::Batch { batch, is_behind }) {
+            match log.append(&partition, Payload::Batch { batch, is_behind, acks_all }) {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
                     let base_offset = accepted.first_offset().0 as i64;
                     return Ok(PartitionAppend {
                         index,
+                        append_time_ms: accepted.append_time_ms.map_or(-1, |time_ms| time_ms as i64),
                         accepted: Some((partition, accepted)),
                         code: Code::None,
                         base_offset,
@@ -205,6 +212,7 @@ impl Connection {
                         accepted: None,
                         code: Code::None,
                         base_offset: offset.0 as i64,
+                        append_time_ms: -1,
                     });
                 }
                 // The client refreshes its metadata and retries at the leader.
@@ -316,6 +324,7 @@ impl Reply {
             index: partition.index,
             error_code: partition.code,
             base_offset: partition.base_offset,
+            log_append_time_ms: partition.append_time_ms,
             ..Default::default()
         });
         let responses = self.topics.iter().map(|(name, count)| TopicProduceResponse {

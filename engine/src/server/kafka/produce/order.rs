@@ -88,7 +88,13 @@ impl PendingRetries {
 
     /// Tracks a batch that failed with a retriable error. Any other outcome clears the partition's entry.
     pub(super) fn record_outcome(&mut self, partition: &str, stamp: ProducerSequence, code: Code) {
-        if matches!(code, Code::NotLeaderOrFollower | Code::RequestTimedOut | Code::StorageError) {
+        let lacks_replicas = matches!(code, Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend);
+        // The Java client splits a batch that is too large, and retries the parts with the same sequence numbers.
+        let is_split = code == Code::MessageTooLarge;
+        if lacks_replicas
+            || is_split
+            || matches!(code, Code::NotLeaderOrFollower | Code::RequestTimedOut | Code::StorageError)
+        {
             self.rejected.insert(partition.into(), (stamp, Instant::now()));
         } else if !self.rejected.is_empty() {
             self.rejected.remove(partition);

@@ -19,7 +19,7 @@ pub(in crate::server::kafka) struct Validator {
 
 impl Validator {
     /// Checks that a compressed batch holds the records that its header declares.
-    pub(super) async fn validate(&mut self, decoders: &Decoders, batch: RecordBatch<'_>) -> Result<(), BadBatch> {
+    pub(super) async fn validate(&mut self, decoders: &Decoders, batch: &mut RecordBatch<'_>) -> Result<(), BadBatch> {
         // One read from the socket may hold thousands of batches.
         if self.inline_bytes >= INLINE_OUTPUT_BYTES {
             self.inline_bytes = 0;

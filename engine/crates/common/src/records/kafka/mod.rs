@@ -17,7 +17,7 @@ mod write;
 
 pub use self::compression::{Decoder, DecoderLimits};
 pub use self::entries::{Entry, entries, from_entries};
-pub use self::read::{EntireRecord, PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
+pub use self::read::{Contents, EntireRecord, PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
 pub use self::write::from_payloads;
 use crate::types::Offset;
 
@@ -192,6 +192,8 @@ pub struct RecordBatch<'a> {
     /// Present if the batch comes from an idempotent producer.
     pub stamp: Option<ProducerSequence>,
     pub times: Times,
+    /// For a compressed batch, this is empty until [`RecordBatch::validate_records`] has succeeded.
+    pub contents: Contents,
     bytes: &'a [u8],
     count: u64,
 }
@@ -225,10 +227,15 @@ impl<'a> RecordBatch<'a> {
         }
         let is_dense = (1..=COUNT_MAX).contains(&header.count) && header.last_delta == header.count - 1;
         let is_compressed = header.attributes & CODEC_MASK != 0;
-        if !is_dense || !(is_compressed || read::validate(&bytes[HEADER_BYTES..], header.count).is_ok()) {
+        if !is_dense {
             return Err(BadBatch::WrongRecords);
         }
-        Ok(RecordBatch { stamp: header.stamp, times: header.times, bytes, count: header.count as u64 })
+        let contents = if is_compressed {
+            Contents::EMPTY
+        } else {
+            read::validate(&bytes[HEADER_BYTES..], header.count, header.times).map_err(|_| BadBatch::WrongRecords)?
+        };
+        Ok(RecordBatch { stamp: header.stamp, times: header.times, contents, bytes, count: header.count as u64 })
     }
 
     /// Returns true if its records are compressed.
@@ -238,12 +245,28 @@ impl<'a> RecordBatch<'a> {
 
     /// Decompresses at most `output_bytes` and checks that the batch holds exactly the declared records, with
     /// consecutive offsets. Returns their decompressed size.
-    pub fn validate_records(&self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
+    pub fn validate_records(&mut self, decoder: &mut Decoder, output_bytes: usize) -> Result<usize, BadBatch> {
         let records = decoder.open(i16_at(self.bytes, 21) & CODEC_MASK, &self.bytes[HEADER_BYTES..], output_bytes);
-        read::validate(records, self.count as i32).map_err(|error| match error.kind() {
+        self.contents = read::validate(records, self.count as i32, self.times).map_err(|error| match error.kind() {
             std::io::ErrorKind::OutOfMemory => BadBatch::TooLarge,
             _ => BadBatch::WrongRecords,
-        })
+        })?;
+        Ok(self.contents.bytes)
+    }
+
+    /// Copies the batch into `buffer`, with `time_ms` as the log append time of all its records. Only the header
+    /// changes, because consumers then ignore the timestamps in the records.
+    pub fn with_append_time<'b>(&self, time_ms: u64, buffer: &'b mut Vec<u8>) -> RecordBatch<'b> {
+        self.bytes.clone_into(buffer);
+        buffer[21..23].copy_from_slice(&(i16_at(self.bytes, 21) | APPEND_TIME).to_be_bytes());
+        buffer[27..35].copy_from_slice(&time_ms.to_be_bytes());
+        buffer[35..43].copy_from_slice(&time_ms.to_be_bytes());
+        let crc = crc_fast::crc32_iscsi(&buffer[CRC_END..]);
+        buffer[17..CRC_END].copy_from_slice(&crc.to_be_bytes());
+        let time_ms = time_ms as i64;
+        let times = Times { base_ms: time_ms, max_ms: time_ms };
+        let contents = Contents { earliest_ms: time_ms, latest_ms: time_ms, ..self.contents };
+        RecordBatch { stamp: self.stamp, times, contents, bytes: buffer, count: self.count }
     }
 
     /// Returns true if the batch is compressed with zstd, which older clients cannot read.

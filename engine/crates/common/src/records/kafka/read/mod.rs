@@ -11,11 +11,13 @@ use std::io::{self, BufRead, Read, Take};
 
 pub use self::entire::EntireRecord;
 use super::compression::{Decoder, Stream};
-use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, batches};
+use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, Times, batches};
 use crate::records::{PREFIX_BYTES, put_prefix};
 
 /// Maximum size of a record that is converted for the text protocol, which cannot carry a larger one.
 const RECORD_BYTES_MAX: usize = 128 << 20;
+/// The timestamp of a record that has none.
+const NO_TIMESTAMP: i64 = -1;
 
 /// The fields of a record that the broker needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,33 +93,58 @@ fn read_fields(record: &mut impl BufRead) -> io::Result<Fields> {
     Ok(Fields { time_delta, offset_delta, value_bytes: read_nullable_length(record)? })
 }
 
-/// Checks that `input` consists of exactly `count` well-formed records whose offset deltas count up from 0. Returns the
-/// sum of their lengths.
-pub(super) fn validate(mut input: impl BufRead, count: i32) -> io::Result<usize> {
-    let mut bytes = 0;
+/// What validation has found in the records of a batch. Unlike the header, this does not rely on the producer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Contents {
+    /// The sum of the records' lengths.
+    pub bytes: usize,
+    /// The length of the largest record.
+    pub largest_bytes: u32,
+    /// The lowest timestamp, or `i64::MAX` if no record has one.
+    pub earliest_ms: i64,
+    /// The highest timestamp, or −1 if no record has one.
+    pub latest_ms: i64,
+}
+
+impl Contents {
+    pub(super) const EMPTY: Self =
+        Contents { bytes: 0, largest_bytes: 0, earliest_ms: i64::MAX, latest_ms: NO_TIMESTAMP };
+
+    #[inline]
+    fn add(&mut self, bytes: u64, time_ms: i64) {
+        self.bytes += bytes as usize;
+        self.largest_bytes = self.largest_bytes.max(bytes as u32);
+        self.earliest_ms = self.earliest_ms.min(if time_ms == NO_TIMESTAMP { i64::MAX } else { time_ms });
+        self.latest_ms = self.latest_ms.max(time_ms);
+    }
+}
+
+/// Checks that `input` consists of exactly `count` well-formed records whose offset deltas count up from 0.
+pub(super) fn validate(mut input: impl BufRead, count: i32, times: Times) -> io::Result<Contents> {
+    let mut contents = Contents::EMPTY;
     for index in 0..i64::from(count) {
         let length = read_length(&mut input)?;
         // Most records are contiguous in memory, and a slice is faster to parse.
-        let unread = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
-            validate_record(&mut record, index)?;
+        let (time_delta, unread) = if let Some(mut record) = input.fill_buf()?.get(..length as usize) {
+            let time_delta = validate_record(&mut record, index)?;
             let unread = record.len() as u64;
             input.consume(length as usize);
-            unread
+            (time_delta, unread)
         } else {
             let mut record = (&mut input).take(length);
-            validate_record(&mut record, index)?;
-            record.limit()
+            (validate_record(&mut record, index)?, record.limit())
         };
         if unread > 0 {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        bytes += length as usize;
+        contents.add(length, times.base_ms.wrapping_add(time_delta));
     }
-    if input.fill_buf()?.is_empty() { Ok(bytes) } else { Err(io::ErrorKind::InvalidData.into()) }
+    if input.fill_buf()?.is_empty() { Ok(contents) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
+/// Checks one record and returns its time delta.
 #[inline]
-fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<()> {
+fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<i64> {
     let fields = read_fields(record)?;
     if fields.offset_delta != index {
         return Err(io::ErrorKind::InvalidData.into());
@@ -129,7 +156,7 @@ fn validate_record(record: &mut impl BufRead, index: i64) -> io::Result<()> {
         let value_bytes = read_nullable_length(record)?;
         skip(record, value_bytes)?;
     }
-    Ok(())
+    Ok(fields.time_delta)
 }
 
 #[inline]

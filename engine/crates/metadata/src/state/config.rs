@@ -1,0 +1,132 @@
+//! A topic's settings, and the values that follow from them.
+//!
+//! The broker validates Kafka's settings and translates them into these fields before it proposes a change. The state
+//! machine only stores the result, so brokers that know different settings still agree on the state.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use walrus_common::types::{AckPolicy, Durability, Rotation};
+use walrus_store::format::DATA_START;
+
+/// The key in [`TopicConfig::overrides`] that marks the segment size as the user's choice.
+pub const SEGMENT_BYTES: &str = "segment.bytes";
+
+/// Retention deletes whole segments. Unless a topic chooses their size and age, it has at least this many.
+const SEGMENTS_KEPT_MIN: u64 = 8;
+
+/// Settings of a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicConfig {
+    /// Number of partitions.
+    #[serde(default = "one")]
+    pub partitions: u32,
+    /// How the leader of a partition's next segment is chosen.
+    #[serde(default)]
+    pub rotation: Rotation,
+    /// True if the cleanup policy lacks `delete`. Compaction is not implemented yet, so all records are kept.
+    #[serde(default)]
+    pub compact: bool,
+    /// Replication factor. It is capped at the number of nodes when a segment is opened.
+    pub replicas: u32,
+    /// The durability with which the topic was created. It never changes, because existing segments depend on it. See
+    /// [`TopicConfig::effective_durability`].
+    #[serde(rename = "tier")]
+    pub durability: Durability,
+    /// How many replicas an acknowledgement waits for.
+    #[serde(default)]
+    pub acks: AckPolicy,
+    /// Number of records at which a segment rolls over.
+    pub segment_entries: u64,
+    /// Size in bytes, including batch headers, at which a segment rolls over. See
+    /// [`TopicConfig::effective_segment_bytes`].
+    pub segment_bytes: u64,
+    /// The oldest sealed segments are deleted while a partition is larger than this. `None`: no limit.
+    pub retention_bytes: Option<u64>,
+    /// Sealed segments whose records are older than this are deleted. `None`: no limit.
+    pub retention_ms: Option<u64>,
+    /// Age at which a segment rolls over. See [`TopicConfig::effective_segment_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub segment_ms: Option<u64>,
+    /// True if new segments are synced regardless of `durability`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub flush: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub append: AppendRules,
+    /// The Kafka settings that are set on the topic, by name. The fields above already reflect them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub overrides: BTreeMap<String, String>,
+}
+
+/// The settings that the leader applies to each append. `None` selects the default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct AppendRules {
+    /// Number of replicas that must store a record before it is acknowledged, even if a majority is fewer.
+    pub min_replicas: Option<u32>,
+    /// Maximum size of a batch as it is sent.
+    pub max_batch_bytes: Option<u32>,
+    /// Maximum size of one record of a compressed batch, after decompression.
+    pub max_decompressed_bytes: Option<u32>,
+    /// True if the leader replaces the producer's timestamps with the time of the append.
+    pub log_append_time: bool,
+    /// Maximum time by which a producer's timestamp may be behind the leader's clock.
+    pub max_behind_ms: Option<u64>,
+    /// Maximum time by which a producer's timestamp may be ahead of the leader's clock.
+    pub max_ahead_ms: Option<u64>,
+}
+
+fn one() -> u32 {
+    1
+}
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl TopicConfig {
+    /// Returns the durability of new segments.
+    pub fn effective_durability(&self) -> Durability {
+        if self.flush { Durability::Synced } else { self.durability }
+    }
+
+    /// Returns the retention time, or `None` if no records expire by age.
+    pub fn effective_retention_ms(&self) -> Option<u64> {
+        self.retention_ms.filter(|_| !self.compact)
+    }
+
+    /// Returns the size at which a segment rolls over. A size that the topic inherited from the broker shrinks to a
+    /// fraction of `retention_bytes`.
+    pub fn effective_segment_bytes(&self) -> u64 {
+        match self.retention_bytes {
+            Some(kept) if !self.compact && !self.overrides.contains_key(SEGMENT_BYTES) => {
+                self.segment_bytes.min(DATA_START + (kept / SEGMENTS_KEPT_MIN).max(1))
+            }
+            _ => self.segment_bytes,
+        }
+    }
+
+    /// Returns the age at which a segment rolls over. The default is a fraction of the retention time.
+    pub fn effective_segment_ms(&self) -> Option<u64> {
+        self.segment_ms.or_else(|| Some((self.effective_retention_ms()? / SEGMENTS_KEPT_MIN).max(1)))
+    }
+
+    /// Returns the settings as they are shown to an operator: with the values in effect for new segments.
+    #[must_use]
+    pub fn effective(&self) -> TopicConfig {
+        let (durability, segment_bytes) = (self.effective_durability(), self.effective_segment_bytes());
+        TopicConfig { durability, segment_bytes, ..self.clone() }
+    }
+
+    /// Returns the rules for appends. As in Kafka, the minimum number of replicas is at most the replication factor.
+    pub fn effective_rules(&self) -> AppendRules {
+        AppendRules { min_replicas: self.append.min_replicas.map(|minimum| minimum.min(self.replicas)), ..self.append }
+    }
+
+    /// Returns the number of replicas that must store a record before it is committed, in a segment with this write
+    /// quorum and number of replicas. A minimum that the segment cannot reach is left out: the leader rejects the
+    /// writes that depend on it, and the others must still commit.
+    pub fn commit_quorum(&self, write_quorum: usize, replicas: usize) -> usize {
+        let minimum = self.effective_rules().min_replicas.unwrap_or(0) as usize;
+        self.acks.needed(write_quorum, replicas).max(if minimum <= replicas { minimum } else { 0 })
+    }
+}

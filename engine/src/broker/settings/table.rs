@@ -1,0 +1,211 @@
+//! The table of Kafka's topic settings. It drives validation, the reported values and `docs/topic-settings.md`.
+//!
+//! The names, types and bounds are those of Kafka 4.4.
+
+use std::str::FromStr;
+
+use walrus_common::types::Durability;
+use walrus_metadata::state::{SEGMENT_BYTES, TopicConfig};
+
+use super::kind::{Kind, items};
+use super::{Defaults, Source};
+use crate::config::Config;
+
+/// Kafka's value for "never" and "no limit" in settings that do not accept −1.
+pub(super) const UNLIMITED: &str = "9223372036854775807";
+
+const NO_EFFECT: &str = "None.";
+const COMPACTION: &str = "None until compaction is implemented.";
+
+type Check = fn(&str, &Config) -> Result<(), String>;
+type Apply = fn(&mut TopicConfig, Option<&str>, &Config);
+type Derive = fn(&TopicConfig, Defaults<'_>) -> Option<(String, Source)>;
+
+/// One topic setting.
+pub(super) struct Setting {
+    pub(super) name: &'static str,
+    /// The broker setting that provides the default in Kafka, or "" if there is none.
+    pub(super) broker_name: &'static str,
+    pub(super) kind: Kind,
+    pub(super) default: &'static str,
+    /// What the setting does in Walrus.
+    pub(super) effect: &'static str,
+    /// Rejects a value of the right kind that is not usable.
+    pub(super) check: Check,
+    /// Updates a topic's config for a valid value, or for `None` if the setting is removed. `overrides` is up to date.
+    pub(super) apply: Apply,
+    /// Returns the value of a topic that does not override the setting, if it may differ from `default`.
+    pub(super) derive: Derive,
+}
+
+/// Declares a setting that is stored and reported, but has no effect.
+const fn setting(name: &'static str, broker_name: &'static str, kind: Kind, default: &'static str) -> Setting {
+    let effect = NO_EFFECT;
+    Setting { name, broker_name, kind, default, effect, check: |_, _| Ok(()), apply: |_, _, _| {}, derive: |_, _| None }
+}
+
+impl Setting {
+    const fn effect(self, effect: &'static str, apply: Apply) -> Self {
+        Setting { effect, apply, ..self }
+    }
+
+    const fn for_compaction(self) -> Self {
+        Setting { effect: COMPACTION, ..self }
+    }
+
+    const fn check(self, check: Check) -> Self {
+        Setting { check, ..self }
+    }
+
+    const fn derive(self, derive: Derive) -> Self {
+        Setting { derive, ..self }
+    }
+}
+
+const fn int(min: i32) -> Kind {
+    Kind::Int(min, i32::MAX)
+}
+
+const CODECS: Kind = Kind::Word(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]);
+const POLICIES: Kind = Kind::Words(&["compact", "delete"]);
+const TIMESTAMP_TYPES: Kind = Kind::Word(&["CreateTime", "LogAppendTime"]);
+
+/// The settings that have an effect, then those for compaction, then the rest.
+pub(super) static SETTINGS: &[Setting] = &[
+    setting("cleanup.policy", "log.cleanup.policy", POLICIES, "delete")
+        .effect("Retention applies only with `delete`. `compact` does not remove records yet.", |topic, value, _| {
+            topic.compact = value.is_some_and(|policy| items(policy).all(|item| item != "delete"));
+        })
+        .derive(|topic, _| registered(topic.compact.then_some("compact"))),
+    setting("retention.ms", "log.retention.ms", Kind::Long(-1), "-1")
+        .effect("Deletes a segment once all its records are this old. -1 keeps them forever.", |topic, value, _| {
+            topic.retention_ms = number(value);
+        })
+        .derive(|topic, _| registered(topic.retention_ms)),
+    setting("retention.bytes", "log.retention.bytes", Kind::Long(i64::MIN), "-1")
+        .effect("Deletes the oldest segments while this much remains in the partition.", |topic, value, _| {
+            topic.retention_bytes = number(value);
+        })
+        .derive(|topic, _| registered(topic.retention_bytes)),
+    setting(SEGMENT_BYTES, "log.segment.bytes", int(1 << 20), "1073741824")
+        .effect("Size of a segment. Unless set, at most an eighth of `retention.bytes`.", |topic, value, node| {
+            topic.segment_bytes = number(value).unwrap_or(node.segment_bytes);
+        })
+        .derive(|topic, defaults| Some(segment_bytes(topic, defaults.node))),
+    setting("segment.ms", "log.roll.ms", Kind::Long(1), UNLIMITED)
+        .effect("Age at which a segment rolls over. Unless set, an eighth of `retention.ms`.", |topic, value, _| {
+            topic.segment_ms = number(value);
+        })
+        .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
+    setting("min.insync.replicas", "min.insync.replicas", int(1), "2")
+        .effect("Replicas that must store an `acks=all` write. A majority always must.", |topic, value, _| {
+            topic.append.min_replicas = number(value);
+        })
+        .derive(|topic, defaults| {
+            let majority = defaults.members.min(topic.replicas as usize) / 2 + 1;
+            Some((majority.to_string(), Source::Default))
+        }),
+    setting("flush.messages", "log.flush.interval.messages", Kind::Long(1), UNLIMITED)
+        .effect("Any other value makes the topic `synced`: every write is fsynced.", update_flush)
+        .derive(|topic, _| (topic.durability == Durability::Synced).then(|| ("1".to_owned(), Source::Broker))),
+    setting("flush.ms", "log.flush.interval.ms", Kind::Long(0), UNLIMITED)
+        .effect("Any other value makes the topic `synced`: every write is fsynced.", update_flush),
+    setting("max.message.bytes", "message.max.bytes", int(0), "8388608")
+        .effect("Rejects larger batches. Defaults to `--max-frame-bytes`, and cannot exceed it.", |topic, value, _| {
+            topic.append.max_batch_bytes = number(value);
+        })
+        .check(fits_in_a_frame)
+        .derive(|_, defaults| Some((defaults.node.max_frame_bytes.to_string(), Source::Broker))),
+    setting(
+        "max.decompressed.message.bytes",
+        "max.decompressed.message.bytes",
+        Kind::Int(1, i32::MAX - 8),
+        "2147483639",
+    )
+    .effect("Rejects a compressed batch that contains a larger record.", |topic, value, _| {
+        topic.append.max_decompressed_bytes = number(value);
+    }),
+    setting("message.timestamp.type", "log.message.timestamp.type", TIMESTAMP_TYPES, "CreateTime").effect(
+        "With `LogAppendTime`, the leader's clock replaces the producer's timestamps.",
+        |topic, value, _| {
+            topic.append.log_append_time = value == Some("LogAppendTime");
+        },
+    ),
+    setting("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Kind::Long(0), UNLIMITED).effect(
+        "Rejects a batch with a `CreateTime` that is further behind the leader's clock.",
+        |topic, value, _| {
+            topic.append.max_behind_ms = number(value);
+        },
+    ),
+    setting("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", Kind::Long(0), "3600000").effect(
+        "Rejects a batch with a `CreateTime` that is further ahead of the leader's clock.",
+        |topic, value, _| {
+            topic.append.max_ahead_ms = number(value);
+        },
+    ),
+    setting("delete.retention.ms", "log.cleaner.delete.retention.ms", Kind::Long(0), "86400000").for_compaction(),
+    setting("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Kind::Long(1), UNLIMITED).for_compaction(),
+    setting("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Kind::Ratio, "0.5").for_compaction(),
+    setting("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Kind::Long(0), "0").for_compaction(),
+    setting("compression.gzip.level", "compression.gzip.level", Kind::Int(-1, 9), "-1")
+        .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
+    setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9"),
+    setting("compression.type", "compression.type", CODECS, "producer")
+        .effect("None. Batches keep the producer's compression.", |_, _, _| {}),
+    setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3"),
+    setting("errors.deadletterqueue.group.enable", "", Kind::Boolean, "false"),
+    setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000"),
+    setting("follower.replication.throttled.replicas", "", Kind::Replicas, ""),
+    setting("index.interval.bytes", "log.index.interval.bytes", int(0), "4096"),
+    setting("leader.replication.throttled.replicas", "", Kind::Replicas, ""),
+    setting("local.retention.bytes", "log.local.retention.bytes", Kind::Long(-2), "-2"),
+    setting("local.retention.ms", "log.local.retention.ms", Kind::Long(-2), "-2"),
+    setting("preallocate", "log.preallocate", Kind::Boolean, "false"),
+    setting("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Kind::Long(-1), "-1"),
+    setting("remote.copy.lag.ms", "log.remote.copy.lag.ms", Kind::Long(-1), "0"),
+    setting("remote.log.copy.disable", "", Kind::Boolean, "false"),
+    setting("remote.log.delete.on.disable", "", Kind::Boolean, "false"),
+    setting("remote.storage.enable", "", Kind::Boolean, "false")
+        .effect("None. `true` is rejected, because there is no tiered storage.", |_, _, _| {})
+        .check(|value, _| if value == "true" { Err("tiered storage is not supported".into()) } else { Ok(()) }),
+    setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760"),
+    setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0"),
+    setting("unclean.leader.election.enable", "unclean.leader.election.enable", Kind::Boolean, "false")
+        .effect("None. Recovery waits for the replicas, and reports any possible loss.", |_, _, _| {}),
+];
+
+/// Parses a validated number. A negative one means no limit, and gives `None` for an unsigned type.
+pub(super) fn number<T: FromStr>(value: Option<&str>) -> Option<T> {
+    value?.parse().ok()
+}
+
+/// Reports a value that `REGISTER` or an older version stored without an override.
+fn registered(value: Option<impl ToString>) -> Option<(String, Source)> {
+    value.map(|value| (value.to_string(), Source::Topic))
+}
+
+fn segment_bytes(topic: &TopicConfig, node: &Config) -> (String, Source) {
+    let effective = topic.effective_segment_bytes();
+    let source = if effective < topic.segment_bytes {
+        Source::Default
+    } else if effective == node.segment_bytes {
+        Source::Broker
+    } else {
+        Source::Topic
+    };
+    (effective.to_string(), source)
+}
+
+/// Syncing every write satisfies any interval. Concurrent writes share an fsync, so counting them would gain little.
+fn update_flush(topic: &mut TopicConfig, _: Option<&str>, _: &Config) {
+    let is_limited = |name: &str| topic.overrides.get(name).is_some_and(|value| value != UNLIMITED);
+    topic.flush = is_limited("flush.messages") || is_limited("flush.ms");
+}
+
+fn fits_in_a_frame(value: &str, node: &Config) -> Result<(), String> {
+    if number::<usize>(Some(value)) <= Some(node.max_frame_bytes) {
+        return Ok(());
+    }
+    let limit = node.max_frame_bytes;
+    Err(format!("the broker accepts at most {limit} bytes; lower the value, or raise --max-frame-bytes on all nodes"))
+}
