@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
+use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
@@ -86,6 +87,7 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
     // This includes a leader whose disk is full, which needs retention most.
     let Some(open) = partition.led_segment() else { return };
     let open_bytes = open.size_bytes();
+    let open_time_ms = Some(open.max_time_ms(open.committed()));
     // `None` unless the wall clock has been steady for long enough.
     let now_ms = partition.config().retention_ms.and_then(|limit| clock?.trusted(limit));
     let plan = log.metadata.view(|state| {
@@ -93,12 +95,15 @@ async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallC
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let TopicInfo { config, configured, .. } = state.topic_of(info);
         let by_size = config.retention_bytes.and_then(|limit| too_large(info, limit, open_bytes));
+        let max_ahead_ms = config.append.max_ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
         let timed = config.retention_ms.zip(now_ms);
-        let upto = by_size.max(timed.and_then(|(limit, now_ms)| too_old(info, limit, now_ms))).max(deleted(info));
+        let upto = by_size
+            .max(timed.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms, now_ms)))
+            .max(deleted(info));
         // `configured` voids the trim if the retention settings change before it is applied.
         let trim = upto.map(|upto| Command::Trim { partition_id: partition.id, upto, configured: Some(*configured) });
         let is_deleted = info.last().base_offset + open.committed() <= info.log_start_offset;
-        Some((trim, timed.map_or(Age::Young, |(limit, now_ms)| age(info, limit, now_ms)), is_deleted))
+        Some((trim, timed.map_or(Age::Young, |(limit, now_ms)| age(info, limit, open_time_ms, now_ms)), is_deleted))
     });
     let Some((trim, age, is_deleted)) = plan else { return };
     // The reconciler deletes the files once the trim is applied.
@@ -128,11 +133,28 @@ fn too_large(info: &PartitionInfo, limit: u64, open_bytes: u64) -> Option<Offset
     expired.last().map(|(end_offset, _)| end_offset)
 }
 
-/// Returns the end offset of the last segment that was sealed more than `limit` milliseconds ago.
-fn too_old(info: &PartitionInfo, limit: u64, now_ms: u64) -> Option<Offset> {
-    let ended = SealTimes::of(info, now_ms, limit).ended;
-    let expired = ended.into_iter().take_while(|(_, ended_ms)| now_ms.saturating_sub(*ended_ms) > limit);
-    expired.last().map(|(end_offset, _)| end_offset)
+/// Returns the end offset of the last of the leading segments whose records are all older than `limit` milliseconds.
+///
+/// As in Kafka, age follows from the timestamps of the records. The seal time is used instead if they are unknown, or
+/// if a leader's clock was wrong, because that clock dates text records. For the same reason, a timestamp counts as at
+/// most `max_ahead_ms` after the seal.
+fn too_old(info: &PartitionInfo, limit: u64, max_ahead_ms: u64, now_ms: u64) -> Option<Offset> {
+    let (mut upto, mut previous_ms) = (None, 0);
+    for (segment, (end_offset, sealed_ms)) in info.segments.iter().zip(SealTimes::of(info, now_ms, limit).ended) {
+        let was_clock_right = segment.opened_at_ms >= previous_ms
+            && matches!(segment.phase, Phase::Sealed { at_ms, .. } if at_ms == sealed_ms);
+        let newest_ms = known_time(segment.max_time_ms).filter(|_| was_clock_right).unwrap_or(sealed_ms);
+        if now_ms.saturating_sub(newest_ms.min(sealed_ms.saturating_add(max_ahead_ms))) <= limit {
+            break;
+        }
+        (upto, previous_ms) = (Some(end_offset), sealed_ms);
+    }
+    upto
+}
+
+/// Discards the bounds that stand for records without a timestamp, or for a batch that does not state its maximum.
+fn known_time(max_time_ms: Option<i64>) -> Option<u64> {
+    max_time_ms.filter(|time_ms| (1..i64::MAX).contains(time_ms)).map(|time_ms| time_ms as u64)
 }
 
 /// Returns the end offset of the last sealed segment that lies entirely before the log start offset.
@@ -155,10 +177,11 @@ enum Age {
     Unknown,
 }
 
-fn age(info: &PartitionInfo, limit: u64, now_ms: u64) -> Age {
+/// `max_time_ms` bounds the timestamps in the open segment.
+fn age(info: &PartitionInfo, limit: u64, max_time_ms: Option<i64>, now_ms: u64) -> Age {
     if !SealTimes::of(info, now_ms, limit).last_is_known {
         Age::Unknown
-    } else if now_ms.saturating_sub(info.last().opened_at_ms) > limit {
+    } else if now_ms.saturating_sub(known_time(max_time_ms).unwrap_or(info.last().opened_at_ms)) > limit {
         Age::Old
     } else {
         Age::Young
@@ -232,12 +255,36 @@ mod tests {
     }
 
     #[test]
-    fn time_retention_counts_from_the_seal() {
+    fn without_timestamps_time_retention_counts_from_the_seal() {
         let partition = partition();
-        assert_eq!(too_old(&partition, 5000, 7000), None);
-        assert_eq!(too_old(&partition, 5000, 7001), Some(Offset(10)));
-        assert_eq!(age(&partition, 5000, 8000), Age::Young);
-        assert_eq!(age(&partition, 5000, 8001), Age::Old);
+        assert_eq!(too_old(&partition, 5000, 0, 7000), None);
+        assert_eq!(too_old(&partition, 5000, 0, 7001), Some(Offset(10)));
+        assert_eq!(age(&partition, 5000, None, 8000), Age::Young);
+        assert_eq!(age(&partition, 5000, None, 8001), Age::Old);
+    }
+
+    #[test]
+    fn time_retention_counts_from_the_newest_timestamp_unless_a_clock_was_wrong() {
+        let expires_after = |first_sealed_ms, max_times_ms: [i64; 2]| {
+            let sealed = |number, at_ms, max_time_ms| SegmentInfo {
+                max_time_ms: Some(max_time_ms),
+                ..segment(number, Phase::Sealed { count: 10, bytes: 100, at_ms })
+            };
+            let second = SegmentInfo { opened_at_ms: first_sealed_ms, ..sealed(2, 3000, max_times_ms[1]) };
+            let segments = vec![sealed(1, first_sealed_ms, max_times_ms[0]), second, segment(3, Phase::Open)];
+            let info = PartitionInfo { segments: segments.into_iter().collect(), ..partition() };
+            [10, 20].map(|end| (3000..20_000).rfind(|now_ms| too_old(&info, 5000, 2000, *now_ms) < Some(Offset(end))))
+        };
+        assert_eq!(expires_after(2000, [100, 4000]), [Some(5100), Some(9000)]);
+        assert_eq!(expires_after(2000, [1900, 100]), [Some(6900), Some(6900)], "the oldest segment goes first");
+        assert_eq!(expires_after(2000, [-1, i64::MAX]), [Some(7000), Some(8000)], "the timestamps are unknown");
+        assert_eq!(
+            expires_after(2000, [100, 1 << 50]),
+            [Some(5100), Some(10_000)],
+            "no producer can be that far ahead"
+        );
+        assert_eq!(expires_after(5, [5, 6]), [Some(8000), Some(8000)], "the clock was set back");
+        assert_eq!([2999, 3000].map(|time_ms| age(&partition(), 5000, Some(time_ms), 8000)), [Age::Old, Age::Young]);
     }
 
     #[test]
@@ -260,11 +307,15 @@ mod tests {
         for wrong_ms in [0, 1 << 50] {
             let partition = sealed_by_a_wrong_clock(wrong_ms);
             assert_eq!(
-                too_old(&partition, 5000, 7500),
+                too_old(&partition, 5000, 0, 7500),
                 None,
                 "it may have been sealed as late as the next one: {wrong_ms}"
             );
-            assert_eq!(too_old(&partition, 5000, 8001), Some(Offset(20)), "it expires with the next one: {wrong_ms}");
+            assert_eq!(
+                too_old(&partition, 5000, 0, 8001),
+                Some(Offset(20)),
+                "it expires with the next one: {wrong_ms}"
+            );
         }
     }
 
@@ -274,10 +325,17 @@ mod tests {
             let mut partition = partition();
             partition.segments[1].phase = Phase::Sealed { count: 10, bytes: 100, at_ms: wrong_ms };
             partition.segments[2].opened_at_ms = wrong_ms;
-            assert_eq!(too_old(&partition, 5000, 9000), Some(Offset(10)), "a correctly dated segment expires on time");
-            assert_eq!(age(&partition, 5000, 4000), Age::Unknown);
+            assert_eq!(
+                too_old(&partition, 5000, 0, 9000),
+                Some(Offset(10)),
+                "a correctly dated segment expires on time"
+            );
+            assert_eq!(age(&partition, 5000, None, 4000), Age::Unknown);
             partition.segments[2].opened_at_ms = 4000;
-            assert_eq!((age(&partition, 5000, 4001), too_old(&partition, 5000, 9001)), (Age::Young, Some(Offset(20))));
+            assert_eq!(
+                (age(&partition, 5000, None, 4001), too_old(&partition, 5000, 0, 9001)),
+                (Age::Young, Some(Offset(20)))
+            );
         }
     }
 

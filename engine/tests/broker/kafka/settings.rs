@@ -182,6 +182,20 @@ fn segment_ms_rolls_over_a_segment_that_has_records() {
 }
 
 #[test]
+fn retention_follows_the_timestamps_of_the_records() {
+    let (broker, mut client) = start();
+    let text = &mut broker.client();
+    assert_eq!(client.produce("t", timed_batch(&[now_ms() as i64 + HOUR_MS / 2], Compression::None)).error_code, 0);
+    set(&mut client, "retention.ms", "1");
+    // After two rounds, the retention check has visited both partitions with a sealed segment.
+    for first_offset in 1..=2 {
+        assert_eq!(text.call("PUT t/1 soon gone"), "OK");
+        eventually("the record is removed", || text.json("STATE t/1")["first_offset"] == first_offset);
+    }
+    assert_eq!(text.json("STATE t/0")["first_offset"], 0, "its record is not old yet");
+}
+
+#[test]
 fn retention_does_not_apply_to_a_compacted_topic() {
     let broker = TestBroker::start();
     let text = &mut broker.client();

@@ -19,7 +19,7 @@ use crate::support::TestBroker;
 fn creation(topic: &str, partitions: i32) -> CreateTopicsRequest {
     let retention = CreatableTopicConfig::default()
         .with_name(StrBytes::from_static_str("retention.ms"))
-        .with_value(Some(StrBytes::from_static_str("60000")));
+        .with_value(Some(StrBytes::from_static_str("3153600000000")));
     let topic = CreatableTopic::default()
         .with_name(name(topic))
         .with_num_partitions(partitions)
@@ -40,7 +40,7 @@ fn a_partitioned_topic_is_created_written_read_and_deleted() {
     assert_eq!(create(&mut client, "t", 3), 36, "TOPIC_ALREADY_EXISTS");
     assert_eq!(create(&mut client, "u", 0), 37, "INVALID_PARTITIONS");
     assert_eq!(create(&mut client, "t/1", 1), 17, "INVALID_TOPIC_EXCEPTION");
-    assert_eq!(broker.client().json("STATE t")["settings"]["retention_ms"], 60000);
+    assert_eq!(broker.client().json("STATE t")["settings"]["retention_ms"], 3_153_600_000_000_u64);
     let topic = MetadataRequestTopic::default().with_name(Some(name("t")));
     let found = client.call(&MetadataRequest::default().with_topics(Some(vec![topic])), 8);
     assert_eq!(
@@ -98,7 +98,7 @@ fn create_topics_v5_and_later_returns_the_topic_configs() {
         let reported: Vec<_> =
             reported.map(|it| (it.name.as_str(), it.value.as_deref(), it.read_only, it.config_source)).collect();
         assert_eq!(reported, described, "version {version}");
-        assert!(reported.contains(&("retention.ms", Some("60000"), false, 1)), "{reported:?}");
+        assert!(reported.contains(&("retention.ms", Some("3153600000000"), false, 1)), "{reported:?}");
         let again = &client.call(&creation, version).topics[0];
         assert_eq!((again.error_code, again.num_partitions), (36, -1), "TOPIC_ALREADY_EXISTS");
     }
