@@ -1,4 +1,4 @@
-//! `ListOffsets`: returns a partition's log start offset, its high watermark, or the offset for a timestamp.
+//! `ListOffsets`: returns a partition's log start offset, its high watermark, or an offset by timestamp.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,12 @@ use crate::server::connection::Close;
 const LATEST: i64 = -1;
 /// The timestamp that requests the log start offset.
 const EARLIEST: i64 = -2;
-/// The timestamp that requests the record with the maximum timestamp.
+/// The timestamp that requests the first record with the largest timestamp.
 const MAX_TIMESTAMP: i64 = -3;
+/// The timestamps that ask about tiered storage. Without it, all records are local and none is waiting for an upload.
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 impl Connection {
     pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
@@ -67,8 +71,9 @@ async fn find(broker: &Arc<Broker>, name: &str, time_ms: i64, deadline: LeaderWa
     let code = |rejection: BrokerError| Code::from(rejection.kind);
     let partition = broker.log.partition(name).await.map_err(code)?;
     match time_ms {
-        EARLIEST => return Ok((-1, partition.bounds().0.0 as i64)),
+        EARLIEST | EARLIEST_LOCAL => return Ok((-1, partition.bounds().0.0 as i64)),
         LATEST => return high_watermark(broker, &partition, deadline).await.map(|high_watermark| (-1, high_watermark)),
+        LATEST_TIERED | EARLIEST_PENDING_UPLOAD => return Ok((-1, -1)),
         MAX_TIMESTAMP | 0.. => {}
         _ => return Err(Code::InvalidRequest),
     }

@@ -38,7 +38,7 @@ apis! {
     /// clients that `Produce` adds a partition to a transaction.
     Produce = 0, versions 0..=11, flexible from 9;
     Fetch = 1, versions 4..=18, flexible from 12;
-    ListOffsets = 2, versions 1..=7, flexible from 6;
+    ListOffsets = 2, versions 1..=11, flexible from 6;
     Metadata = 3, versions 0..=13, flexible from 9;
     OffsetCommit = 8, versions 1..=9, flexible from 8;
     OffsetFetch = 9, versions 1..=9, flexible from 6;

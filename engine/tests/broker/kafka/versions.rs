@@ -82,6 +82,26 @@ fn every_version_of_the_core_apis_works() {
 }
 
 #[test]
+fn list_offsets_finds_the_largest_timestamp_and_no_tiered_records() {
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let mut client = Client::connect(&broker);
+    let find = |client: &mut Client, timestamp| {
+        let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
+        let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+        let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), 10);
+        let found = &found.topics[0].partitions[0];
+        (found.error_code, found.timestamp, found.offset)
+    };
+    assert_eq!(find(&mut client, -3), (0, -1, -1), "the partition is empty");
+    // The timestamps are 1000, 1001, 1002 and 1000.
+    client.produce("t", batch(&["a", "b", "c"], Compression::None));
+    client.produce("t", batch(&["d"], Compression::None));
+    let found = [-3, -4, -5, -6, -7].map(|timestamp| find(&mut client, timestamp));
+    assert_eq!(found, [(0, 1002, 2), (0, -1, 0), (0, -1, -1), (0, -1, -1), (42, -1, -1)]);
+}
+
+#[test]
 fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     fn check<R: Request + Default>(client: &mut Client) {
         client.versions::<R>().for_each(|version| drop(client.call(&R::default(), version)));
