@@ -1,10 +1,22 @@
-//! Handles an operator's request to move partitions to other nodes.
+//! Handles an operator's request to move partitions to other nodes, or to change a topic's replication factor.
+//!
+//! A reassignment is a rollover that names the next leader, like those of the balancer. It copies no data and pins
+//! nothing: the cluster may move the partition again. Followers are always chosen by placement, so a request for other
+//! followers is rejected instead of being undone at the next rollover.
 
-use walrus_common::types::NodeId;
-use walrus_metadata::state::{PartitionInfo, State};
+use std::collections::{BTreeMap, BTreeSet};
+
+use walrus_common::types::{NodeId, SegmentUid};
+use walrus_metadata::balance::{Handover, expected_replicas};
+use walrus_metadata::state::{Command, ConfigChange, PartitionInfo, SegmentAt, State, TopicConfig};
 
 use super::Broker;
+use super::topics::{propose_and_apply, reject_internal};
 use crate::error::{BrokerError, ErrorKind};
+use crate::log::lifecycle::balancer;
+
+/// How often the handovers are requested. One has no effect if its segment has just rolled over for another reason.
+const ATTEMPTS: usize = 3;
 
 /// The requested replicas of a partition's open segment, starting with the leader.
 pub struct Assignment {
@@ -13,37 +25,119 @@ pub struct Assignment {
 }
 
 impl Assignment {
+    /// Compares the leader, which comes first, and the followers in any order.
+    fn matches(&self, replicas: &[NodeId]) -> bool {
+        self.replicas.first() == replicas.first()
+            && self.replicas.len() == replicas.len()
+            && replicas.iter().all(|node_id| self.replicas.contains(node_id))
+    }
+
     fn is_in_effect(&self, partition: &PartitionInfo) -> bool {
-        let last = partition.last();
-        self.replicas.first() == Some(&last.leader)
-            && self.replicas.len() == last.replicas.len()
-            && last.replicas.iter().all(|replica| self.replicas.contains(&replica.node_id))
+        self.matches(&partition.last().replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>())
     }
 }
 
-/// Succeeds if the partitions of a topic already have these replicas.
+/// Gives partitions of a topic new open segments on the requested nodes. An invalid request changes nothing.
+/// `may_resize` allows a new replication factor.
 pub async fn reassign(
     broker: &Broker,
     topic: &str,
     assignments: &[Assignment],
-    _may_resize: bool,
+    may_resize: bool,
 ) -> Result<(), BrokerError> {
-    broker.log.catch_up().await?;
-    broker.log.metadata.view(|state| assignments.iter().try_for_each(|assignment| check(state, topic, assignment)))
+    let log = &broker.log;
+    log.catch_up().await?;
+    let unreachable = broker.unreachable.check(log).await;
+    let resize = log.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
+    let is_resized = resize.is_some();
+    if is_resized && !may_resize {
+        return Err(invalid("the request would change the replication factor, but does not allow that".into()));
+    }
+    tracing::info!(topic, partitions = assignments.len(), is_resized, "reassigning at a client's request");
+    if let Some(command) = resize {
+        reject_internal(topic)?;
+        propose_and_apply(broker, command).await?;
+    }
+    let remaining = || log.metadata.view(|state| handovers(state, topic, assignments));
+    for _ in 0..ATTEMPTS {
+        balancer::request(log, remaining()).await;
+        log.catch_up().await?;
+        if remaining().is_empty() {
+            return Ok(());
+        }
+    }
+    let done = if is_resized { "the replication factor has changed, but " } else { "" };
+    let text = format!("{done}not all partitions have moved; check that the nodes are ready, and try again");
+    Err(BrokerError::new(ErrorKind::Timeout, text))
 }
 
-fn check(state: &State, topic: &str, assignment: &Assignment) -> Result<(), BrokerError> {
-    let Some(partition) = state.partition(topic, assignment.index) else {
-        return Err(BrokerError::new(
-            ErrorKind::UnknownTopic,
-            format!("partition {} does not exist", assignment.index),
-        ));
-    };
-    if assignment.is_in_effect(partition) {
-        return Ok(());
+fn invalid(text: String) -> BrokerError {
+    BrokerError::new(ErrorKind::BadRequest, text)
+}
+
+/// Returns the command that changes the replication factor, if the assignments need one.
+fn validate(
+    state: &State,
+    unreachable: &BTreeSet<NodeId>,
+    name: &str,
+    assignments: &[Assignment],
+) -> Result<Option<Command>, BrokerError> {
+    let unknown = |text: String| BrokerError::new(ErrorKind::UnknownTopic, text);
+    let topic = state.topics.get(name).ok_or_else(|| unknown("the topic does not exist".into()))?;
+    let Some(count) = assignments.first().map(|first| first.replicas.len()) else { return Ok(None) };
+    let is_resized = count != state.target_replicas(&topic.config);
+    let replicas = if is_resized { count as u32 } else { topic.config.replicas };
+    let mut indices = BTreeSet::new();
+    for assignment @ Assignment { index, .. } in assignments {
+        let partition =
+            state.partition(name, *index).ok_or_else(|| unknown(format!("partition {index} does not exist")))?;
+        if !indices.insert(index) {
+            return Err(invalid(format!("partition {index} is listed twice")));
+        }
+        let Some(leader) = assignment.replicas.first().filter(|_| assignment.replicas.len() == count) else {
+            return Err(invalid("all partitions of a topic need the same number of replicas, and at least one".into()));
+        };
+        if !is_resized && assignment.is_in_effect(partition) {
+            continue;
+        }
+        let expected = expected_replicas(state, unreachable, replicas, *leader);
+        if expected.is_empty() {
+            let text = "it is unknown, down or leaving, or too few other nodes are running";
+            return Err(invalid(format!("node {leader} cannot lead partition {index}: {text}")));
+        }
+        if !assignment.matches(&expected) {
+            let lists = state.nodes.keys().map(|leader| expected_replicas(state, unreachable, replicas, *leader));
+            let lists = lists.filter(|list| !list.is_empty());
+            let lists: Vec<Vec<u64>> = lists.map(|list| list.iter().map(|node_id| node_id.0).collect()).collect();
+            return Err(invalid(format!(
+                "the cluster chooses the followers, so partition {index} needs one of the replica lists {lists:?}; to \
+                 empty a node, use `walrus-cli leave`"
+            )));
+        }
     }
-    Err(BrokerError::new(
-        ErrorKind::BadRequest,
-        "the cluster places replicas itself; to empty a node, use `walrus-cli leave`",
-    ))
+    if is_resized && indices.len() < topic.partitions.len() {
+        return Err(invalid(
+            "the replication factor belongs to the topic; to change it, list all its partitions".into(),
+        ));
+    }
+    Ok(is_resized.then(|| Command::ConfigureTopic {
+        name: name.to_owned(),
+        id: topic.id,
+        configured: Some(topic.configured),
+        changes: vec![ConfigChange::Replace(Box::new(TopicConfig { replicas, ..topic.config.clone() }))],
+    }))
+}
+
+/// Returns the handovers for the assignments that are not in effect, by current leader.
+fn handovers(state: &State, topic: &str, assignments: &[Assignment]) -> BTreeMap<NodeId, Vec<Handover>> {
+    let mut by_leader: BTreeMap<NodeId, Vec<Handover>> = BTreeMap::new();
+    for assignment in assignments {
+        if let Some(partition) = state.partition(topic, assignment.index).filter(|it| !assignment.is_in_effect(it)) {
+            let last = partition.last();
+            let uid = SegmentUid { partition_id: partition.id, number: last.number };
+            let handover = Handover { segment: SegmentAt { uid, epoch: last.epoch }, to: assignment.replicas[0] };
+            by_leader.entry(last.leader).or_default().push(handover);
+        }
+    }
+    by_leader
 }

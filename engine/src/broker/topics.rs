@@ -168,7 +168,7 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
 }
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
-fn reject_internal(name: &str) -> Result<(), BrokerError> {
+pub(super) fn reject_internal(name: &str) -> Result<(), BrokerError> {
     if !kafka::is_internal(name) {
         return Ok(());
     }
@@ -242,7 +242,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
 }
 
 /// Proposes a metadata change and waits until this node's partitions reflect it.
-async fn propose_and_apply(broker: &Broker, command: Command) -> Result<(), BrokerError> {
+pub(super) async fn propose_and_apply(broker: &Broker, command: Command) -> Result<(), BrokerError> {
     let outcome = broker.log.metadata.propose(command).await?;
     broker.log.wait_reconciled().await;
     if outcome == Outcome::Stale {

@@ -113,6 +113,10 @@ async fn find_entries(broker: &Broker, resource: &DescribeConfigsResource<'_>) -
 
 async fn alter_one(broker: &Arc<Broker>, altered: Altered<'_>, validate_only: bool) -> Result<(), ApiError> {
     let Altered { resource_type, resource_name, mut changes, replaces } = altered;
+    // A broker has no dynamic configs to delete. `kafka-reassign-partitions.sh --verify` does so to remove throttles.
+    if resource_type == NODE && !replaces && changes.iter().all(|change| change.operation == Operation::Delete) {
+        return Ok(());
+    }
     if resource_type != TOPIC {
         let text = "only topic configs can be altered; configure a broker with its command line flags";
         return Err((Code::InvalidRequest, text.into()));

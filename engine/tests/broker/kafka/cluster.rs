@@ -1,7 +1,10 @@
 //! The admin APIs for the cluster, on one node. `tests/cluster/clients/kafka_admin.rs` has the cases with several.
 
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
-use kafka_protocol::messages::{DescribeClusterRequest, ElectLeadersRequest, MetadataRequest};
+use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+use kafka_protocol::messages::{
+    DescribeClusterRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest, MetadataRequest,
+};
 use walrus_testkit::frames::name;
 
 use super::client::Client;
@@ -17,6 +20,19 @@ fn describe_cluster_agrees_with_metadata() {
     assert_eq!(described.brokers[0].port, i32::from(broker.address().port()));
     let controllers = client.call(&DescribeClusterRequest::default().with_endpoint_type(2), 2);
     assert_eq!(controllers.error_code, 114, "MISMATCHED_ENDPOINT_TYPE");
+}
+
+#[test]
+fn a_reassignment_throttle_can_be_removed_but_not_set() {
+    let broker = TestBroker::start();
+    let mut client = Client::connect(&broker);
+    let codes = [0, 1].map(|operation| {
+        let rate = AlterableConfig::default().with_name("leader.replication.throttled.rate".into());
+        let node = AlterConfigsResource::default().with_resource_type(4).with_resource_name("1".into());
+        let resources = vec![node.with_configs(vec![rate.with_config_operation(operation)])];
+        client.call(&IncrementalAlterConfigsRequest::default().with_resources(resources), 1).responses[0].error_code
+    });
+    assert_eq!(codes, [42, 0], "INVALID_REQUEST");
 }
 
 #[test]

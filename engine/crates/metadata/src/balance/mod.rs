@@ -35,6 +35,21 @@ impl Leases {
     }
 }
 
+/// Returns the replicas that a new segment with this leader would get if all nodes but `down` held a lease and had disk
+/// space, or none if it could not be placed. Unlike [`Leases`], this is available on every node.
+pub fn expected_replicas(
+    state: &State,
+    down: &BTreeSet<NodeId>,
+    replication_factor: u32,
+    leader: NodeId,
+) -> Vec<NodeId> {
+    let up = state.nodes.iter().filter(|(node_id, _)| !down.contains(node_id));
+    let leases =
+        Leases { live: up.map(|(node_id, node)| (*node_id, node.incarnation_id)).collect(), full: BTreeSet::new() };
+    let replicas = placement::next_replicas(state, &leases, replication_factor, leader);
+    replicas.into_iter().map(|replica| replica.node_id).collect()
+}
+
 /// A request to roll over an open segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {

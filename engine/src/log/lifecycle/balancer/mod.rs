@@ -118,7 +118,7 @@ impl Balancer {
 }
 
 /// Sends the handovers to their leaders, one request at a time. Returns true if all have been carried out.
-async fn request(log: &Arc<Log>, by_leader: BTreeMap<NodeId, Vec<Handover>>) -> bool {
+pub async fn request(log: &Arc<Log>, by_leader: BTreeMap<NodeId, Vec<Handover>>) -> bool {
     let mut is_done = true;
     for (node_id, handovers) in by_leader {
         for some in handovers.chunks(HANDOVERS_MAX) {
