@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Parser;
+use walrus_common::level::Levels;
 use walrus_common::types::{Durability, NodeId, PARTITIONS_MAX};
 use walrus_store::StoreConfig;
 
@@ -47,6 +48,9 @@ pub struct Config {
     #[arg(long = "log", env = "RUST_LOG", value_name = "FILTER", help_heading = NODE)]
     #[arg(default_value_t = Config::default().log_filter)]
     pub log_filter: String,
+    /// The feature levels that the node claims to support. Only for tests, which play other releases with it.
+    #[arg(long = "test-levels", hide = true, default_value_t = Levels::SUPPORTED)]
+    pub levels: Levels,
 
     /// Address to listen on for clients. There is no authentication, so expose it only to a trusted network.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().client_host, help_heading = CLIENTS)]
@@ -194,6 +198,7 @@ impl Default for Config {
             node_id: NodeId(1),
             data_dir: PathBuf::from("./data"),
             log_filter: "info,openraft=off".into(),
+            levels: Levels::SUPPORTED,
             client_host: "127.0.0.1".into(),
             client_port: 9091,
             client_advertise_host: None,

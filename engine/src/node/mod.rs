@@ -21,6 +21,7 @@ use walrus_common::platform::net::{DetachedListener, TcpListener};
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
+use walrus_store::format::STORE_VERSION_LEVEL_1;
 use walrus_store::{Store, StoreError};
 
 use crate::broker::{Broker, status};
@@ -186,10 +187,12 @@ impl Node {
         probe::Probe::new(&self.broker)
     }
 
-    /// Completes when the node cannot continue and must be stopped. Either the cluster has declared its disk lost, or
-    /// Raft has stopped ([`MetadataError::Raft`]), which a restart fixes.
+    /// Completes when the node cannot continue and must be stopped. The cluster is at a feature level that it does not
+    /// support, or has declared its disk lost, or Raft has stopped ([`MetadataError::Raft`]), which a restart fixes.
     pub async fn failed(&self) -> MetadataError {
         tokio::select! {
+            biased;
+            error = self.broker.log.metadata.unsupported_level() => error,
             error = self.broker.log.metadata.claimed() => error,
             error = self.broker.log.metadata.raft_stopped() => error,
         }
@@ -309,8 +312,12 @@ async fn open(
     peer_listener: Option<DetachedListener>,
 ) -> Result<(Broker, PeerListener), NodeError> {
     let store_config = config.store_config();
-    let store = exec::spawn_blocking(move || Store::begin(store_config, platform.disk)).await;
-    let store = store.map_err(|_| NodeError::Aborted)??;
+    let store = exec::spawn_blocking(move || {
+        let store = Store::begin(store_config, platform.disk)?;
+        // The node is about to register itself, which no release from before feature levels can read.
+        store.raise_version(STORE_VERSION_LEVEL_1).map(|()| store)
+    });
+    let store = store.await.map_err(|_| NodeError::Aborted)??;
     let port = peer_listener.as_ref().and_then(|listener| listener.local_addr().ok());
     let setup = Setup {
         dir: config.data_dir.join("metadata"),
@@ -321,6 +328,7 @@ async fn open(
         peer_address: config.peer_address(port.map_or(config.raft_port, |address| address.port())),
         listener: peer_listener,
         client_address: config.client_address(client_address),
+        levels: config.levels,
         join: config.join.clone(),
         address_is_known: config.raft_port != 0,
         stamp: store.stamp(),
@@ -337,12 +345,14 @@ async fn open(
 async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(), NodeError> {
     let initialized = tokio::select! {
         initialized = initialize(&broker) => initialized,
+        error = broker.log.metadata.unsupported_level() => return Err(error.into()),
         () = broker.log.shutdown.stopped() => return Err(NodeError::Aborted),
     };
     match &initialized {
         Ok(()) => {
             let (backend, partitions) = (broker.log.store.backend(), broker.log.partitions.all().len());
-            tracing::info!(address = %local, backend, partitions, "ready");
+            let feature_level = broker.log.metadata.level();
+            tracing::info!(address = %local, backend, partitions, %feature_level, "ready");
         }
         Err(error) => tracing::error!(%error, "failed to initialize the node"),
     }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use tempfile::TempDir;
+use walrus_common::level::Levels;
 use walrus_common::types::{DirectoryStamp, NodeId};
 use walrus_metadata::state::{Command, Outcome, State, fixtures};
 use walrus_metadata::{ELECTION_MS, Metadata, MetadataError, Setup};
@@ -76,6 +77,7 @@ impl MetadataCluster {
             listener: Some(listener),
             client_address: format!("client {node_id}"),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
+            levels: Levels::SUPPORTED,
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

@@ -2,6 +2,7 @@
 
 pub mod golden;
 pub mod injected_bugs;
+pub mod level;
 pub mod platform;
 pub mod records;
 #[cfg(feature = "sim")]

@@ -21,6 +21,7 @@ use openraft::{BasicNode, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
+use walrus_common::level::Levels;
 use walrus_common::platform::clock::Clock;
 use walrus_common::platform::net;
 use walrus_common::platform::net::DetachedListener;
@@ -72,6 +73,8 @@ pub struct Setup {
     pub peer_address: String,
     /// Address advertised to clients.
     pub client_address: String,
+    /// The feature levels that this node supports: [`Levels::SUPPORTED`] except in tests.
+    pub levels: Levels,
     /// Addresses of members of the cluster to join.
     pub join: Vec<String>,
     /// True if a cluster may know this node's address from before. A node with an empty directory then waits briefly to
@@ -117,9 +120,10 @@ impl Files {
                 _ => {}
             }
         }
+        // The snapshot comes first, because it tells whether this release can decode the log.
+        let machine = StateMachine::open(&snapshot_path, setup.levels)?;
         let log = RaftLog::open(&log_path)?;
         file::write_stamp(&log_path, setup.stamp.now)?;
-        let machine = StateMachine::open(&snapshot_path)?;
         match &identity {
             None if !log.is_pristine() => return Err(MetadataError::forgotten(&identity_path, "is missing")),
             Some(is) if is.origin == Origin::Founder && log.is_pristine() => {
@@ -170,6 +174,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         incarnation_id,
         address: setup.peer_address.clone(),
         membership: OnceLock::new(),
+        level: Arc::clone(&files.machine.view().level),
     });
     if let Some(identity) = &files.identity {
         // Cannot fail: the cell was just created.
@@ -204,6 +209,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         incarnation_id,
         peer_address: setup.peer_address.clone(),
         client_address: setup.client_address.clone(),
+        levels: setup.levels,
     };
     let identity = match files.identity.clone() {
         Some(identity) => identity,
@@ -386,8 +392,11 @@ pub(crate) async fn run_here(setup: Setup, started: oneshot::Sender<StartResult>
 }
 
 async fn serve(setup: Setup, files: Files, started: oneshot::Sender<StartResult>, mut stop: oneshot::Receiver<()>) {
+    let level = Arc::clone(&files.machine.view().level);
     let result = tokio::select! {
-        result = start(setup, files) => result,
+        // Raft fails to start if its log raises the level too far.
+        result = start(setup, files) => result.map_err(|error| level.refusal().map_or(error, MetadataError::from)),
+        error = level.refused() => Err(error.into()),
         _ = &mut stop => Err(MetadataError::Stopped),
     };
     let raft = result.as_ref().ok().map(|result| result.raft_node.raft.clone());

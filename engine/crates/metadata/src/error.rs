@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use walrus_common::level::UnsupportedLevel;
 use walrus_common::types::NodeId;
 
 /// An error from the metadata layer.
@@ -29,6 +30,9 @@ pub enum MetadataError {
          --data-dir"
     )]
     Version { path: PathBuf, found: u32, wanted: u32 },
+    /// This release does not support the cluster's feature level.
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
     /// The Raft log is full and cannot be purged until a snapshot has been written.
     #[error("the metadata log is full and cannot be purged until a snapshot is written; check the free disk space")]
     Full,

@@ -35,6 +35,7 @@ pub mod state;
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::level::Level;
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{PeerListener, Peers};
@@ -88,6 +89,11 @@ impl Metadata {
     /// Reads the state. Keep the closure short, because it blocks the state machine, and do not nest calls.
     pub fn view<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         self.raft_node.view.read(read)
+    }
+
+    /// Returns the feature level that this node has applied. It may send and write what this level allows.
+    pub fn level(&self) -> Level {
+        self.raft_node.view.level.applied()
     }
 
     /// Returns the random id that this process drew at start-up.
@@ -234,6 +240,12 @@ impl Metadata {
                 return std::future::pending().await;
             }
         }
+    }
+
+    /// Completes when this node learns that it does not support the cluster's feature level, and returns the error to
+    /// exit with. Raft may stop as a consequence.
+    pub async fn unsupported_level(&self) -> MetadataError {
+        self.raft_node.view.level.refused().await.into()
     }
 
     /// Completes with the cause when Raft has stopped permanently. openraft stops when its log fails, and occasionally

@@ -9,6 +9,7 @@ use openraft::raft::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::control::{CallError, Control};
 
@@ -55,6 +56,8 @@ pub(crate) enum Reply {
     /// The lease takes effect once this index is applied.
     Lease(Result<u64, Rejection>),
     Join(Result<Joined, Rejection>),
+    /// The reply to a `Join` from a node that does not support the cluster's feature level, which is this one.
+    UnsupportedLevel(Level),
     Elect,
     /// The request was malformed, misaddressed or timed out.
     Bad(String),

@@ -86,7 +86,10 @@ async fn run(peers: Peers, node_id: NodeId, mut calls: mpsc::UnboundedReceiver<C
     while let Some(call) = calls.recv().await {
         match peers.connect(node_id, Purpose::Control).await {
             Ok(connected) => {
-                let is_current = || peers.generation(node_id) <= connected.generation;
+                // Once the cluster's level is too high for the peer, the next handshake tells it so.
+                let is_current = || {
+                    peers.generation(node_id) <= connected.generation && peers.level().applied() <= connected.level_max
+                };
                 run_connection(connected.stream, call, &mut calls, is_current).await;
                 ends.send_modify(|ended| *ended += 1);
             }
@@ -107,7 +110,7 @@ pub async fn call_once(mut stream: TcpStream, body: &[u8]) -> io::Result<Vec<u8>
     read_frame(&mut stream).await.map(|(_, body)| body)
 }
 
-/// Sends requests and dispatches replies until the connection fails or the peer's data directory is replaced.
+/// Sends requests and dispatches replies until the connection fails, or the peer is replaced or outdated.
 async fn run_connection(
     stream: TcpStream,
     first: Call,

@@ -1,29 +1,36 @@
 //! The handshake that begins every connection between nodes.
 //!
 //! ```text
-//! hello   ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┬─────┬────────┬─────────┐
-//!         │ WALRPEER │ version │ purpose │ cluster id │ generation │ from │ run │ to  │ length │ address │
-//!         │          │ u32     │ u32     │ u128       │ u64        │ u64  │ u64 │ u64 │ u32    │ of from │
-//!         └──────────┴─────────┴─────────┴────────────┴────────────┴──────┴─────┴─────┴────────┴─────────┘
-//! reply   ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┐
-//!         │ WALRPEER │ version │ verdict │ cluster id │ generation │ node │ run │
-//!         └──────────┴─────────┴─────────┴────────────┴────────────┴──────┴─────┘
+//! hello   ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┬─────┬────────┬─────────┬────────┐
+//!         │ WALRPEER │ version │ purpose │ cluster id │ generation │ from │ run │ to  │ length │ address │ levels │
+//!         │          │ u32     │ u32     │ u128       │ u64        │ u64  │ u64 │ u64 │ u32    │ of from │        │
+//!         └──────────┴─────────┴─────────┴────────────┴────────────┴──────┴─────┴─────┴────────┴─────────┴────────┘
+//! reply   ┌──────────┬─────────┬─────────┬────────────┬────────────┬──────┬─────┬────────┐
+//!         │ WALRPEER │ version │ verdict │ cluster id │ generation │ node │ run │ levels │
+//!         └──────────┴─────────┴─────────┴────────────┴────────────┴──────┴─────┴────────┘
+//! levels  │ lowest supported, u32 │ highest supported, u32 │ applied, u32 │
 //! ```
 //! Integers are little-endian. `run` is the sender's incarnation id. A `cluster id` of 0 means that the sender has no
 //! cluster yet, and a `to` of 0 addresses any node. `generation` identifies the sender's data directory and increases
-//! when a lost disk is replaced. `address` is where the sender listens, which may change at a restart.
+//! when a lost disk is replaced. `address` is where the sender listens, which may change at a restart. `levels` are its
+//! [feature levels](walrus_common::level).
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use walrus_common::level::{Level, Levels};
 use walrus_common::platform::net::TcpStream;
 use walrus_common::types::NodeId;
 
+use crate::compatibility::PeerLevels;
+
 const MAGIC: &[u8; 8] = b"WALRPEER";
-/// Version of the peer protocol. It also covers the meaning of metadata commands, which all nodes must apply
-/// identically.
-const VERSION: u32 = 9;
+/// Version of the handshake. It must not change again: feature levels govern everything that follows the handshake.
+const VERSION: u32 = 10;
+/// The versions of the releases before feature levels. Their messages are the same, except that they lack `levels`.
+const VERSIONS_WITHOUT_LEVELS: Range<u32> = 8..VERSION;
 const HELLO_BYTES: usize = 68;
 const REPLY_BYTES: usize = 56;
 const ADDRESS_BYTES_MAX: usize = 300;
@@ -59,6 +66,7 @@ pub struct Hello {
     pub(crate) incarnation_id: u64,
     pub(crate) to: NodeId,
     pub address: String,
+    pub(crate) levels: PeerLevels,
 }
 
 /// The listening node's decision about a hello.
@@ -72,6 +80,8 @@ pub(crate) enum Verdict {
     OtherNode = 2,
     /// The caller's node id belongs to a newer data directory.
     Replaced = 3,
+    /// The two nodes have no feature level in common.
+    Incompatible = 4,
 }
 
 /// The reply to a hello.
@@ -81,6 +91,7 @@ pub struct HelloReply {
     pub membership: Membership,
     pub node_id: NodeId,
     pub(crate) incarnation_id: u64,
+    pub(crate) levels: PeerLevels,
 }
 
 fn invalid(what: &str) -> io::Error {
@@ -101,13 +112,29 @@ fn parse_begin(bytes: &[u8]) -> io::Result<(u32, Membership)> {
     if bytes[..8] != *MAGIC {
         return Err(invalid("not the Walrus peer protocol"));
     }
-    if u32_at(bytes, 8) != VERSION {
-        return Err(invalid("unsupported peer protocol version; all nodes must use the same one"));
+    if u32_at(bytes, 8) != VERSION && !VERSIONS_WITHOUT_LEVELS.contains(&u32_at(bytes, 8)) {
+        return Err(invalid("unknown peer protocol version"));
     }
     let mut cluster_id = [0; 16];
     cluster_id.copy_from_slice(&bytes[16..32]);
     let membership = Membership { cluster_id: u128::from_le_bytes(cluster_id), generation: u64_at(bytes, 32) };
     Ok((u32_at(bytes, 12), membership))
+}
+
+fn end(mut bytes: Vec<u8>, PeerLevels { supported, applied }: PeerLevels) -> Vec<u8> {
+    bytes.extend([supported.min, supported.max, applied].iter().flat_map(|level| level.0.to_le_bytes()));
+    bytes
+}
+
+/// Reads the levels that end the message that began with `begin`.
+async fn read_end(stream: &mut TcpStream, begin: &[u8]) -> io::Result<PeerLevels> {
+    if u32_at(begin, 8) != VERSION {
+        return Ok(PeerLevels::NONE);
+    }
+    let mut bytes = [0; 12];
+    stream.read_exact(&mut bytes).await?;
+    let [min, max, applied] = [0, 4, 8].map(|at| Level(u32_at(&bytes, at)));
+    Ok(PeerLevels { supported: Levels { min, max }, applied })
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -126,7 +153,7 @@ impl Hello {
         }
         bytes.extend_from_slice(&(self.address.len() as u32).to_le_bytes());
         bytes.extend_from_slice(self.address.as_bytes());
-        bytes
+        end(bytes, self.levels)
     }
 
     async fn read(stream: &mut TcpStream) -> io::Result<Self> {
@@ -145,7 +172,7 @@ impl Hello {
         stream.read_exact(&mut address).await?;
         let address = String::from_utf8(address).map_err(|_| invalid("address is not UTF-8"))?;
         let (from, incarnation_id, to) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48), NodeId(u64_at(&bytes, 56)));
-        Ok(Hello { purpose, membership, from, incarnation_id, to, address })
+        Ok(Hello { purpose, membership, from, incarnation_id, to, address, levels: read_end(stream, &bytes).await? })
     }
 }
 
@@ -154,18 +181,20 @@ impl HelloReply {
         let mut bytes = begin(self.verdict as u32, self.membership);
         bytes.extend_from_slice(&self.node_id.0.to_le_bytes());
         bytes.extend_from_slice(&self.incarnation_id.to_le_bytes());
-        bytes
+        end(bytes, self.levels)
     }
 
     async fn read(stream: &mut TcpStream) -> io::Result<Self> {
         let mut bytes = [0; REPLY_BYTES];
         stream.read_exact(&mut bytes).await?;
         let (verdict, membership) = parse_begin(&bytes)?;
-        let verdict = [Verdict::Welcome, Verdict::OtherCluster, Verdict::OtherNode, Verdict::Replaced]
-            .into_iter()
-            .find(|known| *known as u32 == verdict)
-            .ok_or_else(|| invalid("unknown verdict"))?;
-        Ok(HelloReply { verdict, membership, node_id: NodeId(u64_at(&bytes, 40)), incarnation_id: u64_at(&bytes, 48) })
+        let verdict =
+            [Verdict::Welcome, Verdict::OtherCluster, Verdict::OtherNode, Verdict::Replaced, Verdict::Incompatible]
+                .into_iter()
+                .find(|known| *known as u32 == verdict)
+                .ok_or_else(|| invalid("unknown verdict"))?;
+        let (node_id, incarnation_id) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48));
+        Ok(HelloReply { verdict, membership, node_id, incarnation_id, levels: read_end(stream, &bytes).await? })
     }
 }
 
@@ -189,4 +218,21 @@ pub(crate) async fn receive(stream: &mut TcpStream) -> io::Result<Hello> {
 /// Sends the reply to a hello.
 pub(crate) async fn answer(stream: &mut TcpStream, answer: &HelloReply) -> io::Result<()> {
     stream.write_all(&answer.encode()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use walrus_common::golden;
+
+    use super::*;
+
+    #[test]
+    fn the_handshake_never_changes() {
+        let membership = Membership { cluster_id: 2, generation: 3 };
+        let levels = PeerLevels { supported: Levels { min: Level(7), max: Level(9) }, applied: Level(8) };
+        let (from, incarnation_id, to, address) = (NodeId(4), 5, NodeId(6), "a:1".into());
+        let hello = Hello { purpose: Purpose::Data, membership, from, incarnation_id, to, address, levels };
+        let reply = HelloReply { verdict: Verdict::Incompatible, membership, node_id: from, incarnation_id, levels };
+        golden::check_bytes(include_str!("golden/handshake.hex"), [hello.encode(), reply.encode()]);
+    }
 }

@@ -11,16 +11,19 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
 
+mod compatibility;
 pub mod control;
 pub mod frame;
 pub mod handshake;
 pub mod rpc;
 
 use parking_lot::Mutex;
+use walrus_common::level::{Level, LevelTracker};
 use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 use walrus_common::types::NodeId;
 
+use self::compatibility::{PeerLevels, Problems};
 use self::control::Incoming;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 
@@ -44,7 +47,7 @@ pub enum PeerError {
     /// The connection failed or was closed during the handshake.
     #[error("node {node_id} at {address} cannot be reached: {reason}")]
     Unreachable { node_id: NodeId, address: String, reason: String },
-    /// The handshake showed a wrong cluster, a wrong node or a replaced data directory.
+    /// The handshake showed a wrong cluster, a wrong node, a replaced data directory or incompatible levels.
     #[error("handshake with node {node_id} at {address} failed: {reason}")]
     Rejected { node_id: NodeId, address: String, reason: &'static str },
 }
@@ -58,6 +61,8 @@ pub struct DataConnection {
     pub incarnation_id: u64,
     /// The generation of that node's data directory.
     pub generation: u64,
+    /// The highest feature level that it supports.
+    level_max: Level,
     pub stream: TcpStream,
 }
 
@@ -66,6 +71,7 @@ struct Accepted {
     node_id: NodeId,
     incarnation_id: u64,
     generation: u64,
+    level_max: Level,
     stream: DetachedStream,
 }
 
@@ -78,9 +84,9 @@ impl PeerListener {
     /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
     pub async fn accept(&mut self) -> Option<DataConnection> {
         loop {
-            let Accepted { node_id, incarnation_id, generation, stream } = self.accepted.recv().await?;
+            let Accepted { node_id, incarnation_id, generation, level_max, stream } = self.accepted.recv().await?;
             match net::attach(stream) {
-                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, stream }),
+                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, level_max, stream }),
                 Err(error) => tracing::warn!(%node_id, %error, "failed to register a peer connection with the runtime"),
             }
         }
@@ -96,6 +102,7 @@ pub struct Local {
     pub address: String,
     /// Unset until the node has founded or joined a cluster.
     pub membership: OnceLock<Membership>,
+    pub level: Arc<LevelTracker>,
 }
 
 impl Local {
@@ -125,11 +132,17 @@ pub struct Peers {
     /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
     /// repeatedly.
     replaced: Arc<AtomicBool>,
+    problems: Arc<Problems>,
 }
 
 impl Peers {
     pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>) -> Self {
-        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default() }
+        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default(), problems: Arc::default() }
+    }
+
+    /// Returns what this node knows about its cluster's feature level.
+    pub fn level(&self) -> &LevelTracker {
+        &self.local.level
     }
 
     /// Returns the current generation of a node id. A peer that presents an older one has been replaced.
@@ -149,7 +162,8 @@ impl Peers {
             match self.connect_to(&address, node_id, purpose).await {
                 Ok((stream, answer)) => {
                     let (incarnation_id, generation) = (answer.incarnation_id, answer.membership.generation);
-                    return Ok(DataConnection { node_id, incarnation_id, generation, stream });
+                    let level_max = answer.levels.supported.max;
+                    return Ok(DataConnection { node_id, incarnation_id, generation, level_max, stream });
                 }
                 Err(error) => last = error,
             }
@@ -190,7 +204,16 @@ impl Peers {
             Verdict::Welcome if answer.membership.generation < self.generation(answer.node_id) => {
                 Err(rejected("its data directory was replaced by another one"))
             }
-            Verdict::Welcome => Ok((stream, answer)),
+            Verdict::Welcome => {
+                self.problems.solved(address);
+                Ok((stream, answer))
+            }
+            Verdict::Incompatible => {
+                self.problems.incompatible(answer.node_id, address, PeerLevels::of(self.level()), answer.levels);
+                // A failed check stops this node.
+                let _ = self.level().check_reached(answer.levels.applied);
+                Err(rejected("no feature level suits both nodes"))
+            }
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),
             Verdict::Replaced => {
@@ -237,8 +260,12 @@ impl Peers {
             incarnation_id: self.local.incarnation_id,
             to: node_id,
             address: self.local.address.clone(),
+            levels: PeerLevels::of(self.level()),
         };
-        let answer = handshake::greet(&mut stream, &hello).await.map_err(|error| unreachable(error.to_string()))?;
+        let answer = handshake::greet(&mut stream, &hello).await.map_err(|error| {
+            self.problems.unanswered(address, &error);
+            unreachable(error.to_string())
+        })?;
         Ok((stream, answer))
     }
 
@@ -295,7 +322,7 @@ impl Acceptor {
     async fn handle_connection(&self, mut stream: TcpStream) -> std::io::Result<()> {
         let hello = handshake::receive(&mut stream).await?;
         let local = &self.peers.local;
-        let membership = local.membership();
+        let (membership, levels) = (local.membership(), PeerLevels::of(&local.level));
         let verdict = match verdict(&hello, local.node_id, membership.cluster_id) {
             // A joining node has no generation yet.
             Verdict::Welcome
@@ -304,10 +331,19 @@ impl Acceptor {
             {
                 Verdict::Replaced
             }
+            Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
             verdict => verdict,
         };
-        let answer = HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
+        let answer =
+            HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id, levels };
         handshake::answer(&mut stream, &answer).await?;
+        if verdict == Verdict::Incompatible {
+            self.peers.problems.incompatible(hello.from, &hello.address, levels, hello.levels);
+            // Only a member knows the cluster's level. A failed check stops this node.
+            if hello.purpose != Purpose::Join {
+                let _ = local.level.check_reached(hello.levels.applied);
+            }
+        }
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
             self.foreign.send_replace(Some(hello.clone()));
         }
@@ -322,7 +358,9 @@ impl Acceptor {
             Purpose::Data => {
                 let (node_id, incarnation_id, generation) =
                     (hello.from, hello.incarnation_id, hello.membership.generation);
-                let accepted = Accepted { node_id, incarnation_id, generation, stream: net::detach(stream)? };
+                let level_max = hello.levels.supported.max;
+                let accepted =
+                    Accepted { node_id, incarnation_id, generation, level_max, stream: net::detach(stream)? };
                 // If the listener is gone, dropping the connection closes it.
                 let _ = self.data.send(accepted).await;
             }
@@ -344,75 +382,4 @@ fn verdict(hello: &Hello, node_id: NodeId, cluster_id: u128) -> Verdict {
 }
 
 #[cfg(all(test, not(feature = "sim")))]
-mod tests {
-    use super::*;
-    use crate::control::Control;
-
-    fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
-        of_generations(node_id, address, of_others, 0, 0)
-    }
-
-    /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
-    fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
-        let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-        let local = Local { node_id, incarnation_id: 1, address: address.into(), membership };
-        let of_others = of_others.to_owned();
-        let known = move |node_id| NodeRecord {
-            address: (node_id == NodeId(1)).then(|| of_others.clone()),
-            generation: newest,
-        };
-        Peers::new(Arc::new(local), Arc::new(known))
-    }
-
-    /// A machine that was declared dead and replaced comes back with its old data.
-    #[tokio::test]
-    async fn a_replaced_data_directory_is_rejected_in_both_directions() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (acceptor, ..) = Acceptor::new(of_generations(NodeId(1), &address, "", 1, 1));
-        let here = acceptor.peers.clone();
-        tokio::spawn(acceptor.run(listener));
-        let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
-        let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
-        assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
-        assert_eq!(here.addresses(NodeId(2)), Vec::<String>::new(), "the replaced node's address is not recorded");
-        let ahead = of_generations(NodeId(2), "", &address, 2, 2);
-        assert!(reason(ahead.connect_data(NodeId(1)).await).contains("was replaced"));
-        let same = of_generations(NodeId(2), "127.0.0.1:2", &address, 1, 1);
-        assert_eq!(same.connect_data(NodeId(1)).await.unwrap().generation, 1);
-    }
-
-    #[tokio::test]
-    async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
-        let node = tokio::spawn(acceptor.run(listener));
-        let client = peers(NodeId(2), "", &address);
-        let control = Control::spawn(client.clone(), NodeId(1));
-        let calling = control.clone();
-        let call = tokio::spawn(async move { calling.call(Vec::new()).await });
-        let asked = requests.recv().await.unwrap();
-        assert!(!client.is_gone(NodeId(1)).await, "it listens");
-        assert!(!client.is_gone(NodeId(3)).await, "its address is unknown");
-        let lost = control.lost();
-        tokio::pin!(lost);
-        assert!(is_pending(&mut lost).await, "the connection is open");
-        node.abort();
-        assert!(node.await.unwrap_err().is_cancelled());
-        // The task that serves the connection ends when the request receiver is dropped.
-        drop((asked, requests));
-        call.abort();
-        let _ = control.call(Vec::new()).await;
-        lost.await;
-        assert!(client.is_gone(NodeId(1)).await);
-    }
-
-    /// Polls once.
-    async fn is_pending(future: &mut (impl Future<Output = ()> + Unpin)) -> bool {
-        std::future::poll_fn(|context| {
-            std::task::Poll::Ready(std::pin::Pin::new(&mut *future).poll(context).is_pending())
-        })
-        .await
-    }
-}
+mod tests;

@@ -298,6 +298,12 @@ impl Store {
         identity.finish_stamping(marked.unwrap_or(false), member);
     }
 
+    /// Durably raises the data directory's version, which locks out the releases that do not know it. Call this just
+    /// before the first write in a format of that version. Blocks if the version changes.
+    pub fn raise_version(&self, version: u32) -> Result<(), StoreError> {
+        self.running.identity.raise_version(version)
+    }
+
     /// Returns the directory stamp that all files in the data directory must have.
     pub fn stamp(&self) -> DirectoryStamp {
         self.running.identity.stamp()

@@ -15,11 +15,11 @@ pub(crate) fn replica(node_id: u64) -> Replica {
 pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
     let mut state = State::default();
     for node_id in 1..=nodes {
-        let (peer_address, client_address) = Default::default();
+        let (peer_address, client_address, levels) = Default::default();
         let disk_id = replica(node_id).disk_id;
         state.nodes.insert(
             NodeId(node_id),
-            NodeInfo { generation: 0, disk_id, incarnation_id: INCARNATION_ID, peer_address, client_address },
+            NodeInfo { generation: 0, disk_id, incarnation_id: INCARNATION_ID, peer_address, client_address, levels },
         );
     }
     let replicas = open.iter().copied().map(replica).collect();

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde_json::Value;
+use walrus_common::level::{Level, Levels};
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_engine::broker::forward::messages::put_group;
 use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
@@ -91,16 +92,19 @@ impl Peer {
 /// Connects and performs the handshake. Returns the stream and the node's cluster id.
 fn handshake(address: &str, cluster_id: u128, incarnation: u64) -> (TcpStream, u128) {
     let mut hello = b"WALRPEER".to_vec();
-    hello.put_u32_le(9);
+    hello.put_u32_le(10);
     hello.put_u32_le(DATA);
     hello.put_u128_le(cluster_id);
     // Generation 0, no particular recipient, and an empty sender address.
     [0, NODE, incarnation, 0].into_iter().for_each(|number| hello.put_u64_le(number));
     hello.put_u32_le(0);
+    [Levels::SUPPORTED.min, Levels::SUPPORTED.max, Level::FIRST]
+        .into_iter()
+        .for_each(|level| hello.put_u32_le(level.0));
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(&hello).unwrap();
-    let mut answer = [0; 56];
+    let mut answer = [0; 68];
     stream.read_exact(&mut answer).unwrap();
     (stream, (&answer[16..]).get_u128_le())
 }

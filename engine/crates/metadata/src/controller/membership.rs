@@ -74,6 +74,7 @@ async fn ask_to_join(
     match Reply::decode(&body)? {
         Reply::Join(Ok(joined)) => Ok(joined),
         Reply::Join(Err(rejection)) => Err(rejection.to_string()),
+        Reply::UnsupportedLevel(level) => Err(peers.level().refuse(level).to_string()),
         _ => Err("unexpected reply".into()),
     }
 }
@@ -115,6 +116,10 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
         });
         match outcome {
             Ok(Outcome::Registered(_)) => {}
+            Ok(Outcome::UnsupportedLevel(level)) => {
+                raft_node.view.level.refuse(level);
+                return;
+            }
             _ if has_left => {
                 tracing::info!(
                     node_id = %raft_node.node_id,
@@ -271,6 +276,7 @@ pub(crate) async fn watch_elections(raft_node: Arc<RaftNode>, leaderless_timeout
 
 /// Triggers snapshots and log purges according to the size of the log.
 pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
+    let mut level = raft_node.view.level.applied();
     loop {
         // Wake up when the log has grown, or after the interval.
         let _ = timeout(COMPACT_INTERVAL, raft_node.log.grown()).await;
@@ -279,7 +285,9 @@ pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
             // Fails only if Raft has stopped.
             let _ = raft_node.raft.trigger().purge_log(upto).await;
         }
-        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed())
+        // An older release can read the level from any snapshot, whereas it may fail to decode the log.
+        let is_raised = std::mem::replace(&mut level, raft_node.view.level.applied()) < level;
+        if (is_raised || raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed())
             && *raft_node.view.index().borrow() > index
         {
             let _ = raft_node.raft.trigger().snapshot().await;

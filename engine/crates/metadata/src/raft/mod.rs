@@ -366,15 +366,21 @@ impl RaftNode {
                 Reply::Elect
             }
             Request::Elect { .. } => Reply::Bad("the request is for another Raft id".into()),
-            Request::Join { node_id, info } => Reply::Join(self.admit_node(node_id, info).await),
+            Request::Join { node_id, info } => {
+                self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))
+            }
         }
     }
 
     /// Registers a node with an empty directory under its next generation.
-    async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Joined, Rejection> {
+    async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Reply, Rejection> {
         // Choose the generation before verifying that this incarnation is still waiting to join. A delayed request,
         // arriving after this or another incarnation was admitted, then changes nothing.
         self.catch_up().await.map_err(|_| Rejection::NotLeader)?;
+        if self.view.read(|state| state.nodes.is_empty()) {
+            // The founder registers first, because that sets the cluster's feature level.
+            return Err(Rejection::NotRegistered);
+        }
         let generation = self.view.read(|state| {
             let known = state.nodes.get(&node_id).filter(|_| injected_bugs::is_on(Bug::OldVoterReturns));
             known.map_or_else(|| state.generation_to_join(node_id, &info), |known| known.generation)
@@ -385,8 +391,9 @@ impl RaftNode {
         let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };
         match self.propose(command).await {
             Ok(Outcome::Registered(generation)) => {
-                Ok(Joined { cluster_id: format!("{:032x}", self.cluster_id), generation })
+                Ok(Reply::Join(Ok(Joined { cluster_id: format!("{:032x}", self.cluster_id), generation })))
             }
+            Ok(Outcome::UnsupportedLevel(level)) => Ok(Reply::UnsupportedLevel(level)),
             Err(MetadataError::NodeIdInUse(node_id)) => Err(Rejection::NodeIdInUse(node_id)),
             Err(MetadataError::OutOfReach(address)) => Err(Rejection::OutOfReach(address)),
             Err(MetadataError::Unknown) => Err(Rejection::Unknown),

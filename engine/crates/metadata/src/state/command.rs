@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 
 use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
@@ -105,6 +106,9 @@ pub enum Command {
     },
     /// Removes a leaving node that is no longer in any replica set. Proposed by the Raft leader.
     RemoveNode { node_id: NodeId, generation: u64 },
+    /// Raises the cluster's feature level, if every registered node supports the new one. Stale if `level` is lower
+    /// than the current level.
+    SetLevel { level: Level },
     /// Creates a topic and opens segment 1 of each partition, unless the name is in use.
     CreateTopic {
         name: String,
@@ -220,6 +224,10 @@ pub enum Outcome {
     Applied(Vec<bool>),
     /// The node is registered with this generation.
     Registered(u64),
+    /// The node does not support the cluster's feature level, which is this one. Nothing changed.
+    UnsupportedLevel(Level),
+    /// These nodes do not support the requested feature level. Nothing changed.
+    BlockedBy(BTreeSet<NodeId>),
     /// The topic was created with this id.
     Created(PartitionId),
     /// A topic with this name exists and has this id. Nothing changed.

@@ -13,6 +13,7 @@
 mod command;
 pub mod fixtures;
 mod gaps;
+pub(crate) mod level;
 mod nodes;
 pub mod seal_times;
 pub mod segment_spec;
@@ -21,6 +22,7 @@ mod topics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use walrus_common::level::{Level, Levels, is_default};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
@@ -52,6 +54,9 @@ pub struct NodeInfo {
     pub peer_address: String,
     /// `host:port` for clients.
     pub client_address: String,
+    /// The feature levels that its release supports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub levels: Levels,
 }
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -187,6 +192,9 @@ pub struct State {
     /// The last command number used. Each command takes one number. A command that creates partitions takes one per
     /// partition, which becomes the partition's id.
     pub commands: u64,
+    /// The cluster's feature level. Every registered node supports it. See [`walrus_common::level`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub level: Level,
     /// Nodes by id.
     pub nodes: BTreeMap<NodeId, NodeInfo>,
     /// Nodes that are being decommissioned.
@@ -213,6 +221,7 @@ impl State {
             Command::RegisterNode { node_id, info } => self.register_node(*node_id, info),
             Command::LeaveNode { node_id, generation, lost } => self.leave_node(*node_id, *generation, *lost),
             Command::RemoveNode { node_id, generation } => self.remove_node(*node_id, *generation),
+            Command::SetLevel { level } => self.set_level(*level),
             Command::CreateTopic { name, config, placement, others, at_ms } => {
                 self.create_topic(name, config, placement, others, *at_ms)
             }

@@ -70,6 +70,7 @@ pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command 
         incarnation_id: 1,
         peer_address: "p".into(),
         client_address: "c".into(),
+        levels: Levels::default(),
     };
     Command::RegisterNode { node_id: NodeId(node_id), info }
 }
@@ -438,7 +439,7 @@ proptest! {
         for (number, command) in (1..).zip(&commands) {
             let before = state.clone();
             let rejected = match state.apply(command) {
-                Outcome::Stale | Outcome::Exists(_) => true,
+                Outcome::Stale | Outcome::UnsupportedLevel(_) | Outcome::BlockedBy(_) | Outcome::Exists(_) => true,
                 Outcome::Applied(items) => items.iter().all(|applied| !applied),
                 Outcome::Created(_) | Outcome::Registered(_) | Outcome::Deleted { .. } => false,
             };

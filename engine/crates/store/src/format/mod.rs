@@ -73,8 +73,11 @@ pub use self::fence::FenceEntry;
 pub use self::journal::{PartHeader, RoundHeader};
 pub use self::segment::{BatchHeader, FileHeader, FlushedMark, Footer};
 
-/// Current version of the data directory. Newer versions are rejected. Version 3 added Kafka record batches.
-pub const STORE_VERSION: u32 = 3;
+/// Newest data directory version that can be opened.
+pub const STORE_VERSION: u32 = STORE_VERSION_LEVEL_1;
+/// The data directory version that covers all formats of feature level 1, and that a new directory starts with. A later
+/// format gets a higher version, which its writer sets with [`crate::Store::raise_version`].
+pub const STORE_VERSION_LEVEL_1: u32 = 4;
 /// Oldest data directory version that can be opened.
 pub const STORE_VERSION_MIN: u32 = 2;
 /// Version of all structures except batches that hold Kafka records.

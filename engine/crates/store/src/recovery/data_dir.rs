@@ -14,7 +14,7 @@ use walrus_common::types::{DirectoryStamp, Member};
 
 use super::consistency::CreationTimes;
 use crate::StoreError;
-use crate::format::{STORE_VERSION, STORE_VERSION_MIN};
+use crate::format::{STORE_VERSION, STORE_VERSION_LEVEL_1, STORE_VERSION_MIN};
 
 /// Size of the lock file: a process id padded with spaces.
 const PID_BYTES: usize = 20;
@@ -218,6 +218,19 @@ impl Identity {
         }
     }
 
+    /// Durably raises the directory's version, unless it is at least `version` already.
+    pub(crate) fn raise_version(&self, version: u32) -> Result<(), StoreError> {
+        assert!(version <= STORE_VERSION, "this release could not open version {version} again");
+        let mut record = self.record.lock();
+        if record.format_version < version {
+            // Change the copy in memory last, or a retry after a failure would skip the write.
+            let raised = Record { format_version: version, ..record.clone() };
+            self.write(&raised).map_err(|error| StoreError::io(format!("writing {}", self.path.display()), error))?;
+            *record = raised;
+        }
+        Ok(())
+    }
+
     /// Records that all data has been fsynced.
     pub(crate) fn record_clean_shutdown(&self) {
         // On failure, the next startup treats the shutdown as a crash.
@@ -229,7 +242,11 @@ impl Identity {
     fn change(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let mut record = self.record.lock();
         change(&mut record);
-        atomic_file::replace_text(&self.path, serde_json::to_vec_pretty(&*record)?)
+        self.write(&record)
+    }
+
+    fn write(&self, record: &Record) -> io::Result<()> {
+        atomic_file::replace_text(&self.path, serde_json::to_vec_pretty(record)?)
     }
 }
 
@@ -270,14 +287,12 @@ fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
     if !(STORE_VERSION_MIN..=STORE_VERSION).contains(&found) {
         return Err(StoreError::Version { path: dir.to_path_buf(), found, wanted: STORE_VERSION });
     }
-    let record: Record = serde_json::from_slice(bytes).map_err(failed)?;
-    // Raise the version, because this incarnation may write data that older versions cannot read.
-    Ok(Record { format_version: STORE_VERSION, ..record })
+    serde_json::from_slice(bytes).map_err(failed)
 }
 
 fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
     Ok(Record {
-        format_version: STORE_VERSION,
+        format_version: STORE_VERSION_LEVEL_1,
         disk_id: random_hex(16)?,
         boot_id: boot_id.to_owned(),
         mount_id,

@@ -450,8 +450,8 @@ fn a_second_process_and_an_unsupported_version_are_rejected(config: StoreConfig)
     drop(store);
     let path = config.data_dir.join("store.json");
     let text = std::fs::read_to_string(&path).unwrap();
-    std::fs::write(&path, text.replace("\"format_version\": 3", "\"format_version\": 1")).unwrap();
-    assert!(matches!(Store::open(config), Err(StoreError::Version { found: 1, wanted: 3, .. })));
+    std::fs::write(&path, text.replace("\"format_version\": 4", "\"format_version\": 1")).unwrap();
+    assert!(matches!(Store::open(config), Err(StoreError::Version { found: 1, wanted: 4, .. })));
 }
 
 fn reads_start_anywhere_and_keep_their_limits(config: StoreConfig) {

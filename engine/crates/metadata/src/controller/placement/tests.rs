@@ -23,6 +23,7 @@ fn state(nodes: u64) -> State {
             incarnation_id: 10 * node_id,
             peer_address: String::new(),
             client_address: String::new(),
+            levels: walrus_common::level::Levels::default(),
         };
         state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
     }

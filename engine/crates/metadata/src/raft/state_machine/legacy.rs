@@ -26,6 +26,10 @@ pub(super) fn convert(mut content: Value) -> Option<Value> {
         let id = fields.get("id")?.as_u64()?;
         let (config, configured) = (fields.remove("config")?, fields.remove("configured").unwrap_or(json!(0)));
         fields.extend([("topic".to_owned(), json!(name)), ("index".to_owned(), json!(index))]);
+        for segment in fields.get_mut("segments")?.as_array_mut()? {
+            // The oldest snapshots have this flag, which `lost` has replaced.
+            segment.as_object_mut()?.remove("possible_loss");
+        }
         // Partition 0 comes first, and has seen every change of the settings.
         let new = || json!({ "id": id, "config": config, "configured": configured, "partitions": [] });
         topics.entry(name).or_insert_with(new)["partitions"].as_array_mut()?.push(json!(id));

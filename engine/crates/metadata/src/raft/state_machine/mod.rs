@@ -30,6 +30,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use walrus_common::level::{Level, LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::{atomic_file, exec};
 
 use super::compression::{pack, unpack};
@@ -72,6 +73,8 @@ pub(crate) struct View {
     snapshot_index: watch::Sender<u64>,
     /// The last attempt to write a snapshot failed.
     snapshot_failed: AtomicBool,
+    /// Follows the level of the applied state.
+    pub(crate) level: Arc<LevelTracker>,
 }
 
 impl View {
@@ -116,6 +119,7 @@ impl View {
     fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
         let mut applied = self.applied.write();
         let result = change(&mut applied);
+        self.level.set_applied(applied.state.level);
         // Publish under the lock, so that the index never runs ahead of the readable state.
         self.index.send_replace(applied.last.map_or(0, |id| id.index));
         result
@@ -141,6 +145,14 @@ struct OnlyMeta {
     meta: Meta,
     #[serde(default)]
     cluster_id: Option<String>,
+    state: OnlyLevel,
+}
+
+/// The one field of [`State`] that every release can decode, whichever release wrote it.
+#[derive(Deserialize)]
+struct OnlyLevel {
+    #[serde(default)]
+    level: Level,
 }
 
 /// Applies entries to a [`View`] and builds its snapshots.
@@ -156,9 +168,10 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Loads the snapshot at `path`, or starts empty if there is none.
-    pub(crate) fn open(path: &Path) -> Result<Self, MetadataError> {
-        let (current, cluster_id) = read_snapshot(path)?;
+    /// Loads the snapshot at `path`, or starts empty if there is none. Fails if its level is above `supported`.
+    pub(crate) fn open(path: &Path, supported: Levels) -> Result<Self, MetadataError> {
+        let level = Arc::new(LevelTracker::new(supported));
+        let (current, cluster_id) = read_snapshot(path, &level)?;
         if let Err(error) = reserve_space(path) {
             tracing::warn!(%error, "failed to reserve space for metadata snapshots");
         }
@@ -169,11 +182,13 @@ impl StateMachine {
             applied.membership = meta.last_membership.clone();
         }
         let index = applied.last.map_or(0, |id| id.index);
+        level.set_applied(applied.state.level);
         let view = View {
             applied: RwLock::new(applied),
             index: watch::Sender::new(index),
             snapshot_index: watch::Sender::new(index),
             snapshot_failed: AtomicBool::new(false),
+            level,
         };
         Ok(StateMachine {
             path: path.to_owned(),
@@ -233,6 +248,9 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<RaftId>> {
         let (meta, state) = {
             let applied = self.view.applied.read();
+            // The state then includes only part of an entry. See `apply_batch`.
+            let checked = self.view.level.check_reached(applied.state.level);
+            checked.map_err(|error| StorageIOError::write_snapshot(None, &error))?;
             let index = applied.last.map_or(0, |id| id.index);
             let meta = Meta {
                 last_log_id: applied.last,
@@ -270,7 +288,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        Ok(self.view.change(|applied| entries.into_iter().map(|entry| apply_entry(applied, entry)).collect()))
+        let outcomes: Result<_, UnsupportedLevel> = self
+            .view
+            .change(|applied| entries.into_iter().map(|entry| apply_entry(applied, entry, &self.view.level)).collect());
+        Ok(outcomes.map_err(|error| StorageIOError::write_state_machine(&error))?)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -312,21 +333,29 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     exec::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-fn apply_entry(applied: &mut Applied, entry: Entry) -> Vec<Outcome> {
-    applied.last = Some(entry.log_id);
-    match entry.payload {
+fn apply_entry(applied: &mut Applied, entry: Entry, level: &LevelTracker) -> Result<Vec<Outcome>, UnsupportedLevel> {
+    let outcomes = match entry.payload {
         EntryPayload::Blank => Vec::new(),
-        EntryPayload::Normal(batch) => apply_batch(&mut applied.state, &batch, entry.log_id.leader_id.term),
+        EntryPayload::Normal(batch) => apply_batch(&mut applied.state, &batch, entry.log_id.leader_id.term, level)?,
         EntryPayload::Membership(membership) => {
             applied.membership = StoredMembership::new(Some(entry.log_id), membership);
             Vec::new()
         }
-    }
+    };
+    applied.last = Some(entry.log_id);
+    Ok(outcomes)
 }
 
-fn apply_batch(state: &mut State, batch: &Batch, term: u64) -> Vec<Outcome> {
+/// Applies the commands of one entry. Stops at a level that this release does not support, because the following
+/// commands may have another meaning there.
+fn apply_batch(
+    state: &mut State,
+    batch: &Batch,
+    term: u64,
+    level: &LevelTracker,
+) -> Result<Vec<Outcome>, UnsupportedLevel> {
     if batch.term.is_some_and(|wanted| wanted != term) {
-        return vec![Outcome::Stale; batch.commands.len()];
+        return Ok(vec![Outcome::Stale; batch.commands.len()]);
     }
     let apply = |command| {
         let outcome = state.apply(command);
@@ -334,7 +363,7 @@ fn apply_batch(state: &mut State, batch: &Batch, term: u64) -> Vec<Outcome> {
         {
             crate::sim::applied(state, command, &outcome);
         }
-        outcome
+        level.check_reached(state.level).map(|()| outcome)
     };
     batch.commands.iter().map(apply).collect()
 }
@@ -371,7 +400,7 @@ fn write_snapshot(path: &Path, body: &[u8]) -> io::Result<()> {
 }
 
 /// Reads the snapshot, if there is one, and the id of its cluster.
-fn read_snapshot(path: &Path) -> Result<(Option<StoredSnapshot>, Option<String>), MetadataError> {
+fn read_snapshot(path: &Path, level: &LevelTracker) -> Result<(Option<StoredSnapshot>, Option<String>), MetadataError> {
     let mut bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),
@@ -398,6 +427,7 @@ fn read_snapshot(path: &Path) -> Result<(Option<StoredSnapshot>, Option<String>)
         return Ok((None, None));
     }
     let content: OnlyMeta = decode(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
+    level.check_reached(content.state.level)?;
     Ok((Some((content.meta, body)), content.cluster_id))
 }
 

@@ -11,6 +11,8 @@ use walrus_common::types::PartitionId;
 use super::*;
 use crate::raft::log::RaftLog;
 use crate::state::Command;
+use crate::state::fixtures::create_topic;
+use crate::state::level::tests::{release, set};
 
 struct Builder;
 
@@ -18,7 +20,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<RaftId>> {
         let dir = tempfile::tempdir().expect("temp dir");
         let log = RaftLog::open(&dir.path().join("log")).expect("creates");
-        let machine = StateMachine::open(&dir.path().join("snapshot")).expect("creates");
+        let machine = StateMachine::open(&dir.path().join("snapshot"), Levels::SUPPORTED).expect("creates");
         Ok((dir, log, machine))
     }
 }
@@ -173,27 +175,27 @@ async fn a_message_to_a_follower_is_size_limited_but_never_empty() {
 async fn a_snapshot_survives_a_restart_and_corruption_is_detected() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("snapshot");
-    let mut machine = StateMachine::open(&path).expect("creates");
+    let mut machine = StateMachine::open(&path, Levels::SUPPORTED).expect("creates");
     machine.apply([entry(1, 1, "a")]).await.expect("applies");
     let older = machine.build_snapshot().await.expect("builds");
     machine.apply([entry(1, 2, "b")]).await.expect("applies");
     machine.build_snapshot().await.expect("builds");
     // An older snapshot finishes late.
     machine.persist(&older.meta, older.snapshot.get_ref()).expect("is ignored");
-    let reopened = StateMachine::open(&path).expect("opens");
+    let reopened = StateMachine::open(&path, Levels::SUPPORTED).expect("opens");
     assert_eq!(*reopened.view().index().borrow(), 2);
     assert_eq!(reopened.view().read(|state| state.commands), 2);
     let mut bytes = fs::read(&path).expect("reads");
     let content = HEADER_BYTES + 1;
     bytes[content] ^= 1;
     fs::write(&path, bytes).expect("writes");
-    assert!(matches!(StateMachine::open(&path), Err(MetadataError::Corrupt { .. })));
+    assert!(matches!(StateMachine::open(&path, Levels::SUPPORTED), Err(MetadataError::Corrupt { .. })));
 }
 
 #[tokio::test]
 async fn a_batch_that_is_bound_to_another_term_changes_nothing() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let mut machine = StateMachine::open(&dir.path().join("snapshot")).expect("creates");
+    let mut machine = StateMachine::open(&dir.path().join("snapshot"), Levels::SUPPORTED).expect("creates");
     let mut bound = entry(3, 1, "a");
     if let EntryPayload::Normal(batch) = &mut bound.payload {
         batch.term = Some(2);
@@ -213,4 +215,28 @@ async fn a_message_to_a_follower_never_skips_purged_entries() {
     assert_eq!(log.limited_get_log_entries(5, 10).await.expect("reads").len(), 5);
     assert!(log.blocking_append([entry(1, 11, "x")]).await.is_err(), "10 is missing");
     log.shutdown();
+}
+
+/// The node was downgraded just before the level was raised, and has not registered again yet.
+#[tokio::test]
+async fn nothing_is_applied_or_saved_beyond_an_unsupported_level() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let open = |levels: &str| StateMachine::open(&dir.path().join("snapshot"), levels.parse().expect("is a range"));
+    let commands = [vec![release(1, "1"), release(1, "1-2")], vec![set(2), create_topic("t", 1)]];
+    let entries = (1..).zip(commands).map(|(index, commands)| Entry {
+        payload: EntryPayload::Normal(Batch { commands, ..Batch::default() }),
+        ..entry(1, index, "")
+    });
+    let entries: Vec<Entry> = entries.collect();
+    let mut old = open("1").expect("creates");
+    old.apply(entries.clone()).await.expect_err("stops Raft");
+    assert_eq!(old.view.level.refusal().map(|refusal| refusal.level), Some(Level(2)));
+    assert_eq!((*old.view.index().borrow(), old.view.read(|state| state.topics.len())), (1, 0));
+    assert!(old.build_snapshot().await.is_err());
+
+    let mut new = open("1-2").expect("opens");
+    new.apply(entries).await.expect("applies");
+    new.build_snapshot().await.expect("builds");
+    assert!(matches!(open("1"), Err(MetadataError::Level(UnsupportedLevel { level: Level(2), .. }))));
+    assert_eq!(open("2-3").expect("opens").view.level.applied(), Level(2));
 }

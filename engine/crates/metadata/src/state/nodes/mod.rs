@@ -62,6 +62,13 @@ impl State {
         if !same && info.generation != self.next_generation(node_id) {
             return Outcome::Stale;
         }
+        if self.generations.is_empty() {
+            // This node founds the cluster, so no other release needs to be considered.
+            self.level = self.level.max(info.levels.max);
+        }
+        if !info.levels.contains(self.level) {
+            return Outcome::UnsupportedLevel(self.level);
+        }
         if !same {
             self.leaving.remove(&node_id);
         }

@@ -35,7 +35,7 @@ use crate::MetadataError;
 
 const FILE_MAGIC: &[u8; 8] = b"WALRMETA";
 const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"WMR2");
-/// Version of the layout above.
+/// Version of the layout above. What the operations contain depends on the feature level instead.
 pub(crate) const VERSION: u32 = 3;
 /// The previous version, which had no compression. Such a file is upgraded to [`VERSION`] when it is opened.
 const VERSION_PLAIN: u32 = 2;

@@ -1,0 +1,71 @@
+//! The command that raises the cluster's feature level.
+
+use std::collections::BTreeSet;
+
+use walrus_common::level::Level;
+
+use super::{Outcome, State};
+
+impl State {
+    pub(super) fn set_level(&mut self, level: Level) -> Outcome {
+        if level < self.level {
+            return Outcome::Stale;
+        }
+        // Nodes that are down or leaving count too, because they may still hold votes and replicas.
+        let blocking = self.nodes.iter().filter(|(_, node)| !node.levels.contains(level));
+        let blocking: BTreeSet<_> = blocking.map(|(node_id, _)| *node_id).collect();
+        if !blocking.is_empty() {
+            return Outcome::BlockedBy(blocking);
+        }
+        self.level = level;
+        Outcome::Applied(vec![true])
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use walrus_common::types::NodeId;
+
+    use super::*;
+    use crate::state::tests::{register, run};
+    use crate::state::{Command, NodeInfo};
+
+    /// Returns the command that registers a node whose release supports `levels`.
+    pub(crate) fn release(node_id: u64, levels: &str) -> Command {
+        let Command::RegisterNode { node_id, info } = register(node_id, 0, "d") else { unreachable!() };
+        Command::RegisterNode { node_id, info: NodeInfo { levels: levels.parse().expect("is a range"), ..info } }
+    }
+
+    pub(crate) fn set(level: u32) -> Command {
+        Command::SetLevel { level: Level(level) }
+    }
+
+    #[test]
+    fn a_new_cluster_starts_at_its_founders_highest_level_and_a_restart_does_not_raise_it() {
+        assert_eq!(run(&[release(1, "1-2"), release(2, "1-3")]).0.level, Level(2));
+        assert_eq!(run(&[release(1, "1"), release(1, "1-2")]).0.level, Level(1));
+    }
+
+    #[test]
+    fn the_level_rises_only_once_every_node_supports_it_and_never_falls() {
+        let (mut state, _) = run(&[release(1, "1"), release(2, "1-2"), release(3, "1")]);
+        assert_eq!(state.apply(&set(2)), Outcome::BlockedBy([NodeId(1), NodeId(3)].into()));
+        state.apply(&release(1, "1-2"));
+        state.apply(&Command::LeaveNode { node_id: NodeId(3), generation: 0, lost: true });
+        assert_eq!((state.apply(&set(2)), state.level), (Outcome::BlockedBy([NodeId(3)].into()), Level(1)));
+        state.apply(&Command::RemoveNode { node_id: NodeId(3), generation: 0 });
+        let applied = Outcome::Applied(vec![true]);
+        assert_eq!([2, 2, 1].map(|level| state.apply(&set(level))), [applied.clone(), applied, Outcome::Stale]);
+        assert_eq!(state.level, Level(2));
+    }
+
+    #[test]
+    fn a_node_that_does_not_support_the_level_is_not_registered() {
+        let (mut state, _) = run(&[release(1, "1-2")]);
+        let before = state.clone();
+        for command in [release(1, "1"), release(2, "1"), release(2, "3-4")] {
+            assert_eq!(state.apply(&command), Outcome::UnsupportedLevel(Level(2)));
+        }
+        assert_eq!(State { commands: before.commands, ..state }, before);
+    }
+}

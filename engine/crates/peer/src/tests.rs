@@ -1,0 +1,102 @@
+//! Tests of the handshake and of control connections, over real sockets.
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::*;
+use crate::control::Control;
+
+fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
+    of_generations(node_id, address, of_others, 0, 0)
+}
+
+/// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
+fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
+    let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
+    let level = Arc::new(LevelTracker::new("1-2".parse().unwrap()));
+    let local = Local { node_id, incarnation_id: 1, address: address.into(), membership, level };
+    let of_others = of_others.to_owned();
+    let known =
+        move |node_id| NodeRecord { address: (node_id == NodeId(1)).then(|| of_others.clone()), generation: newest };
+    Peers::new(Arc::new(local), Arc::new(known))
+}
+
+/// A machine that was declared dead and replaced comes back with its old data.
+#[tokio::test]
+async fn a_replaced_data_directory_is_rejected_in_both_directions() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (acceptor, ..) = Acceptor::new(of_generations(NodeId(1), &address, "", 1, 1));
+    let here = acceptor.peers.clone();
+    tokio::spawn(acceptor.run(listener));
+    let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
+    let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
+    assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
+    assert_eq!(here.addresses(NodeId(2)), Vec::<String>::new(), "the replaced node's address is not recorded");
+    let ahead = of_generations(NodeId(2), "", &address, 2, 2);
+    assert!(reason(ahead.connect_data(NodeId(1)).await).contains("was replaced"));
+    let same = of_generations(NodeId(2), "127.0.0.1:2", &address, 1, 1);
+    assert_eq!(same.connect_data(NodeId(1)).await.unwrap().generation, 1);
+}
+
+#[tokio::test]
+async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
+    for listener_is_old in [false, true] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (listening, calling) = (peers(NodeId(1), &address, ""), peers(NodeId(2), "", &address));
+        let (old, new) = if listener_is_old { (&listening, &calling) } else { (&calling, &listening) };
+        // Bypasses the range of this node, as if it were a newer release.
+        new.level().set_applied(Level(3));
+        tokio::spawn(Acceptor::new(listening.clone()).0.run(listener));
+        assert!(calling.connect_data(NodeId(1)).await.unwrap_err().to_string().contains("feature level"));
+        assert_eq!(old.level().refused().await.level, Level(3));
+        assert_eq!(new.level().refusal(), None);
+    }
+}
+
+/// That release rejects the reply for its version, which it reports. A closed connection would tell it nothing.
+#[tokio::test]
+async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (acceptor, _requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
+    tokio::spawn(acceptor.run(listener));
+    let (version, purpose) = (9_u32.to_le_bytes(), (Purpose::Control as u32).to_le_bytes());
+    let hello = [b"WALRPEER".as_slice(), &version, &purpose, &7_u128.to_le_bytes(), &[0; 36]].concat();
+    let (mut stream, mut reply) = (net::connect(&address).await.unwrap(), Vec::new());
+    stream.write_all(&hello).await.unwrap();
+    stream.read_to_end(&mut reply).await.unwrap();
+    assert_eq!([reply[8], reply[12]], [10, Verdict::Incompatible as u8]);
+}
+
+#[tokio::test]
+async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
+    let node = tokio::spawn(acceptor.run(listener));
+    let client = peers(NodeId(2), "", &address);
+    let control = Control::spawn(client.clone(), NodeId(1));
+    let calling = control.clone();
+    let call = tokio::spawn(async move { calling.call(Vec::new()).await });
+    let asked = requests.recv().await.unwrap();
+    assert!(!client.is_gone(NodeId(1)).await, "it listens");
+    assert!(!client.is_gone(NodeId(3)).await, "its address is unknown");
+    let lost = control.lost();
+    tokio::pin!(lost);
+    assert!(is_pending(&mut lost).await, "the connection is open");
+    node.abort();
+    assert!(node.await.unwrap_err().is_cancelled());
+    // The task that serves the connection ends when the request receiver is dropped.
+    drop((asked, requests));
+    call.abort();
+    let _ = control.call(Vec::new()).await;
+    lost.await;
+    assert!(client.is_gone(NodeId(1)).await);
+}
+
+/// Polls once.
+async fn is_pending(future: &mut (impl Future<Output = ()> + Unpin)) -> bool {
+    std::future::poll_fn(|context| std::task::Poll::Ready(std::pin::Pin::new(&mut *future).poll(context).is_pending()))
+        .await
+}
