@@ -91,6 +91,7 @@ impl ClusterView {
                 "node_id": me,
                 "at_ms": now_ms(),
                 "version": env!("CARGO_PKG_VERSION"),
+                "feature_level": state.level,
                 "not_ready": not_ready,
                 "raft": {
                     "leader": own.raft.current_leader.map(node_of),
@@ -174,6 +175,7 @@ fn node_row(
         "node_id": id,
         "client_address": info.client_address,
         "peer_address": info.peer_address,
+        "feature_levels": info.levels,
         "reachable": response.is_some(),
         "ready": broker.map(|broker| broker.ready),
         "lagging_partitions": states.lagging_partitions(state, id).len(),

@@ -62,6 +62,8 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
     let mut out = Scrape::default();
     out.seconds("walrus_uptime_seconds", "Time since the node started", broker.uptime_ms);
     out.gauge("walrus_ready", "1 if the node is ready to serve requests", u64::from(broker.ready));
+    out.gauge("walrus_feature_level", "The cluster's feature level", broker.feature_level);
+    out.gauge("walrus_feature_level_max", "Highest feature level that this node supports", broker.feature_level_max);
     out.counter("walrus_records_in_total", "Records accepted as partition leader", broker.records_in);
     out.counter("walrus_bytes_in_total", "Bytes read from clients", broker.bytes_in);
     out.counter("walrus_bytes_out_total", "Bytes written to clients", broker.bytes_out);

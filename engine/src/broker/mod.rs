@@ -13,6 +13,7 @@ pub mod forward;
 #[cfg(test)]
 mod golden;
 mod group_admin;
+mod level;
 mod partition_limit;
 mod partitions;
 mod replica_states;

@@ -74,7 +74,9 @@ fn destructive_commands_ask_on_a_terminal_and_are_logged() {
     let broker = Broker::start();
     cli(&broker, &["create", "logs"]).succeeded();
     cli(&broker, &["seek", "logs", "billing", "first"]).succeeded();
-    for arguments in [&["delete", "logs"][..], &["delete-group", "logs", "billing"], &["leave", "1"]] {
+    for arguments in
+        [&["delete", "logs"][..], &["delete-group", "logs", "billing"], &["leave", "1"], &["cluster", "upgrade"]]
+    {
         let run = cli_on_terminal(&broker, arguments, "\n");
         assert!(run.code == 1 && run.stderr.contains("[y/N]") && run.stderr.contains("cancelled"), "{}", run.stderr);
     }
@@ -314,4 +316,22 @@ fn help_is_complete() {
     for word in ["register", "append", "WALRUS_ADDR", "Exit codes", "--json"] {
         assert!(run.text().contains(word), "{word}");
     }
+}
+
+#[test]
+fn cluster_upgrade_raises_the_feature_level_after_a_newer_release_has_started() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(Broker::start_in(dir.path(), &["--test-levels", "1"]));
+    let broker = Broker::start_in(dir.path(), &["--test-levels", "1-3"]);
+    let said = |arguments: &[&str], code, text: &str| {
+        let run = cli(&broker, &[&["cluster"], arguments].concat());
+        assert!(run.code == code && (run.stderr.clone() + run.text()).contains(text), "{}{}", run.stderr, run.text());
+    };
+    said(&["status"], 0, "feature level 1\n");
+    said(&["upgrade", "4"], 1, "level 4 is not supported by node 1");
+    said(&["upgrade", "2"], 0, "from 1 to 2");
+    said(&["upgrade", "1"], 1, "cannot be lowered");
+    said(&["upgrade"], 0, "from 2 to 3");
+    said(&["upgrade"], 0, "already at feature level 3");
+    said(&["status", "--json"], 0, r#""level":3"#);
 }

@@ -20,6 +20,7 @@ mod socket;
 use std::io::IoSlice;
 use std::time::{Duration, Instant};
 
+use walrus_common::level::Level;
 use walrus_common::records::{PREFIX_BYTES, Records, put_record};
 use walrus_common::types::{NodeId, SeekTo, TopicSettings};
 
@@ -184,6 +185,17 @@ impl Client {
         self.expect_ok(&Request::Leave { node_id, lost: true })
     }
 
+    /// Returns the cluster's feature level and the levels that each node supports, as JSON.
+    pub fn cluster_status(&mut self) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterStatus)
+    }
+
+    /// Raises the cluster's feature level, by default to the highest that any node supports. This cannot be undone.
+    /// Returns the previous and the new level as JSON.
+    pub fn cluster_upgrade(&mut self, level: Option<Level>) -> Result<&str, ClientError> {
+        self.expect_json(&Request::ClusterUpgrade { level })
+    }
+
     /// Checks that the broker responds.
     pub fn ping(&mut self) -> Result<(), ClientError> {
         self.expect_ok(&Request::Ping)
@@ -267,7 +279,12 @@ fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         | Request::Append { topic, .. }
         | Request::Fetch { topic, .. }
         | Request::Delete { topic } => (topic, None),
-        Request::Metrics | Request::Topics | Request::Leave { .. } | Request::Ping => return Ok(()),
+        Request::Metrics
+        | Request::Topics
+        | Request::Leave { .. }
+        | Request::ClusterStatus
+        | Request::ClusterUpgrade { .. }
+        | Request::Ping => return Ok(()),
     };
     let needs_topic = matches!(request, Request::Register { .. } | Request::Delete { .. });
     let checked = if needs_topic { check_name("topic", topic) } else { check_partition(topic) };

@@ -34,7 +34,7 @@ pub(crate) struct Args {
     /// Print records verbatim, without separators.
     #[arg(long, global = true, conflicts_with = "json")]
     pub(crate) raw: bool,
-    /// Do not ask for confirmation before `delete`, `delete-group` or `leave`.
+    /// Do not ask for confirmation before `delete`, `delete-group`, `leave` or `cluster upgrade`.
     #[arg(long, short, global = true)]
     pub(crate) yes: bool,
     /// When to use colours.
@@ -191,8 +191,23 @@ pub(crate) enum Command {
         #[arg(long)]
         lost: bool,
     },
+    /// Show or raise the cluster's feature level
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Check that the broker responds, and show the round-trip time
     Ping,
+}
+
+/// A subcommand of `cluster`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Show the cluster's feature level and the levels that each node supports
+    Status,
+    /// Finish a rolling upgrade: enable the new release's features; no node can return to the old release afterwards
+    Upgrade {
+        /// The new feature level; defaults to the highest that any node supports
+        level: Option<u32>,
+    },
 }
 
 impl Command {
@@ -206,6 +221,9 @@ impl Command {
             Command::Leave { node_id, lost: false } => Some(format!("Remove node {node_id} from the cluster?")),
             Command::Leave { node_id, lost: true } => {
                 Some(format!("Remove node {node_id} from the cluster and discard any records that only it holds?"))
+            }
+            Command::Cluster(ClusterCommand::Upgrade { .. }) => {
+                Some("Raise the feature level, so that no node can return to the previous release?".into())
             }
             _ => None,
         }

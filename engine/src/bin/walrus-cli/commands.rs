@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use walrus_client::protocol::{ErrorCode, Retry, SeekTo, TopicSettings};
 use walrus_client::{Client, ClientConfig, ClientError, Reader, ReaderConfig};
+use walrus_common::level::Level;
 
-use crate::args::Command;
+use crate::args::{ClusterCommand, Command};
 use crate::bulk::{self, BulkError, Verb};
 use crate::output::{Output, escape, paint, per_second, thousands};
 
@@ -153,6 +154,8 @@ impl Session {
                 }
                 Ok(self.output.done(json!({ "node_id": node_id }), "")?)
             }
+            Command::Cluster(ClusterCommand::Status) => self.cluster_status(),
+            Command::Cluster(ClusterCommand::Upgrade { level }) => self.cluster_upgrade(level.map(Level)),
             Command::Ping => self.ping(),
         }
     }
@@ -202,6 +205,25 @@ impl Session {
         let to = parse_offset(to).ok_or_else(|| bad_offset(to))?;
         self.client()?.seek(topic, group, to)?;
         Ok(self.output.done(json!({ "topic": topic, "group": group }), "")?)
+    }
+
+    fn cluster_status(&mut self) -> Result<(), Failure> {
+        let json = self.client()?.cluster_status()?.to_owned();
+        let status: Value = serde_json::from_str(&json).unwrap_or_default();
+        let Some(nodes) = status["nodes"].as_array().filter(|_| !self.output.is_json()) else {
+            return Ok(self.output.document(&json)?);
+        };
+        writeln!(io::stdout(), "feature level {}", status["level"])?;
+        Ok(table(nodes, self.output.color_stdout())?)
+    }
+
+    fn cluster_upgrade(&mut self, level: Option<Level>) -> Result<(), Failure> {
+        let levels: Value = serde_json::from_str(self.client()?.cluster_upgrade(level)?).unwrap_or_default();
+        let message = match (&levels["previous_level"], &levels["level"]) {
+            (previous, level) if previous == level => format!("the cluster is already at feature level {level}"),
+            (previous, level) => format!("raised the feature level from {previous} to {level}"),
+        };
+        Ok(self.output.done(levels, &message)?)
     }
 
     fn ping(&mut self) -> Result<(), Failure> {
@@ -385,8 +407,8 @@ fn table(objects: &[Value], color: bool) -> io::Result<()> {
     }
     // Put the identifying columns first.
     columns.sort_by_key(|column| match column.as_str() {
-        "topic" | "group" => 0,
-        "partition" => 1,
+        "topic" | "group" | "node_id" => 0,
+        "partition" | "min_level" => 1,
         _ => 2,
     });
     if columns.is_empty() {

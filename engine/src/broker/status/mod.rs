@@ -248,6 +248,8 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     BrokerMetrics {
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        feature_level: broker.log.metadata.level().0.into(),
+        feature_level_max: broker.log.config.levels.max.0.into(),
         backend: broker.log.store.backend().to_owned(),
         disk_id: broker.log.disk_id(),
         free_bytes: broker.log.store.free_bytes(),

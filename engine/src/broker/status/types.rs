@@ -86,6 +86,8 @@ impl NodeStatus {
 #[serde(default)]
 pub struct BrokerMetrics {
     pub version: String,
+    pub feature_level: u64,
+    pub feature_level_max: u64,
     pub backend: String,
     pub disk_id: String,
     pub free_bytes: u64,

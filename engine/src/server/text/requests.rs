@@ -56,6 +56,10 @@ async fn dispatch(
         Request::Leave { node_id, lost } => {
             return broker.decommission(node_id, lost).await.map(|()| BrokerResponse::Done);
         }
+        Request::ClusterStatus => return broker.level_status().await.map(|json| BrokerResponse::json(&json)),
+        Request::ClusterUpgrade { level } => {
+            return broker.raise_level(level).await.map(|json| BrokerResponse::json(&json));
+        }
         Request::Metrics => return Ok(BrokerResponse::json(&status::node(broker))),
         Request::Topics => return Ok(BrokerResponse::Json(Box::pin(status::topics(broker)).await.into())),
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },

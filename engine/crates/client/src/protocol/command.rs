@@ -4,6 +4,7 @@ use std::fmt;
 use std::fmt::Write as _;
 
 use bytes::BufMut;
+use walrus_common::level::Level;
 use walrus_common::records::{BadRecords, Records, put_prefix};
 use walrus_common::topic_settings::{SettingError, clip, digits};
 use walrus_common::types::{NodeId, SeekTo, TopicSettings};
@@ -100,6 +101,13 @@ pub enum Request<'a> {
         /// True if its disk is lost, so that the cluster does not wait for records that only this node holds.
         lost: bool,
     },
+    /// Returns the cluster's feature level and the levels that each node supports.
+    ClusterStatus,
+    /// Raises the cluster's feature level.
+    ClusterUpgrade {
+        /// The new level. `None` selects the highest that any node supports.
+        level: Option<Level>,
+    },
     /// Checks that the broker responds.
     Ping,
 }
@@ -168,6 +176,7 @@ impl<'a> Request<'a> {
             Request::Topics => Verb::Topics,
             Request::Delete { .. } => Verb::Delete,
             Request::Leave { .. } => Verb::Leave,
+            Request::ClusterStatus | Request::ClusterUpgrade { .. } => Verb::Cluster,
             Request::Ping => Verb::Ping,
         }
     }
@@ -212,6 +221,9 @@ impl fmt::Display for Request<'_> {
             }
             Request::Leave { node_id, lost } => write!(f, " {node_id}{}", if lost { " lost" } else { "" }),
             Request::Seek { topic, group, to } => write!(f, " {topic} {group} {to}"),
+            Request::ClusterStatus => f.write_str(" status"),
+            Request::ClusterUpgrade { level: None } => f.write_str(" upgrade"),
+            Request::ClusterUpgrade { level: Some(level) } => write!(f, " upgrade {level}"),
             Request::Metrics | Request::Topics | Request::Ping => Ok(()),
         }
     }
@@ -305,6 +317,15 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         Verb::Leave => {
             Request::Leave { node_id: NodeId(args.number("the node id")?), lost: args.optional_word("lost")? }
         }
+        Verb::Cluster => match args.required()? {
+            b"status" => Request::ClusterStatus,
+            b"upgrade" => {
+                let level = args.optional_number("the level")?.map(u32::try_from).transpose();
+                let level = level.map_err(|_| RequestError::BadNumber { what: "the level", verb })?;
+                Request::ClusterUpgrade { level: level.map(Level) }
+            }
+            _ => return Err(RequestError::Usage(verb)),
+        },
         Verb::Metrics => Request::Metrics,
         Verb::Topics => Request::Topics,
         Verb::Ping => Request::Ping,

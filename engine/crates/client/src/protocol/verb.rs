@@ -30,13 +30,15 @@ pub enum Verb {
     Delete,
     /// Decommissions a node.
     Leave,
+    /// Shows or raises the cluster's feature level.
+    Cluster,
     /// Checks that the broker responds.
     Ping,
 }
 
 impl Verb {
     /// All verbs, in the order of the documentation.
-    pub const ALL: [Verb; 14] = [
+    pub const ALL: [Verb; 15] = [
         Verb::Register,
         Verb::Put,
         Verb::Get,
@@ -50,6 +52,7 @@ impl Verb {
         Verb::Topics,
         Verb::Delete,
         Verb::Leave,
+        Verb::Cluster,
         Verb::Ping,
     ];
 
@@ -94,6 +97,7 @@ impl Verb {
             Verb::Topics => ("TOPICS", "TOPICS", "list the topics"),
             Verb::Delete => ("DELETE", "DELETE <topic>", "delete a topic and its records"),
             Verb::Leave => ("LEAVE", "LEAVE <node id> [lost]", "move a node's replicas, then remove the node"),
+            Verb::Cluster => ("CLUSTER", "CLUSTER status|upgrade [level]", "show or raise the cluster's feature level"),
             Verb::Ping => ("PING", "PING", "check that the broker responds"),
         }
     }

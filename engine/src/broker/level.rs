@@ -1,0 +1,48 @@
+//! Shows and raises the cluster's feature level. See [`walrus_common::level`].
+
+use serde_json::{Value, json};
+use walrus_common::level::Level;
+use walrus_metadata::state::{Command, Outcome};
+
+use super::Broker;
+use crate::error::{BrokerError, ErrorKind};
+
+impl Broker {
+    /// Returns the cluster's level, and the levels that each node supported when it last started.
+    pub async fn level_status(&self) -> Result<Value, BrokerError> {
+        self.log.metadata.catch_up().await?;
+        Ok(self.log.metadata.view(|state| {
+            let nodes = state.nodes.iter().map(|(node_id, node)| {
+                json!({ "node_id": node_id, "min_level": node.levels.min, "max_level": node.levels.max })
+            });
+            json!({ "level": state.level, "nodes": nodes.collect::<Value>() })
+        }))
+    }
+
+    /// Raises the cluster's level, and returns the previous and the new one.
+    ///
+    /// The default is the highest level that *any* node supports. An incomplete rolling upgrade is then reported as an
+    /// error, whichever node is asked.
+    pub async fn raise_level(&self, level: Option<Level>) -> Result<Value, BrokerError> {
+        let metadata = &self.log.metadata;
+        metadata.catch_up().await?;
+        let (previous, highest) =
+            metadata.view(|state| (state.level, state.nodes.values().map(|node| node.levels.max).max()));
+        let level = level.or(highest).unwrap_or(previous);
+        // Logged before the proposal, which may take effect even if this node never learns its outcome.
+        tracing::info!(%previous, %level, "setting the cluster's feature level at a client's request");
+        let text = match metadata.propose(Command::SetLevel { level }).await? {
+            Outcome::Applied(_) => return Ok(json!({ "previous_level": previous, "level": level })),
+            Outcome::BlockedBy(nodes) => {
+                let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+                format!(
+                    "feature level {level} is not supported by node {}; restart each with a release that supports it, \
+                     or remove it with `leave`",
+                    nodes.join(", ")
+                )
+            }
+            _ => format!("the cluster is at feature level {}, and a level cannot be lowered", metadata.level()),
+        };
+        Err(BrokerError::new(ErrorKind::BadRequest, text))
+    }
+}
