@@ -10,6 +10,7 @@ use walrus_store::StoreError;
 
 /// The reason why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum ErrorKind {
     /// The request is malformed or has invalid arguments.
     BadRequest,

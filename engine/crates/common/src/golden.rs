@@ -1,17 +1,43 @@
-//! Test helper that pins JSON formats.
+//! Test helpers that pin the formats that nodes store and send.
 //!
 //! Stored and transmitted JSON is derived from Rust names, so a rename can change a format, and a renamed
 //! `#[serde(default)]` field silently loads as its default. A fixture is a JSON array of values of one type, in which
 //! every variant occurs and every field has a non-default value at least once. If a test fails after a rename, add
-//! `#[serde(rename = "...")]` and leave the fixture unchanged. Extend a fixture when you add a field or a variant.
+//! `#[serde(rename = "...")]` and leave the fixture unchanged.
+//!
+//! Each [feature level](crate::level) has its own fixtures, in `golden/level1` and so on, which never change once the
+//! level is released. A later level lists only the values that are new in it, and the test joins the files with
+//! `concat!`. The older files then prove that a new field is not written unless it is used.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Asserts that every value in `fixture` is unchanged by a round trip through `T`, and that the fixture contains
-/// every variant of every enum that occurs in it.
+/// The fields of each of openraft's structs, in alphabetical order. They ignore unknown fields, so only these fixtures
+/// notice when a new version of openraft changes them.
+const OPENRAFT_STRUCTS: [&str; 15] = [
+    "addr",
+    "committed leader_id",
+    "configs nodes",
+    "data done meta offset vote",
+    "entries leader_commit prev_log_id vote",
+    "expect got",
+    "id offset",
+    "index leader_id",
+    "last_log_id last_membership snapshot_id",
+    "last_log_id vote",
+    "last_log_id vote vote_granted",
+    "log_id membership",
+    "log_id payload",
+    "node_id term",
+    "vote",
+];
+
+/// Asserts that every value in `fixture` is unchanged by a round trip through `T`, that the fixture contains every
+/// variant of every enum that occurs in it, and that an unknown field is rejected everywhere. A node that dropped such
+/// a field would diverge from the others.
 #[track_caller]
 pub fn check<T: Serialize + Deserialize<'static>>(fixture: &str) {
     check_except::<T>(fixture, &[]);
@@ -21,16 +47,63 @@ pub fn check<T: Serialize + Deserialize<'static>>(fixture: &str) {
 /// a dependency or have their own fixture.
 #[track_caller]
 pub fn check_except<T: Serialize + Deserialize<'static>>(fixture: &str, partial: &[&str]) {
-    let values: Vec<Value> = serde_json::from_str(fixture).expect("the fixture is a JSON array");
+    check_round_trip::<T>(fixture, partial);
+    for value in values(fixture) {
+        for (pointer, part) in parts(&value, "") {
+            let Some(fields) = part.as_object() else { continue };
+            let names = fields.keys().map(String::as_str).collect::<BTreeSet<_>>();
+            let is_foreign = OPENRAFT_STRUCTS.iter().any(|known| known.split(' ').eq(names.iter().copied()));
+            let mut probe = value.clone();
+            probe.pointer_mut(&pointer).expect("exists")["?"] = Value::Null;
+            assert!(is_foreign || decode::<T>(&probe).is_err(), "{part} lacks #[serde(deny_unknown_fields)]");
+        }
+    }
+}
+
+/// Like [`check`], but allows unknown fields. For files that never leave their node.
+#[track_caller]
+pub fn check_local<T: Serialize + Deserialize<'static>>(fixture: &str) {
+    check_round_trip::<T>(fixture, &[]);
+}
+
+/// Asserts that `fixture` lists these binary messages in hexadecimal, one per line.
+#[track_caller]
+pub fn check_bytes(fixture: &str, messages: impl IntoIterator<Item = Vec<u8>>) {
+    let mut found = String::new();
+    for message in messages {
+        message.iter().try_for_each(|byte| write!(found, "{byte:02x}")).expect("a string accepts any text");
+        found.push('\n');
+    }
+    assert_eq!(found, fixture, "the binary format has changed to:\n{found}");
+}
+
+/// Returns the bytes that `write` produces.
+pub fn written(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write(&mut bytes);
+    bytes
+}
+
+/// Parses a fixture, which is one JSON array per feature level.
+fn values(fixture: &str) -> Vec<Value> {
+    let arrays = serde_json::Deserializer::from_str(fixture).into_iter::<Vec<Value>>();
+    arrays.flat_map(|array| array.expect("the fixture consists of JSON arrays")).collect()
+}
+
+#[track_caller]
+fn check_round_trip<T: Serialize + Deserialize<'static>>(fixture: &str, partial: &[&str]) {
+    let values = values(fixture);
     assert!(!values.is_empty(), "the fixture is empty");
     // Maps all variants of an enum to those that the fixture contains.
     let mut enums: BTreeMap<Vec<String>, BTreeSet<String>> = BTreeMap::new();
     for value in &values {
         let decoded = decode::<T>(value).unwrap_or_else(|error| panic!("cannot deserialize {value}: {error}"));
         assert_eq!(&serde_json::to_value(decoded).expect("serializes"), value, "the JSON format has changed");
-        for (pointer, tag) in possible_tags(value, "") {
-            if let Some(variants) = variants_at::<T>(value, &pointer) {
-                enums.entry(variants).or_default().insert(tag);
+        for (pointer, part) in parts(value, "") {
+            if let Some(tag) = possible_tag(part)
+                && let Some(variants) = variants_at::<T>(value, &pointer)
+            {
+                enums.entry(variants).or_default().insert(tag.clone());
             }
         }
     }
@@ -46,19 +119,26 @@ fn decode<T: Deserialize<'static>>(value: &Value) -> serde_json::Result<T> {
     serde_json::from_str(value.to_string().leak())
 }
 
-/// Returns the JSON pointer and tag of everything that could be an enum: strings, and objects with one key.
-fn possible_tags(value: &Value, pointer: &str) -> Vec<(String, String)> {
-    let (tag, children): (_, Vec<(String, &Value)>) = match value {
-        Value::String(text) => (Some(text), Vec::new()),
-        Value::Array(items) => (None, items.iter().enumerate().map(|(at, item)| (at.to_string(), item)).collect()),
-        Value::Object(fields) => (
-            fields.keys().next().filter(|_| fields.len() == 1),
-            fields.iter().map(|(key, field)| (key.replace('~', "~0").replace('/', "~1"), field)).collect(),
-        ),
-        _ => (None, Vec::new()),
+/// Returns `value` and everything in it, each with its JSON pointer.
+fn parts<'a>(value: &'a Value, pointer: &str) -> Vec<(String, &'a Value)> {
+    let children: Vec<(String, &Value)> = match value {
+        Value::Array(items) => items.iter().enumerate().map(|(at, item)| (at.to_string(), item)).collect(),
+        Value::Object(fields) => {
+            fields.iter().map(|(key, field)| (key.replace('~', "~0").replace('/', "~1"), field)).collect()
+        }
+        _ => Vec::new(),
     };
-    let nested = children.into_iter().flat_map(|(key, child)| possible_tags(child, &format!("{pointer}/{key}")));
-    tag.map(|tag| (pointer.to_owned(), tag.clone())).into_iter().chain(nested).collect()
+    let nested = children.into_iter().flat_map(|(key, child)| parts(child, &format!("{pointer}/{key}")));
+    std::iter::once((pointer.to_owned(), value)).chain(nested).collect()
+}
+
+/// Returns the tag if `value` could be an enum: a string, or an object with one key.
+fn possible_tag(value: &Value) -> Option<&String> {
+    match value {
+        Value::String(text) => Some(text),
+        Value::Object(fields) => fields.keys().next().filter(|_| fields.len() == 1),
+        _ => None,
+    }
 }
 
 /// Returns the variants of the enum at `pointer`, if there is one. Serde lists them when it rejects an unknown tag.
@@ -84,6 +164,12 @@ mod tests {
     #[should_panic(expected = "the JSON format has changed")]
     fn detects_a_renamed_default_field() {
         check::<Sample>(r#"[{"outcomes": [{"Ok": 1}, {"Err": 2}]}]"#);
+    }
+
+    #[test]
+    #[should_panic(expected = "deny_unknown_fields")]
+    fn detects_a_struct_that_drops_unknown_fields() {
+        check::<Sample>(r#"[{"results": [{"Ok": 1}]}] [{"results": [{"Err": 2}]}]"#);
     }
 
     #[test]

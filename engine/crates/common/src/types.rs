@@ -337,6 +337,7 @@ impl fmt::Display for Offset {
 /// The cluster-wide identity of a segment. Every batch contains it, so that stale bytes from another file are never
 /// mistaken for this segment's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SegmentUid {
     #[serde(rename = "topic_id")]
     pub partition_id: PartitionId,

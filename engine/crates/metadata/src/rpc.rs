@@ -18,6 +18,7 @@ use crate::raft::types::{RaftId, TypeConfig};
 use crate::state::{Command, NodeInfo, Outcome};
 
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) enum Request {
     /// Raft entries or a heartbeat. `target` is the recipient's Raft id, which changes if the node rejoins with an
     /// empty directory.
@@ -65,6 +66,7 @@ pub(crate) enum Reply {
 
 /// The reply to a successful join.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Joined {
     /// In hexadecimal, because JSON numbers cannot hold 128 bits.
     pub(crate) cluster_id: String,
@@ -74,6 +76,7 @@ pub(crate) struct Joined {
 
 /// Why a request to the Raft leader failed. Except for `Unknown`, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(deny_unknown_fields)]
 pub(crate) enum Rejection {
     #[error("this node is not the Raft leader")]
     NotLeader,

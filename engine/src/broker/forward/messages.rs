@@ -1,4 +1,4 @@
-//! The wire format of forwarded requests and their responses. Both nodes must run the same version.
+//! The wire format of forwarded requests and their responses. Any change to it needs a new feature level.
 //!
 //! ```text
 //! request    │ u32 length of the rest │ u8 kind │ u64 metadata index │ ...
@@ -36,6 +36,7 @@ pub const STOPPING: u8 = 3;
 
 /// A request other than an append. In every variant, `topic` is the name of a topic or of one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum BrokerRequest<'a> {
     /// Returns a group's next record and advances its cursor.
     Next { topic: &'a str, group: &'a str },

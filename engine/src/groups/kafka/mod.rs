@@ -100,6 +100,7 @@ impl From<NotLeader> for GroupError {
 
 /// A group's committed offsets, for lag reports.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Positions {
     pub group: String,
     /// Current number of members.

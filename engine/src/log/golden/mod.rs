@@ -1,8 +1,10 @@
-//! Pins the JSON of replication messages and calls between nodes. See [`walrus_common::golden`].
+//! Pins the replication messages and the calls between nodes. See [`walrus_common::golden`].
 
-use super::replication::messages::Open;
+use super::replication::messages::{Message, Open};
 use super::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use walrus_common::golden;
+use walrus_common::types::{Epoch, PartitionId, SegmentUid};
+use walrus_metadata::state::SegmentAt;
 
 #[test]
 fn calls() {
@@ -17,4 +19,21 @@ fn call_replies() {
 #[test]
 fn open() {
     golden::check::<Open>(include_str!("open.json"));
+}
+
+#[test]
+fn replication_frames() {
+    let at = SegmentAt { uid: SegmentUid { partition_id: PartitionId(2), number: 3 }, epoch: Epoch(4) };
+    let messages = [
+        Message::Append { at, committed: 5, batches: "batches".into() },
+        Message::Commit { at, committed: 5 },
+        Message::ClearSuspect { at, length: 5, token: 6 },
+        Message::Stored { at, stored: 5 },
+        Message::Position { at, next: 5, token: 6 },
+        Message::Rejected { at, fence_epoch: Epoch(5) },
+        Message::Ping,
+        Message::Later { at },
+    ];
+    let encoded = messages.map(|message| golden::written(|out| message.encode(out)));
+    golden::check_bytes(include_str!("level1/replication.hex"), encoded);
 }

@@ -1,4 +1,4 @@
-//! The wire format of replication streams. Both nodes must run the same version.
+//! The wire format of replication streams. Any change to it needs a new feature level.
 //!
 //! The first byte of a data connection gives its [`Purpose`]. A replication stream then carries frames:
 //!
@@ -52,6 +52,7 @@ impl Purpose {
 
 /// The leader's announcement of a segment. The follower's metadata may not show the segment yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Open {
     pub spec: Spec,
     pub replicas: Vec<Replica>,
@@ -61,6 +62,7 @@ pub struct Open {
 
 /// The wire form of a [`SegmentSpec`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Spec {
     uid: SegmentUid,
     epoch: Epoch,

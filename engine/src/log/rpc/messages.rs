@@ -21,6 +21,7 @@ const CALL: u8 = 8;
 
 /// A request about another node's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum ReplicaRequest {
     /// Checks that the node is reachable and can store records.
     Ping,
@@ -64,6 +65,7 @@ pub enum ReplicaRequest {
 
 /// The state of one node's replicas: see [`crate::log::in_sync`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeReport {
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
@@ -75,6 +77,7 @@ pub struct NodeReport {
 
 /// A leader's report on one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LedPartition {
     /// The open segment.
     pub uid: SegmentUid,
@@ -89,6 +92,7 @@ pub const NOT_OPEN_YET: Epoch = Epoch(u64::MAX - 1);
 
 /// The response to a [`ReplicaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum ReplicaResponse {
     /// Success, without a result.
     Pong,
@@ -131,6 +135,7 @@ pub enum ReplicaResponse {
 
 /// The wire form of an [`FenceResult`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum FenceReply {
     /// The replica is intact: it never acknowledged more than `length` records.
     Exact {

@@ -43,6 +43,7 @@ pub fn node_of(raft_id: RaftId) -> NodeId {
 
 /// The payload of one Raft entry: concurrent commands, batched to share one disk write and one round trip.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Batch {
     /// If set and different from the entry's term, every command is stale.
     pub term: Option<u64>,

@@ -10,6 +10,7 @@ use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SegmentAt {
     pub uid: SegmentUid,
     /// The segment's epoch as the proposer last saw it.
@@ -19,6 +20,7 @@ pub struct SegmentAt {
 /// The leader and replica set of a new segment. Proposers pass `Placement::default()`; the Raft leader, which knows the
 /// live nodes, fills it in.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Placement {
     /// The node that appends.
     pub leader: NodeId,
@@ -33,6 +35,7 @@ pub struct Placement {
 
 /// One rollover: seals a segment and opens its successor. See [`Command::SealAndOpen`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Closing {
     /// The segment to seal, at its current epoch.
     pub segment: SegmentAt,
@@ -63,6 +66,7 @@ pub struct Closing {
 
 /// The cursor of one consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CursorMove {
     pub group: String,
     pub cursor: CursorInfo,
@@ -70,6 +74,7 @@ pub struct CursorMove {
 
 /// The cursor updates of one partition. See [`Command::CommitCursors`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CursorCommit {
     /// The partition's open segment, whose leader owns the cursors.
     pub segment: SegmentAt,
@@ -92,6 +97,7 @@ pub enum ConfigChange {
 
 /// A change to the metadata. Lists are applied item by item: a stale item is skipped and does not affect the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Command {
     /// Registers a node. A restarted node presents its current generation and disk id. A new node, or one with an empty
     /// data directory, must present the next generation.
@@ -219,6 +225,7 @@ pub enum Command {
 
 /// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Outcome {
     /// One flag per item of the command, true if the item was applied.
     Applied(Vec<bool>),

@@ -22,6 +22,7 @@ const SEGMENT_RECORDS_MAX: u64 = 1 << 48;
 
 /// A range of offsets whose records were, or may have been, lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Loss {
     /// First offset that is, or may be, missing.
     pub from: Offset,

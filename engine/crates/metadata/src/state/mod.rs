@@ -32,6 +32,7 @@ pub use self::topics::{TopicConfig, TopicInfo};
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Incarnation {
     /// [`NodeId::NONE`] until a node has been chosen.
     pub node_id: NodeId,
@@ -41,6 +42,7 @@ pub struct Incarnation {
 
 /// A registered node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeInfo {
     /// Number of times this node id has rejoined with an empty data directory. The node's Raft id is `generation *
     /// 65536 + node id`.
@@ -62,6 +64,7 @@ pub struct NodeInfo {
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
 /// data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Replica {
     pub node_id: NodeId,
     /// Disk id, in hexadecimal.
@@ -70,6 +73,7 @@ pub struct Replica {
 
 /// The lifecycle state of a segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Phase {
     /// The leader may append.
     Open,
@@ -93,6 +97,7 @@ pub enum Phase {
 
 /// One segment in a partition's chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SegmentInfo {
     /// Position in the chain, starting at 1. Never reused within a partition.
     pub number: u64,
@@ -125,6 +130,7 @@ pub struct SegmentInfo {
 
 /// The committed position of a consumer group in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CursorInfo {
     /// Next offset to deliver.
     pub offset: Offset,
@@ -138,6 +144,7 @@ pub struct CursorInfo {
 
 /// A partition: its segment chain and its cursors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PartitionInfo {
     /// Number of the command that created the partition. Never reused.
     pub id: PartitionId,
@@ -188,6 +195,7 @@ impl PartitionInfo {
 
 /// The complete metadata of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct State {
     /// The last command number used. Each command takes one number. A command that creates partitions takes one per
     /// partition, which becomes the partition's id.

@@ -10,6 +10,7 @@ use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, open_segment
 
 /// A topic: its settings and its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TopicInfo {
     /// The id of partition 0. It distinguishes the topic from an earlier one with the same name.
     pub id: PartitionId,
@@ -22,6 +23,7 @@ pub struct TopicInfo {
 
 /// Settings of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TopicConfig {
     /// Number of partitions.
     #[serde(default = "one")]

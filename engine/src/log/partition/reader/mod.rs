@@ -208,6 +208,7 @@ fn lagging(chain: &Chain, offset: Offset) -> Option<(Segment, u64)> {
 
 /// The start, size limits and format of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Limits {
     /// Offset of the first record.
     pub offset: Offset,

@@ -131,6 +131,7 @@ type StoredSnapshot = (Meta, Vec<u8>);
 
 /// The body of a snapshot, as stored and sent.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Content {
     meta: Meta,
     /// 32 hex digits.

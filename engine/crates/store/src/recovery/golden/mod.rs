@@ -1,9 +1,40 @@
-//! Pins the JSON of `store.json`. See [`walrus_common::golden`].
+//! Pins `store.json` and the structures of the binary files. See [`walrus_common::golden`].
+
+use walrus_common::golden;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 
 use super::data_dir::Record;
-use walrus_common::golden;
+use crate::format::{BatchHeader, Crc, FenceEntry, FileHeader, FlushedMark, Footer, PartHeader, RoundHeader};
 
 #[test]
 fn store_json() {
-    golden::check::<Record>(include_str!("store.json"));
+    golden::check_local::<Record>(include_str!("store.json"));
+}
+
+#[test]
+fn binary_structures() {
+    let (uid, epoch) = (SegmentUid { partition_id: PartitionId(2), number: 3 }, Epoch(4));
+    let batch = |form| {
+        let header =
+            BatchHeader { form, crc: 0, length: 5, uid, epoch, base_index: 6, count: 7, filler: 1, timestamp_ms: 8 };
+        header.seal(Crc::new()).to_vec()
+    };
+    let fence = |suspect, forgotten, clean_length| {
+        FenceEntry { uid, fence_epoch: epoch, complete_since: 5, suspect, clean_length, forgotten }.encode().to_vec()
+    };
+    let round = RoundHeader { crc: 0, sequence: 5, length: 4, parts: 1, journal_id: 6 };
+    let structures = [
+        FileHeader { uid, epoch, durability: Durability::PageCache }.encode().to_vec(),
+        FileHeader { uid, epoch, durability: Durability::Synced }.encode().to_vec(),
+        FlushedMark { position: 5, index: 6 }.encode().to_vec(),
+        batch(RecordFormat::Plain),
+        batch(RecordFormat::Kafka),
+        Footer { uid, epoch, count: 5, data_end: 6, entries: 1 }.encode(&[(7, 8)]),
+        round.seal([b"body".as_slice()].into_iter()).to_vec(),
+        PartHeader { uid, position: 5, length: 6 }.encode().to_vec(),
+        fence(true, false, None),
+        fence(false, true, Some(6)),
+    ];
+    golden::check_bytes(include_str!("level1/structures.hex"), structures);
 }

@@ -27,7 +27,7 @@ fn log_entries() {
 
 #[test]
 fn cluster_json() {
-    golden::check::<Identity>(include_str!("cluster.json"));
+    golden::check_local::<Identity>(include_str!("cluster.json"));
 }
 
 #[test]
