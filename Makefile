@@ -29,6 +29,10 @@ endif
 REV ?= d547933
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
+# The revision of the latest release. `make test-upgrade` rolls a cluster from it to the working tree and back.
+PREVIOUS_RELEASE := PREVIOUS_RELEASE
+PREVIOUS = $(TARGET)/previous-release/$(PREVIOUS_RELEASE)
+
 # Local cluster options: make cluster-bootstrap NODES=5, make cluster-kill N=2
 NODES ?=
 N ?=
@@ -80,7 +84,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
+  test-upgrade sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
   power-cuts power-cuts-control soak needs-root raft-entries rollover-pause
@@ -124,6 +128,15 @@ test-drivers: setup harness ## Test the benchmark drivers against real Kafka and
 
 test-harness: setup harness ## Test the benchmark harness
 	$(PLAIN) test --profile measure -p walrus-harness
+
+# The previous release gets its own target directory, for the same reason as in bench-baseline.
+test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again
+	@git cat-file -e '$(PREVIOUS_RELEASE)^{commit}' || { echo "The previous release is not in this clone. Run: git fetch --unshallow"; exit 1; }
+	@git --no-pager diff --exit-code --no-renames --diff-filter=MD $(PREVIOUS_RELEASE) -- 'engine/*/golden/level*' || \
+	  { echo "The formats of a released feature level must not change. See CONTRIBUTING.md."; exit 1; }
+	mkdir -p $(PREVIOUS) && git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS)
+	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus
+	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
 
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++)

@@ -6,4 +6,5 @@ mod consensus;
 mod full_disk;
 mod identity;
 mod leases;
+mod levels;
 mod log;

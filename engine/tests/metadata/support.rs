@@ -77,7 +77,7 @@ impl MetadataCluster {
             listener: Some(listener),
             client_address: format!("client {node_id}"),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
-            levels: Levels::SUPPORTED,
+            levels: Levels::default(),
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

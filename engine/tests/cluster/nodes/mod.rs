@@ -6,4 +6,5 @@ mod leader_killed;
 mod one_node;
 mod paused_leader;
 mod rolling_restart;
+mod rolling_upgrade;
 mod wrong_clock;

@@ -35,6 +35,8 @@ pub struct Node {
     /// The simulated machine, if the node runs on one.
     machine: Option<Machine>,
     dir: PathBuf,
+    /// The broker binary for the next start.
+    pub binary: PathBuf,
     /// Flags for the next start.
     pub flags: Vec<String>,
     /// `RUST_LOG` for the next start.
@@ -47,7 +49,18 @@ impl Node {
         std::fs::create_dir_all(&dir).expect("a directory for the node");
         let log_filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
         let flags = flags.to_vec();
-        Node { id, host, namespace: None, is_member: true, process: None, machine: None, dir, flags, log_filter }
+        Node {
+            id,
+            host,
+            namespace: None,
+            is_member: true,
+            process: None,
+            machine: None,
+            dir,
+            binary: binary(),
+            flags,
+            log_filter,
+        }
     }
 
     /// Places the node on its own simulated machine. Returns false if the process lacks the required privileges.
@@ -98,10 +111,10 @@ impl Node {
         assert!(self.process.is_none(), "node {} is already running", self.id);
         let log = OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
         let mut command = match &self.namespace {
-            None => Command::new(binary()),
+            None => Command::new(&self.binary),
             Some(namespace) => {
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace]).arg(binary());
+                command.args(["netns", "exec", namespace]).arg(&self.binary);
                 command
             }
         };

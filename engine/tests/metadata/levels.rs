@@ -1,0 +1,81 @@
+//! Tests that a node whose release does not support the cluster's feature level finds that out and names the level.
+
+use walrus_common::level::Level;
+use walrus_common::types::NodeId;
+use walrus_metadata::state::{Command, Outcome};
+use walrus_metadata::{MetadataError, Setup};
+use walrus_testkit::{WAIT_TIMEOUT, eventually};
+
+use crate::support::{MetadataCluster, create, open, propose};
+
+fn release(cluster: &MetadataCluster, id: u64, join: &[NodeId], levels: &str) -> Setup {
+    Setup { levels: levels.parse().expect("is a range"), ..cluster.setup(NodeId(id), join) }
+}
+
+/// Restarts a node with a release that supports `levels`, and waits until that is registered.
+fn restart(cluster: &mut MetadataCluster, id: u64, levels: &str) {
+    cluster.stop_node(NodeId(id));
+    let others: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+    cluster.start_with(release(cluster, id, &others, levels));
+    let node = &cluster.nodes[&NodeId(id)];
+    let is_registered = |id| node.view(|state| state.nodes.get(&id).map(|info| info.incarnation_id));
+    eventually("the node is registered", || is_registered(NodeId(id)) == Some(node.incarnation_id()));
+}
+
+/// Starts a node, and returns the level because of which it gives up.
+fn refused_level(setup: Setup) -> Level {
+    let error = open(setup).map_or_else(std::convert::identity, |(node, _listener)| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime");
+        let error = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, node.unsupported_level()).await });
+        node.shutdown();
+        error.expect("the node gives up")
+    });
+    let MetadataError::Level(error) = error else { panic!("{error}") };
+    error.level
+}
+
+fn founded_at_level_1() -> MetadataCluster {
+    let cluster = MetadataCluster::start(1);
+    eventually("the founder is registered", || cluster.nodes[&NodeId(1)].view(|state| !state.nodes.is_empty()));
+    cluster
+}
+
+fn raise_to_2(cluster: &MetadataCluster) {
+    let outcome = propose(&cluster.nodes[&NodeId(1)], &Command::SetLevel { level: Level(2) });
+    assert_eq!(outcome, Outcome::Applied(vec![true]));
+}
+
+#[test]
+fn a_node_that_was_downgraded_while_the_level_rose_gives_up_and_can_be_upgraded_again() {
+    let mut cluster = MetadataCluster::start(3);
+    (1..=3).for_each(|id| restart(&mut cluster, id, "1-2"));
+    cluster.stop_node(NodeId(3));
+    raise_to_2(&cluster);
+    propose(&cluster.nodes[&NodeId(1)], &create("t"));
+    let others = [NodeId(1), NodeId(2)];
+    assert_eq!(refused_level(release(&cluster, 3, &others, "1")), Level(2));
+    cluster.start_with(release(&cluster, 3, &others, "2-3"));
+    assert!(cluster.state().topics.contains_key("t"));
+}
+
+#[test]
+fn a_single_node_gives_up_because_of_its_own_files() {
+    let mut cluster = founded_at_level_1();
+    cluster.stop_node(NodeId(1));
+    assert_eq!(refused_level(release(&cluster, 1, &[], "2-3")), Level(1), "it skips a release");
+    cluster.start_with(release(&cluster, 1, &[], "1-2"));
+    restart(&mut cluster, 1, "1-2");
+    raise_to_2(&cluster);
+    cluster.stop_node(NodeId(1));
+    assert_eq!(refused_level(release(&cluster, 1, &[], "1")), Level(2));
+}
+
+#[test]
+fn a_node_that_is_too_new_or_too_old_is_not_admitted() {
+    let mut cluster = founded_at_level_1();
+    restart(&mut cluster, 1, "1-2");
+    assert_eq!(refused_level(release(&cluster, 2, &[NodeId(1)], "2-3")), Level(1));
+    raise_to_2(&cluster);
+    assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "1")), Level(2));
+    assert_eq!(cluster.state().nodes.len(), 1);
+}
