@@ -13,12 +13,12 @@ use crate::log::partition::reader::Read;
 
 #[test]
 fn forwarded_requests() {
-    golden::check::<BrokerRequest<'_>>(include_str!("requests.json"));
+    golden::check::<BrokerRequest<'_>>(include_str!("level1/requests.json"));
 }
 
 #[test]
 fn error_kinds() {
-    golden::check::<ErrorKind>(include_str!("error_kinds.json"));
+    golden::check::<ErrorKind>(include_str!("level1/error_kinds.json"));
 }
 
 #[test]

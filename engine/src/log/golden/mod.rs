@@ -8,17 +8,17 @@ use walrus_metadata::state::SegmentAt;
 
 #[test]
 fn calls() {
-    golden::check::<ReplicaRequest>(include_str!("calls.json"));
+    golden::check::<ReplicaRequest>(include_str!("level1/calls.json"));
 }
 
 #[test]
 fn call_replies() {
-    golden::check::<ReplicaResponse>(include_str!("call_replies.json"));
+    golden::check::<ReplicaResponse>(include_str!("level1/call_replies.json"));
 }
 
 #[test]
 fn open() {
-    golden::check::<Open>(include_str!("open.json"));
+    golden::check::<Open>(include_str!("level1/open.json"));
 }
 
 #[test]

@@ -6,10 +6,10 @@ use walrus_common::golden;
 
 #[test]
 fn events() {
-    golden::check::<Event>(include_str!("events.json"));
+    golden::check::<Event>(include_str!("level1/events.json"));
 }
 
 #[test]
 fn positions() {
-    golden::check::<Positions>(include_str!("positions.json"));
+    golden::check::<Positions>(include_str!("level1/positions.json"));
 }

@@ -9,7 +9,7 @@ use crate::format::{BatchHeader, Crc, FenceEntry, FileHeader, FlushedMark, Foote
 
 #[test]
 fn store_json() {
-    golden::check_local::<Record>(include_str!("store.json"));
+    golden::check_local::<Record>(include_str!("level1/store.json"));
 }
 
 #[test]

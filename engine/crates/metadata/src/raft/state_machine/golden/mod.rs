@@ -11,45 +11,46 @@ use walrus_common::types::PartitionId;
 
 #[test]
 fn commands() {
-    golden::check::<Command>(include_str!("commands.json"));
+    golden::check::<Command>(include_str!("level1/commands.json"));
 }
 
 #[test]
 fn outcomes() {
-    golden::check::<Outcome>(include_str!("outcomes.json"));
+    golden::check::<Outcome>(include_str!("level1/outcomes.json"));
 }
 
 #[test]
 fn log_entries() {
     // Commands have their own fixture.
-    golden::check_except::<Entry>(include_str!("entries.json"), &["CreateTopic"]);
+    golden::check_except::<Entry>(include_str!("level1/entries.json"), &["CreateTopic"]);
 }
 
 #[test]
 fn cluster_json() {
-    golden::check_local::<Identity>(include_str!("cluster.json"));
+    golden::check_local::<Identity>(include_str!("level1/cluster.json"));
 }
 
 #[test]
 fn rpc_requests() {
     // Commands and log entries have their own fixtures.
-    golden::check_except::<Request>(include_str!("requests.json"), &["CreateTopic", "Blank"]);
+    golden::check_except::<Request>(include_str!("level1/requests.json"), &["CreateTopic", "Blank"]);
 }
 
 #[test]
 fn rpc_replies() {
     // Outcomes have their own fixture, and fatal errors belong to openraft.
-    golden::check_except::<Reply>(include_str!("replies.json"), &["Applied", "Panicked"]);
+    golden::check_except::<Reply>(include_str!("level1/replies.json"), &["Applied", "Panicked"]);
 }
 
 #[test]
 fn snapshot() {
-    golden::check::<Content>(include_str!("snapshot.json"));
+    golden::check::<Content>(include_str!("level1/snapshot.json"));
 }
 
 #[test]
 fn a_snapshot_without_topic_records_is_converted() {
-    let [old]: [serde_json::Value; 1] = serde_json::from_str(include_str!("legacy_snapshot.json")).expect("is JSON");
+    let [old]: [serde_json::Value; 1] =
+        serde_json::from_str(include_str!("level1/legacy_snapshot.json")).expect("is JSON");
     let state = decode_content(&pack(old.to_string().into_bytes())).expect("is converted").state;
     let topic = &state.topics["orders"];
     assert_eq!((state.topics.len(), topic.id, topic.configured, topic.config.replicas), (1, PartitionId(100), 47, 17));
@@ -59,6 +60,6 @@ fn a_snapshot_without_topic_records_is_converted() {
 
 #[test]
 fn snapshot_header() {
-    let [header]: [OnlyMeta; 1] = serde_json::from_str(include_str!("snapshot.json")).expect("deserializes");
+    let [header]: [OnlyMeta; 1] = serde_json::from_str(include_str!("level1/snapshot.json")).expect("deserializes");
     assert_eq!(header.cluster_id.as_deref(), Some("0123456789abcdef0123456789abcdef"));
 }
