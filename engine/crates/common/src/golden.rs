@@ -60,7 +60,8 @@ pub fn check_except<T: Serialize + Deserialize<'static>>(fixture: &str, partial:
     }
 }
 
-/// Like [`check`], but allows unknown fields. For files that never leave their node.
+/// Like [`check`], but allows unknown fields. For files that never leave their node, and for stored
+/// records whose reader would otherwise skip them.
 #[track_caller]
 pub fn check_local<T: Serialize + Deserialize<'static>>(fixture: &str) {
     check_round_trip::<T>(fixture, &[]);

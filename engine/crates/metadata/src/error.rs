@@ -24,6 +24,12 @@ pub enum MetadataError {
          start with --join to replicate the records from the other nodes"
     )]
     Corrupt { path: PathBuf, reason: String },
+    /// The Raft log is intact, but holds something that this release does not know.
+    #[error(
+        "{path} cannot be decoded: {reason}. It was probably written at a higher feature level; start the release that \
+         last used this directory"
+    )]
+    Undecodable { path: PathBuf, reason: String },
     /// A file has an unsupported format version.
     #[error(
         "{path} has metadata format {found}, this program reads format {wanted}; use the matching version or another \

@@ -37,14 +37,16 @@ impl PeerLevels {
 /// Logs each problem with a peer once, although the handshake is retried several times per second.
 #[derive(Default)]
 pub(crate) struct Problems {
-    /// The peer's address, and its levels if it presented any.
-    logged: Mutex<BTreeSet<(String, Option<[Level; 3]>)>>,
+    /// The address and the levels of each peer that was reported.
+    logged: Mutex<BTreeSet<(String, [Level; 3])>>,
 }
 
 impl Problems {
     /// Logs that a node's levels are incompatible with `own`.
     pub(crate) fn incompatible(&self, node_id: NodeId, address: &str, own: PeerLevels, peer: PeerLevels) {
-        if !self.is_new(address, Some([peer.supported.min, peer.supported.max, peer.applied])) {
+        let problem = (address.to_owned(), [peer.supported.min, peer.supported.max, peer.applied]);
+        let mut logged = self.logged.lock();
+        if logged.len() >= PROBLEMS_MAX || !logged.insert(problem) {
             return;
         }
         if peer == PeerLevels::NONE {
@@ -58,19 +60,7 @@ impl Problems {
                 peer = %node_id, address, own_levels = %own.supported, peer_levels = %peer.supported,
                 cluster_level = %own.applied.max(peer.applied),
                 "failed to connect to a node because no feature level suits both; \
-                 run a release that supports the cluster's level on every node"
-            );
-        }
-    }
-
-    /// Logs an unanswered hello if the peer closed the connection, as a release from before feature levels does.
-    pub(crate) fn unanswered(&self, address: &str, error: &io::Error) {
-        let is_closed = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
-        if is_closed && self.is_new(address, None) {
-            tracing::warn!(
-                address,
-                "a node closed the connection during the handshake; unless it was stopping, it runs a release from \
-                 before feature levels, and all nodes of that release must be stopped and started with this one"
+                 run a release that supports the cluster's level on every node, and skip no release"
             );
         }
     }
@@ -79,10 +69,15 @@ impl Problems {
     pub(crate) fn solved(&self, address: &str) {
         self.logged.lock().retain(|(known, _)| known != address);
     }
+}
 
-    fn is_new(&self, address: &str, levels: Option<[Level; 3]>) -> bool {
-        let mut logged = self.logged.lock();
-        logged.len() < PROBLEMS_MAX && logged.insert((address.to_owned(), levels))
+/// Describes why a hello got no reply. A release from before feature levels closes the connection without one.
+pub(crate) fn describe_unanswered(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+            "it closed the connection; it may be stopping, or run a release from before feature levels".into()
+        }
+        _ => error.to_string(),
     }
 }
 

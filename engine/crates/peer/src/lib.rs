@@ -23,7 +23,7 @@ use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 use walrus_common::types::NodeId;
 
-use self::compatibility::{PeerLevels, Problems};
+use self::compatibility::{PeerLevels, Problems, describe_unanswered};
 use self::control::Incoming;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 
@@ -262,10 +262,8 @@ impl Peers {
             address: self.local.address.clone(),
             levels: PeerLevels::of(self.level()),
         };
-        let answer = handshake::greet(&mut stream, &hello).await.map_err(|error| {
-            self.problems.unanswered(address, &error);
-            unreachable(error.to_string())
-        })?;
+        let answer = handshake::greet(&mut stream, &hello).await;
+        let answer = answer.map_err(|error| unreachable(describe_unanswered(&error)))?;
         Ok((stream, answer))
     }
 

@@ -8,7 +8,6 @@ use walrus_common::types::PartitionId;
 
 /// A durable change to a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) enum Event {
     /// Offsets were committed or deleted.
     Committed {
@@ -24,7 +23,6 @@ pub(super) enum Event {
 
 /// A group's committed offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Committed {
     /// The next offset to read, or −1 to delete the committed offset.
     pub offset: i64,
@@ -44,7 +42,6 @@ impl Committed {
 
 /// The members of a group generation and their assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Assignment {
     pub(super) generation: i32,
     pub(super) protocol_type: String,
@@ -55,7 +52,6 @@ pub(super) struct Assignment {
 
 /// One member of an [`Assignment`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Assigned {
     pub(super) id: String,
     pub(super) instance_id: Option<String>,

@@ -276,7 +276,6 @@ pub(crate) async fn watch_elections(raft_node: Arc<RaftNode>, leaderless_timeout
 
 /// Triggers snapshots and log purges according to the size of the log.
 pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
-    let mut level = raft_node.view.level.applied();
     loop {
         // Wake up when the log has grown, or after the interval.
         let _ = timeout(COMPACT_INTERVAL, raft_node.log.grown()).await;
@@ -285,9 +284,7 @@ pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
             // Fails only if Raft has stopped.
             let _ = raft_node.raft.trigger().purge_log(upto).await;
         }
-        // An older release can read the level from any snapshot, whereas it may fail to decode the log.
-        let is_raised = std::mem::replace(&mut level, raft_node.view.level.applied()) < level;
-        if (is_raised || raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed())
+        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed() || raft_node.view.has_unsaved_level())
             && *raft_node.view.index().borrow() > index
         {
             let _ = raft_node.raft.trigger().snapshot().await;

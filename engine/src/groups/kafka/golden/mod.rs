@@ -6,7 +6,7 @@ use walrus_common::golden;
 
 #[test]
 fn events() {
-    golden::check::<Event>(include_str!("level1/events.json"));
+    golden::check_local::<Event>(include_str!("level1/events.json"));
 }
 
 #[test]

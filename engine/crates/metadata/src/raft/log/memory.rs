@@ -50,9 +50,7 @@ pub(super) fn encode_entry(entry: &Entry) -> io::Result<Vec<u8>> {
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     let json = unpack(bytes).map_err(|error| error.to_string())?;
-    // The checksum has matched, so the bytes are what some release wrote.
-    serde_json::from_slice(&json)
-        .map_err(|error| format!("{error}. If a newer release has used this directory, start that one instead"))
+    serde_json::from_slice(&json).map_err(|error| error.to_string())
 }
 
 impl Log {

@@ -77,7 +77,13 @@ impl RaftLog {
     /// Opens or creates the log at `path` and starts its writer.
     pub(crate) fn open(path: &Path) -> Result<Self, MetadataError> {
         let mut log = Log::default();
-        let file = LogFile::open(path, |kind, body| log.replay(kind, body))?;
+        let mut is_intact = false;
+        let file = LogFile::open(path, |kind, body| log.replay(kind, body).inspect_err(|_| is_intact = true));
+        let file = file.map_err(|error| match error {
+            // The checksum has matched, so the bytes are what some release wrote.
+            MetadataError::Corrupt { path, reason } if is_intact => MetadataError::Undecodable { path, reason },
+            error => error,
+        })?;
         log.capacity_bytes = file.capacity_bytes() as usize;
         let shared = Arc::new(Shared {
             log: Mutex::new(log),

@@ -30,7 +30,7 @@ pub(super) fn convert(mut content: Value) -> Option<Value> {
             // The oldest snapshots have this flag, which `lost` has replaced.
             segment.as_object_mut()?.remove("possible_loss");
         }
-        // Partition 0 comes first, and has seen every change of the settings.
+        // Partition 0 comes first, and its settings are the topic's.
         let new = || json!({ "id": id, "config": config, "configured": configured, "partitions": [] });
         topics.entry(name).or_insert_with(new)["partitions"].as_array_mut()?.push(json!(id));
         partitions.insert(id.to_string(), partition);

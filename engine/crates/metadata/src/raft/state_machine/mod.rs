@@ -18,7 +18,7 @@ use std::cell::Cell;
 use std::fs;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -75,6 +75,8 @@ pub(crate) struct View {
     snapshot_failed: AtomicBool,
     /// Follows the level of the applied state.
     pub(crate) level: Arc<LevelTracker>,
+    /// The applied index at which this process last saw the level rise, or 0.
+    raised_index: AtomicU64,
 }
 
 impl View {
@@ -110,6 +112,12 @@ impl View {
         self.snapshot_failed.load(Ordering::Acquire)
     }
 
+    /// Returns true if no durable snapshot has the current feature level. An older release can read the level from any
+    /// snapshot, whereas it may fail to decode the log.
+    pub(crate) fn has_unsaved_level(&self) -> bool {
+        self.snapshot_index() < self.raised_index.load(Ordering::Acquire)
+    }
+
     /// Waits until a durable snapshot covers more than `index`.
     pub(crate) async fn wait_snapshot(&self, index: u64) {
         // An error means that the state machine is gone, and the callers with it.
@@ -119,9 +127,13 @@ impl View {
     fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
         let mut applied = self.applied.write();
         let result = change(&mut applied);
-        self.level.set_applied(applied.state.level);
+        let index = applied.last.map_or(0, |id| id.index);
+        if applied.state.level != self.level.applied() {
+            self.level.set_applied(applied.state.level);
+            self.raised_index.store(index, Ordering::Release);
+        }
         // Publish under the lock, so that the index never runs ahead of the readable state.
-        self.index.send_replace(applied.last.map_or(0, |id| id.index));
+        self.index.send_replace(index);
         result
     }
 }
@@ -190,6 +202,7 @@ impl StateMachine {
             snapshot_index: watch::Sender::new(index),
             snapshot_failed: AtomicBool::new(false),
             level,
+            raised_index: AtomicU64::new(0),
         };
         Ok(StateMachine {
             path: path.to_owned(),
@@ -310,7 +323,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), StorageError<RaftId>> {
         let body = snapshot.into_inner();
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
-        let read = blocking(move || Ok((decode_content(&body)?, body)));
+        let level = Arc::clone(&self.view.level);
+        let read = blocking(move || {
+            level.check_reached(decode::<OnlyMeta>(&body)?.state.level).map_err(io::Error::other)?;
+            Ok((decode_content(&body)?, body))
+        });
         let (content, body) = read.await.map_err(failed)?;
         self.persist_with_retry(meta, body).await.map_err(failed)?;
         self.view.change(|applied| {
