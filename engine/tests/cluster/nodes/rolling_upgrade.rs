@@ -12,6 +12,7 @@ use walrus_testkit::eventually;
 use walrus_testkit::history::History;
 use walrus_testkit::process::binary;
 
+use crate::support::kafka_client::KafkaClient;
 use crate::support::load::Load;
 
 /// The longest acceptable interval without any acknowledgement.
@@ -35,6 +36,8 @@ impl Release {
 struct Upgrade {
     cluster: Cluster,
     history: History,
+    /// The offset that a Kafka group has committed.
+    committed: i64,
 }
 
 impl Upgrade {
@@ -43,7 +46,11 @@ impl Upgrade {
         let others = self.cluster.addresses().into_iter().filter(|(other, _)| *other != id).collect();
         let load = Load::start_on(others, "t");
         load.wait_acked(1);
+        self.committed += 1;
+        let mut kafka = KafkaClient::new(self.cluster.addresses(), "t");
+        eventually("the offset is committed", || kafka.commit("kafka-group", self.committed));
         step(&mut self.cluster, &load);
+        assert_eq!(self.committed_offset(id), self.committed);
         load.wait_acked(PROGRESS_RECORDS);
         let history = load.finish();
         let pause_ms = history.longest_pause_ms();
@@ -51,6 +58,14 @@ impl Upgrade {
         assert!(history.errors.is_empty(), "requests failed: {:?}", history.errors);
         assert!(pause_ms <= PAUSE_MS_MAX, "no record was acknowledged for {pause_ms} ms");
         self.history.merge(history);
+    }
+
+    fn committed_offset(&self, asked: u64) -> i64 {
+        let mut client = self.cluster.client(asked);
+        eventually("the group is listed", || {
+            let groups: Vec<Value> = serde_json::from_str(client.groups("t").ok()?).ok()?;
+            groups.iter().find(|row| row["group"] == "kafka-group")?["offset"].as_i64()
+        })
     }
 
     /// Restarts the nodes one at a time with `release`, as the runbook describes.
@@ -85,7 +100,7 @@ fn a_rolling_upgrade_and_downgrade_fail_no_request() {
     let old_level = level(&cluster, 1);
     let levels = Levels { max: Levels::SUPPORTED.max.max(Level(old_level.0 + 1)), ..Levels::SUPPORTED };
     let next = Release { binary: binary(), flags: vec![format!("--test-levels={levels}")] };
-    let mut upgrade = Upgrade { cluster, history: History::default() };
+    let mut upgrade = Upgrade { cluster, history: History::default(), committed: 0 };
 
     upgrade.roll(&[1], &next);
     let too_early = upgrade.cluster.client(2).cluster_upgrade(None).expect_err("two nodes are old").to_string();
