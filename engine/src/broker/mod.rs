@@ -16,6 +16,7 @@ mod group_admin;
 mod level;
 mod partition_limit;
 mod partitions;
+pub mod reassign;
 mod replica_states;
 pub mod route_appends;
 pub mod status;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The engine's layers from top to bottom. An entry names a top-level module or one of its children.
 const ENGINE: &[&str] = &[
+    "tools",
     "node",
     "server",
     "admin",
@@ -18,6 +19,7 @@ const ENGINE: &[&str] = &[
     "log/state_log",
     "log/append",
     "log/lifecycle",
+    "log/time_search",
     "log/read",
     "log/in_sync",
     "log/rpc",

@@ -52,6 +52,17 @@ pub enum PeerError {
     Rejected { node_id: NodeId, address: String, reason: &'static str },
 }
 
+impl PeerError {
+    /// Returns the cause, without the node and its address.
+    pub fn reason(&self) -> &str {
+        match self {
+            PeerError::UnknownNode(_) => "its address is unknown",
+            PeerError::Unreachable { reason, .. } => reason,
+            PeerError::Rejected { reason, .. } => reason,
+        }
+    }
+}
+
 /// A data connection whose handshake is complete. The owner defines the protocol spoken on it.
 #[derive(Debug)]
 pub struct DataConnection {
@@ -102,6 +113,8 @@ pub struct Local {
     pub address: String,
     /// Unset until the node has founded or joined a cluster.
     pub membership: OnceLock<Membership>,
+    /// The clusters that lost their majority and were replaced by this node's cluster. Set with `membership`.
+    pub former_clusters: OnceLock<Vec<u128>>,
     pub level: Arc<LevelTracker>,
 }
 
@@ -132,12 +145,33 @@ pub struct Peers {
     /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
     /// repeatedly.
     replaced: Arc<AtomicBool>,
+    /// The address of a node that has reported this node's cluster as one of its former clusters.
+    superseded_by: watch::Sender<Option<String>>,
     problems: Arc<Problems>,
 }
 
 impl Peers {
     pub fn new(local: Arc<Local>, lookup: Arc<NodeLookup>) -> Self {
-        Peers { local, lookup, learned: Arc::default(), replaced: Arc::default(), problems: Arc::default() }
+        Peers {
+            local,
+            lookup,
+            learned: Arc::default(),
+            replaced: Arc::default(),
+            problems: Arc::default(),
+            superseded_by: watch::Sender::new(None),
+        }
+    }
+
+    /// Returns the ids of the clusters that this node's cluster has replaced.
+    pub fn former_clusters(&self) -> &[u128] {
+        self.local.former_clusters.get().map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Waits until a node reports that a new cluster has replaced this node's cluster, and returns its address.
+    pub async fn superseded(&self) -> String {
+        let mut reports = self.superseded_by.subscribe();
+        // The wait cannot fail, because `self` holds a sender.
+        reports.wait_for(Option::is_some).await.ok().and_then(|address| address.clone()).unwrap_or_default()
     }
 
     /// Returns what this node knows about its cluster's feature level.
@@ -216,6 +250,10 @@ impl Peers {
             }
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),
+            Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
+                self.superseded_by.send_replace(Some(address.to_owned()));
+                Err(rejected("its cluster has replaced this one"))
+            }
             Verdict::Replaced => {
                 if !self.replaced.swap(true, Ordering::Relaxed) {
                     tracing::error!("{REPLACED}");
@@ -236,9 +274,14 @@ impl Peers {
     }
 
     async fn found_at(&self, address: &str, node_id: NodeId, incarnation_id: u64) -> Option<Membership> {
-        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
-        let (_, answer) = self.greet(address, NodeId::NONE, Purpose::Control).await.ok()?;
+        let answer = self.probe(address).await.ok()?;
         ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
+    }
+
+    /// Asks the node at `address` for its identity, whichever cluster it belongs to.
+    pub async fn probe(&self, address: &str) -> Result<HelloReply, PeerError> {
+        // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
+        Ok(self.greet(address, NodeId::NONE, Purpose::Control).await?.1)
     }
 
     /// Connects and exchanges the handshake, without checking the verdict.
@@ -329,6 +372,9 @@ impl Acceptor {
             {
                 Verdict::Replaced
             }
+            Verdict::OtherCluster if self.peers.former_clusters().contains(&hello.membership.cluster_id) => {
+                Verdict::Replaced
+            }
             Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
             verdict => verdict,
         };
@@ -343,7 +389,10 @@ impl Acceptor {
             }
         }
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
-            self.foreign.send_replace(Some(hello.clone()));
+            let earlier = self.foreign.send_replace(Some(hello.clone()));
+            if earlier.is_none() && membership.cluster_id != 0 {
+                tracing::error!(member = %hello.address, "another cluster lists this node; there may be two clusters");
+            }
         }
         if verdict != Verdict::Welcome {
             return Ok(());

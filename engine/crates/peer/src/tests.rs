@@ -13,7 +13,14 @@ fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
 fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
     let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
     let level = Arc::new(LevelTracker::new("1-2".parse().unwrap()));
-    let local = Local { node_id, incarnation_id: 1, address: address.into(), membership, level };
+    let local = Local {
+        node_id,
+        incarnation_id: 1,
+        address: address.into(),
+        membership,
+        former_clusters: OnceLock::new(),
+        level,
+    };
     let of_others = of_others.to_owned();
     let known =
         move |node_id| NodeRecord { address: (node_id == NodeId(1)).then(|| of_others.clone()), generation: newest };

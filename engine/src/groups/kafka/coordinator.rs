@@ -4,32 +4,28 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::random::random_u64;
 
 use super::messages::{Description, JoinRequest, Joined};
 use super::rebalance::Group;
-use super::records::Event;
-use super::state::State;
+use super::records::{Event, TopicPartition};
+use super::state::{State, tombstones};
 use super::{GroupError, PARTITIONS, SEGMENT_BYTES};
 use crate::log::Log;
 use crate::log::partition::Partition;
 use crate::log::state_log::StateLog;
 use crate::memory::MemoryBudget;
 
-/// Delay before a waiting request checks its group again, if the group has no deadline.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Maximum number of unused groups that are deleted with one append.
+/// Maximum number of groups that are cleaned up with one append.
 const CLEANUP_BATCH: usize = 32;
 
 /// Coordinates the groups of one internal partition.
 pub struct Coordinator {
-    log: Arc<Log>,
+    pub(super) log: Arc<Log>,
     /// The memory budget shared by the members of all groups on this node.
     memory: Arc<MemoryBudget>,
-    /// The groups. Its `changed` signal wakes waiting `JoinGroup` and `SyncGroup` requests.
     pub(super) state: Arc<StateLog<State>>,
 }
 
@@ -37,7 +33,7 @@ impl Coordinator {
     pub(super) fn new(log: Arc<Log>, partition: Arc<Partition>, memory: Arc<MemoryBudget>) -> Self {
         let (members, bytes_max) = (Arc::clone(&memory), log.config.group_state_bytes / PARTITIONS as usize);
         let empty = move || State::new(Arc::clone(&members), bytes_max);
-        let state = Arc::new(StateLog::new(Arc::clone(&log), partition, SEGMENT_BYTES, empty));
+        let state = Arc::new(StateLog::new(Arc::clone(&log), partition, SEGMENT_BYTES / 2, empty));
         Coordinator { log, memory, state }
     }
 
@@ -54,14 +50,13 @@ impl Coordinator {
             group.join(request, &self.memory, new_id, now)
         });
         let (member_id, before) = joined.await?;
-        self.state.changed.notify_waiters();
         if request.member_id.is_empty() && before.is_none() {
             // A static member replaced its previous instance. Persist that, or the next coordinator would fence the new
             // instance instead of the old one.
             self.write_assignment(name).await?;
         }
         let instance_id = request.instance_id.as_deref();
-        self.wait_for(name, |group| group.joined(&member_id, instance_id, before)).await
+        self.wait_for(name, &member_id, |group| group.joined(&member_id, instance_id, before)).await
     }
 
     /// Handles `SyncGroup` and returns the member's assignment. The group leader passes all assignments in
@@ -70,6 +65,7 @@ impl Coordinator {
         &self,
         name: &str,
         (member_id, instance_id, generation): (&str, Option<&str>, i32),
+        protocol: (Option<&str>, Option<&str>),
         assignments: &HashMap<String, Vec<u8>>,
     ) -> Result<Vec<u8>, GroupError> {
         self.state
@@ -79,6 +75,7 @@ impl Coordinator {
                 if group.is_joining() {
                     return Err(GroupError::Rebalancing);
                 }
+                group.check_protocol(protocol)?;
                 if !group.awaits_assignment_from(member_id) {
                     group.record_sync(member_id);
                     return Ok((Vec::new(), ()));
@@ -89,7 +86,7 @@ impl Coordinator {
                 Ok((vec![assigned], ()))
             })
             .await?;
-        self.wait_for(name, |group| group.partitions(member_id, instance_id, generation)).await
+        self.wait_for(name, member_id, |group| group.partitions(member_id, instance_id, generation)).await
     }
 
     /// Handles `Heartbeat`.
@@ -116,7 +113,6 @@ impl Coordinator {
             Ok(members.iter().map(|(id, instance_id)| group.leave(id, *instance_id, now)).collect())
         });
         let left: Vec<bool> = left.await?;
-        self.state.changed.notify_waiters();
         if left.contains(&true) {
             // Persist the change, so that the next coordinator does not wait for these members.
             self.write_assignment(name).await?;
@@ -163,68 +159,89 @@ impl Coordinator {
             .change(|state, now| match state.group(name, now) {
                 Err(_) => Err(GroupError::UnknownGroup),
                 Ok(group) if !group.has_no_members() => Err(GroupError::NotEmpty),
-                Ok(_) => Ok((vec![Event::Deleted { group: name.to_owned() }], ())),
+                Ok(group) => {
+                    // Clients that read the topic track each offset by its own key.
+                    let mut events = tombstones(name, group.offsets.keys());
+                    events.push(Event::Deleted { group: name.to_owned() });
+                    Ok((events, ()))
+                }
             })
             .await
     }
 
     /// Runs periodic maintenance. Replays the log if necessary, and records which groups have lost their last member so
-    /// that the next coordinator does not wait for it. Deletes empty groups without offsets and the offsets of deleted
-    /// partitions. Drops the whole state if another node has taken over.
-    pub async fn maintain(&self) -> Result<(), GroupError> {
-        let left: Vec<String> = self
-            .state
-            .with(|state, now| {
-                // An id above the number of applied commands belongs to a partition that this node has not seen yet.
-                let metadata = &self.log.metadata;
-                metadata.view(|known| {
-                    state.retain_offsets(|id| !known.has_assigned(id) || known.partition_by_id(id).is_some());
-                });
-                let all = state.groups.iter_mut();
-                let left = all.filter_map(|(name, group)| {
-                    group.tick(now);
-                    (group.has_unrecorded_departure() || group.is_unused()).then(|| name.clone())
-                });
-                Ok(left.collect())
-            })
-            .await?;
-        for names in left.chunks(CLEANUP_BATCH) {
+    /// that the next coordinator does not wait for it. Deletes obsolete offsets, and empty groups without offsets.
+    /// Drops the whole state if another node has taken over.
+    ///
+    /// Abandoned offsets expire if they are older than `cutoff_ms`.
+    pub async fn maintain(&self, cutoff_ms: u64) -> Result<(), GroupError> {
+        let due = self.state.with(|state, now| {
+            let due = state.groups.iter_mut().filter_map(|(name, group)| {
+                group.tick(now);
+                let has_obsolete = !self.obsolete_offsets(group, cutoff_ms).is_empty();
+                (has_obsolete || group.has_unrecorded_departure() || group.is_unused()).then(|| name.clone())
+            });
+            Ok(due.collect::<Vec<String>>())
+        });
+        let due = due.await?;
+        for names in due.chunks(CLEANUP_BATCH) {
             self.state
                 .change(|state, now| {
-                    Ok((names.iter().filter_map(|name| state.membership_event(name, now)).collect(), ()))
+                    Ok((names.iter().flat_map(|name| self.clean_up(state, name, cutoff_ms, now)).collect(), ()))
                 })
                 .await?;
         }
         Ok(())
     }
 
-    /// Waits until `check` returns a result for the group and the state behind that result is committed.
+    /// Returns the events of a group's maintenance. A group that loses its last offset is deleted by the next one.
+    fn clean_up(&self, state: &mut State, name: &str, cutoff_ms: u64, now: Instant) -> Vec<Event> {
+        let Ok(group) = state.group(name, now) else { return Vec::new() };
+        let mut events = tombstones(name, self.obsolete_offsets(group, cutoff_ms));
+        if !events.is_empty() {
+            tracing::info!(group = ?name, offsets = events.len(), "deleting expired offsets or those of deleted topics");
+        }
+        if group.has_unrecorded_departure() || group.is_unused() {
+            events.extend(state.membership_event(name, now));
+        }
+        events
+    }
+
+    /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.
+    fn obsolete_offsets<'a>(&self, group: &'a Group, cutoff_ms: u64) -> Vec<&'a TopicPartition> {
+        let mut obsolete = group.expired_offsets(cutoff_ms);
+        self.log.metadata.view(|known| {
+            // An id above the number of applied commands belongs to a partition that this node has not seen yet.
+            let is_deleted = |id| known.has_assigned(id) && known.partition_by_id(id).is_none();
+            let deleted = group.offsets.iter().filter(|(_, offset)| is_deleted(offset.partition_id));
+            obsolete.extend(deleted.map(|(partition, _)| partition));
+        });
+        obsolete
+    }
+
+    /// Waits until `check` returns the response to a member's request and the state behind it is committed.
     async fn wait_for<R>(
         &self,
         name: &str,
+        member_id: &str,
         check: impl Fn(&Group) -> Option<Result<R, GroupError>>,
     ) -> Result<R, GroupError> {
         let stopping = self.log.shutdown.stopping();
         tokio::pin!(stopping);
         loop {
-            let mut changed = std::pin::pin!(self.state.changed.notified());
-            changed.as_mut().enable();
             let found = self.state.read(|state, now| {
-                let group = state.groups.get_mut(name).ok_or(GroupError::UnknownMember)?;
-                let has_changed = group.tick(now);
-                Ok((check(group), group.next_deadline(), has_changed))
+                let group = state.group(name, now)?;
+                Ok((check(group), group.subscribe(member_id).zip(group.next_deadline())))
             });
-            let ((found, next_deadline, has_changed), last) = found.await?;
-            if has_changed {
-                self.state.changed.notify_waiters();
-            }
+            let ((found, wait), last) = found.await?;
             if let Some(found) = found {
                 self.state.confirm(last).await?;
                 return found;
             }
-            let next_deadline = next_deadline.unwrap_or_else(|| Instant::now() + RETRY_DELAY);
+            // Otherwise a later request of the same member has replaced this one.
+            let (mut changed, next_deadline) = wait.ok_or(GroupError::Rebalancing)?;
             tokio::select! {
-                () = changed => {}
+                _ = changed.changed() => {}
                 // Leadership has moved, so the members must find the new coordinator.
                 () = self.state.moved() => {}
                 () = tokio::time::sleep_until(next_deadline) => {}

@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use walrus_common::records::PREFIX_BYTES;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
+use walrus_metadata::QuorumStatus;
 use walrus_peer::frame::BadMessage;
 use walrus_store::{Certainty, FencedReplica};
 
@@ -59,8 +60,16 @@ pub enum ReplicaRequest {
         /// The segment's record count according to the metadata.
         count: u64,
     },
+    /// Requests the [`walrus_store::Summary`] of the node's replica.
+    Summary {
+        uid: SegmentUid,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
     /// Requests a [`NodeReport`].
     Report,
+    /// Asks the Raft leader for the progress of the Raft group.
+    Quorum,
 }
 
 /// The state of one node's replicas: see [`crate::log::in_sync`].
@@ -127,8 +136,12 @@ pub enum ReplicaResponse {
     },
     /// Number of leading records that the node holds, or 0 if its disk was replaced.
     Held(u64),
+    /// The encoded summary is attached.
+    Summary,
     /// The response to [`ReplicaRequest::Report`].
     Report(NodeReport),
+    /// The response to [`ReplicaRequest::Quorum`], or `None` if the node is not the Raft leader.
+    Quorum(Option<QuorumStatus>),
     /// The request failed.
     Failed { reason: String },
 }

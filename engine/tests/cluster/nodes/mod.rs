@@ -1,5 +1,6 @@
 //! Nodes that are killed, paused or restarted, or whose clock is wrong.
 
+mod coordinators_killed;
 mod followers_killed;
 mod full_stop;
 mod leader_killed;
@@ -7,4 +8,5 @@ mod one_node;
 mod paused_leader;
 mod rolling_restart;
 mod rolling_upgrade;
+mod seeds;
 mod wrong_clock;

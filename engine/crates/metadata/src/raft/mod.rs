@@ -391,7 +391,12 @@ impl RaftNode {
         let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };
         match self.propose(command).await {
             Ok(Outcome::Registered(generation)) => {
-                Ok(Reply::Join(Ok(Joined { cluster_id: format!("{:032x}", self.cluster_id), generation })))
+                let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();
+                Ok(Reply::Join(Ok(Joined {
+                    cluster_id: format!("{:032x}", self.cluster_id),
+                    generation,
+                    former_cluster_ids,
+                })))
             }
             Ok(Outcome::UnsupportedLevel(level)) => Ok(Reply::UnsupportedLevel(level)),
             Err(MetadataError::NodeIdInUse(node_id)) => Err(Rejection::NodeIdInUse(node_id)),

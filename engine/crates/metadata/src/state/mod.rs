@@ -17,6 +17,7 @@ pub(crate) mod level;
 mod nodes;
 pub mod seal_times;
 pub mod segment_spec;
+mod survivor;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,8 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::gaps::Loss;
+pub use self::nodes::DEFAULT_LISTENER;
+pub use self::survivor::{Holdings, Remains};
 pub use self::topics::{TopicConfig, TopicInfo};
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
@@ -54,8 +57,11 @@ pub struct NodeInfo {
     pub incarnation_id: u64,
     /// `host:port` for other nodes.
     pub peer_address: String,
-    /// `host:port` for clients.
+    /// `host:port` of its first listener for clients.
     pub client_address: String,
+    /// The `host:port` of each named listener. Empty if the node has only [`DEFAULT_LISTENER`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub listeners: BTreeMap<String, String>,
     /// The feature levels that its release supports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub levels: Levels,
@@ -118,8 +124,11 @@ pub struct SegmentInfo {
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
-    /// Upper bound, in milliseconds, on how far the record timestamps are ahead of the leader's clock. `None` if
-    /// unknown or not yet sealed.
+    /// Upper bound of the record timestamps. `None` until the segment is sealed, and if an earlier version sealed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_time_ms: Option<i64>,
+    /// How far the record timestamps are at most ahead of the leader's clock. Earlier versions stored this instead of
+    /// `max_time_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_ms: Option<u64>,
     /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
@@ -319,7 +328,7 @@ impl State {
         let next = open_segment(last.number + 1, tail, last.epoch.next(), &closing.next, at_ms);
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
-            last.ahead_ms = closing.ahead_ms;
+            (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);
             last.incomplete.clone_from(&closing.incomplete);
             if let Some(holders) = &closing.holders {
                 last.replicas = holders.clone();
@@ -438,6 +447,7 @@ pub(crate) fn open_segment(
         write_quorum: placement.write_quorum,
         phase: Phase::Open,
         opened_at_ms: at_ms,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     }

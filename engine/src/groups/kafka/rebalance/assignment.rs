@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
 
 use super::{Group, Phase, check_capacity};
 use crate::groups::kafka::GroupError;
@@ -13,6 +14,16 @@ use crate::groups::kafka::records::{Assigned, Assignment};
 use crate::memory::MemoryBudget;
 
 impl Group {
+    /// Checks the protocol type and name of a `SyncGroup` request. Older requests have neither.
+    pub(in crate::groups::kafka) fn check_protocol(
+        &self,
+        (protocol_type, name): (Option<&str>, Option<&str>),
+    ) -> Result<(), GroupError> {
+        let is_same = protocol_type.is_none_or(|protocol_type| protocol_type == self.protocol_type)
+            && name.is_none_or(|name| name == self.protocol);
+        if is_same { Ok(()) } else { Err(GroupError::NoCommonProtocol) }
+    }
+
     /// Checks that the assignments that the leader sent, by member id, fit the budget.
     pub(in crate::groups::kafka) fn check_assignment(
         &self,
@@ -20,7 +31,7 @@ impl Group {
         budget: &Arc<MemoryBudget>,
     ) -> Result<(), GroupError> {
         let (mut bytes, mut held) = (0, 0);
-        for (id, member) in &self.members {
+        for (id, member) in self.members.iter() {
             bytes += member_bytes(&member.client_id, member.instance_id.as_deref(), &member.protocols);
             bytes += assignments.get(id).map_or(0, Vec::len);
             held += member.memory.bytes();
@@ -48,13 +59,22 @@ impl Group {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            members: self.members.iter().map(|(id, known)| member((id, known))).collect(),
+            // Rewriting an empty group must not postpone the expiry of its offsets.
+            time_ms: if self.is_occupied { now_ms() } else { self.assigned_ms },
+            members: self.members.iter().map(member).collect(),
         }
     }
 
     /// Returns the current assignment, or `None` during a rebalance.
     pub(in crate::groups::kafka) fn stable_assignment(&self) -> Option<Assignment> {
         matches!(self.phase, Phase::Stable | Phase::Empty).then(|| self.assignment(None))
+    }
+
+    /// Returns what a compaction stores for a group that is rebalancing: no members, as of now. Without it, the next
+    /// coordinator would take the group for long abandoned and expire its offsets before the members return.
+    pub(in crate::groups::kafka) fn placeholder(&self) -> Assignment {
+        let (generation, protocol_type) = (self.generation, self.protocol_type.clone());
+        Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
     }
 
     /// Applies an assignment from the log. The sessions of members that were unknown here start now.
@@ -64,11 +84,15 @@ impl Group {
         budget: &Arc<MemoryBudget>,
         now: Instant,
     ) {
+        if assignment.members.is_empty() && matches!(self.phase, Phase::Joining { .. } | Phase::Syncing) {
+            // A placeholder is meant only for the next coordinator.
+            return;
+        }
         self.complete_pending(now);
-        let Assignment { generation, protocol_type, protocol, leader, members } = assignment;
-        self.has_members_in_log = !members.is_empty();
+        let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
+        (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);
         self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
-        let mut before = std::mem::take(&mut self.members);
+        let mut before = self.members.take_all();
         for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members
         {
             let known = before.remove(&id);
@@ -88,12 +112,12 @@ impl Group {
                 protocols,
                 partitions,
                 seen,
-                waits: false,
+                waiter: None,
                 sync_by,
                 has_joined_here,
                 memory: budget.force_reserve(bytes),
             };
-            self.members.insert(id, Box::new(member));
+            self.members.insert(id, member);
         }
         (self.generation, self.protocol_type, self.protocol, self.leader) =
             (generation, protocol_type, protocol, leader);

@@ -23,6 +23,7 @@ fn state(nodes: u64) -> State {
             incarnation_id: 10 * node_id,
             peer_address: String::new(),
             client_address: String::new(),
+            listeners: BTreeMap::new(),
             levels: walrus_common::level::Levels::default(),
         };
         state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
@@ -146,6 +147,7 @@ fn closing(segment: SegmentAt) -> Closing {
         next: Placement::default(),
         cursors: Vec::new(),
         hands_over: false,
+        max_time_ms: None,
         ahead_ms: None,
         incomplete: Vec::new(),
     }

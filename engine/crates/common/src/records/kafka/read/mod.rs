@@ -5,8 +5,11 @@
 //! ```
 //! The attributes are one byte and all other numbers are zigzag varints. A length of −1 means null.
 
+mod entire;
+
 use std::io::{self, BufRead, Read, Take};
 
+pub use self::entire::EntireRecord;
 use super::compression::{Decoder, Stream};
 use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, batches};
 use crate::records::{PREFIX_BYTES, put_prefix};
@@ -151,7 +154,7 @@ fn for_each_chunk(input: &mut impl BufRead, mut bytes: u64, mut visit: impl FnMu
 }
 
 #[inline]
-fn read_length(input: &mut impl BufRead) -> io::Result<u64> {
+pub(super) fn read_length(input: &mut impl BufRead) -> io::Result<u64> {
     u64::try_from(read_varint(input)?).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
@@ -170,12 +173,12 @@ fn read_byte(input: &mut impl BufRead) -> io::Result<u8> {
 
 /// Reads a 32-bit number. Consumers would fail on a wider one, or truncate it.
 #[inline]
-fn read_varint(input: &mut impl BufRead) -> io::Result<i64> {
+pub(super) fn read_varint(input: &mut impl BufRead) -> io::Result<i64> {
     i32::try_from(read_zigzag(input, 5)?).map(i64::from).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
 #[inline]
-fn read_varlong(input: &mut impl BufRead) -> io::Result<i64> {
+pub(super) fn read_varlong(input: &mut impl BufRead) -> io::Result<i64> {
     read_zigzag(input, 10)
 }
 

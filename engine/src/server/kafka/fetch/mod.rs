@@ -1,0 +1,404 @@
+//! `Fetch`: reads record batches from several partitions, and waits for new records if there are too few.
+
+mod wait;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+use walrus_common::platform::net::CAN_SEND_FILES;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_store::RecordBytes;
+
+use self::wait::{Unread, wait_for_bytes, wait_for_data};
+use super::connection::{Connection, Header, Request};
+use super::errors::Code;
+use super::internal_name;
+use super::leader_wait::LeaderWait;
+use super::messages::records::{
+    FetchRequest, FetchResponse, FetchTopic, FetchablePartitionResponse, FetchableTopicResponse,
+};
+use super::topic_ids::{find_topic, first_partition_id};
+use super::wire::Records;
+use crate::broker::forward::messages::BrokerRequest;
+use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
+use crate::error::ErrorKind;
+use crate::log::partition::reader::Read;
+use crate::log::partition::{Partition, Route};
+use crate::server::connection::Close;
+use crate::server::reply_memory::ReplyMemory;
+use crate::server::stored_reply::{Part, Source};
+
+/// How long a fetch waits for a partition without a leader. A rollover usually finishes within this time.
+const ROLLOVER_TIMEOUT: Duration = Duration::from_millis(200);
+/// While reply memory is scarce, a reply of this size takes no further partitions: a slow client would only release
+/// them.
+const SCARCE_REPLY_BYTES: usize = 512 << 10;
+/// From this version on, a request has topic ids instead of names.
+const TOPIC_ID_VERSION: i16 = 13;
+
+/// One partition of the request.
+struct FetchPartition<'a> {
+    /// The topic's name, or the error for an id that could not be resolved.
+    topic: Result<&'a str, Code>,
+    /// The id of the topic's partition 0, if the request names the topic by id.
+    topic_id: Option<PartitionId>,
+    index: i32,
+    offset: i64,
+    max_bytes: usize,
+}
+
+impl FetchPartition<'_> {
+    /// Starts to count the requested bytes. Returns `None` if only a read can tell what the response should be.
+    fn unread(&self, broker: &Broker) -> Option<Unread> {
+        let partition = broker.log.partitions.get(&internal_name(self.topic.ok()?, self.index)?)?;
+        Unread::new(partition, Offset(u64::try_from(self.offset).ok()?), self.max_bytes)
+    }
+}
+
+struct Fetch<'a> {
+    wait: Duration,
+    min_bytes: usize,
+    max_bytes: usize,
+    /// The partitions of all topics, in request order.
+    partitions: Vec<FetchPartition<'a>>,
+}
+
+/// One partition of the response.
+struct PartitionData {
+    code: Code,
+    /// The offset after the last committed record, as far as this node knows.
+    high_watermark: i64,
+    first: i64,
+    records: Vec<RecordBytes>,
+    /// How to read `records` again.
+    source: Option<Source>,
+    /// The partition and offset at which to wait for more records. `None` after an error.
+    next: Option<(Arc<Partition>, Offset)>,
+}
+
+impl PartitionData {
+    fn error(code: Code) -> Self {
+        PartitionData { code, high_watermark: -1, first: -1, records: Vec::new(), source: None, next: None }
+    }
+
+    /// Builds the entry for a successful read from `offset`.
+    fn read(partition: Arc<Partition>, offset: Offset, max_bytes: usize, read: Read) -> Self {
+        let (first, end) = {
+            let chain = partition.chain();
+            (chain.first_offset, chain.end_of_records(chain.last().end_offset()))
+        };
+        // The client may have read records that were lost since. Never report a high watermark below its position.
+        let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
+        let source = (read.count > 0).then(|| Source {
+            partition: Arc::clone(&partition.name),
+            offset,
+            count: read.count,
+            max_bytes,
+            form: RecordFormat::Kafka,
+        });
+        let next = Some((partition, read.next_offset));
+        PartitionData {
+            code: Code::None,
+            high_watermark: high_watermark.0 as i64,
+            first: first.0 as i64,
+            records: read.chunks,
+            source,
+            next,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.records.iter().map(RecordBytes::len).sum()
+    }
+
+    /// Returns true if the read stopped before the high watermark, so that waiting would not enlarge the response.
+    fn is_truncated(&self) -> bool {
+        let next = self.next.as_ref().map_or(self.high_watermark, |(_, next)| next.0 as i64);
+        next < self.high_watermark
+    }
+}
+
+impl<'a> Fetch<'a> {
+    /// `names` are the resolved topic ids. It is empty if the request has names itself.
+    fn new(request: &FetchRequest<'a>, names: &'a [Result<Arc<str>, Code>]) -> Self {
+        let mut partitions = Vec::new();
+        for (position, topic) in request.topics.iter().enumerate() {
+            let (name, topic_id) = match names.get(position) {
+                None => (Ok(topic.topic), None),
+                Some(Ok(name)) => (Ok(&**name), Some(first_partition_id(topic.topic_id))),
+                Some(Err(code)) => (Err(*code), None),
+            };
+            partitions.extend(topic.partitions.iter().map(|wanted| FetchPartition {
+                topic: name,
+                topic_id,
+                index: wanted.partition,
+                offset: wanted.fetch_offset,
+                max_bytes: wanted.partition_max_bytes.max(0) as usize,
+            }));
+        }
+        Fetch {
+            wait: Duration::from_millis(request.max_wait_ms.max(0) as u64),
+            min_bytes: request.min_bytes.max(0) as usize,
+            max_bytes: request.max_bytes.max(0) as usize,
+            partitions,
+        }
+    }
+}
+
+impl Connection {
+    /// Fetch sessions are not supported: the response has session id 0, so every request lists all its partitions.
+    pub(super) async fn fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let sent: FetchRequest<'_> = request.decode()?;
+        let broker = Arc::clone(&self.channel.broker);
+        let by_id = if request.header.version >= TOPIC_ID_VERSION { &sent.topics[..] } else { &[] };
+        let names = self.channel.send_while(pin!(names_of(&broker, by_id))).await?;
+        let fetch = Fetch::new(&sent, &names);
+        let longest = Duration::from_millis(broker.log.config.max_fetch_wait_ms);
+        let mut deadline = Instant::now() + fetch.wait.min(longest);
+        // A request reserves no reply memory while it waits for records.
+        let (mut memory, mut has_capacity) = (ReplyMemory::default(), true);
+        let mut min_bytes = fetch.min_bytes.min(fetch.max_bytes.min(broker.log.config.max_frame_bytes).max(1));
+        if min_bytes > 1
+            && let Some(unread) = fetch.partitions.iter().map(|wanted| wanted.unread(&broker)).collect()
+        {
+            self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, min_bytes, deadline))).await?;
+        }
+        loop {
+            let found = self.channel.send_while(Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory))).await?;
+            let bytes = found.iter().map(PartitionData::bytes).sum::<usize>();
+            // A closing Java consumer sends a fetch without partitions and waits for the response.
+            let is_enough = found.is_empty()
+                || bytes >= min_bytes
+                || found.iter().any(|found| found.code != Code::None || bytes > 0 && found.is_truncated());
+            if !is_enough && Instant::now() < deadline && !broker.log.shutdown.is_stopping() {
+                memory = ReplyMemory::default();
+                let missing = min_bytes - bytes;
+                let unread = |(wanted, found): (&FetchPartition<'_>, &PartitionData)| {
+                    let (partition, offset) = found.next.clone()?;
+                    Unread::new(partition, offset, wanted.max_bytes.saturating_sub(found.bytes()))
+                };
+                let unread = (missing > 1).then(|| fetch.partitions.iter().zip(&found).map(unread).collect()).flatten();
+                let next: Vec<_> = found.into_iter().filter_map(|found| found.next).collect();
+                self.channel.send_while(Box::pin(wait_for_data(&broker, &next, deadline))).await?;
+                if let Some(unread) = unread {
+                    self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, missing, deadline))).await?;
+                }
+                if bytes > 0 {
+                    // No record is read a third time, even if a rollover ended the wait early.
+                    min_bytes = 1;
+                }
+                continue;
+            }
+            if memory.grow(&broker, bytes).is_err() {
+                drop(found);
+                if self.channel.wait_for_memory(&mut memory, bytes).await?.is_err() {
+                    // Slow clients hold the reply memory. Respond without records, so that this client retries.
+                    (has_capacity, deadline) = (false, Instant::now());
+                }
+                continue;
+            }
+            let parts = encode(request.header, &sent.topics, found);
+            return self.channel.send_parts(parts, memory).await;
+        }
+    }
+}
+
+async fn names_of(broker: &Broker, topics: &[FetchTopic<'_>]) -> Vec<Result<Arc<str>, Code>> {
+    let mut names = Vec::with_capacity(topics.len());
+    for topic in topics {
+        names.push(match find_topic(&broker.log, topic.topic_id).await {
+            Ok(first) => Ok(Arc::clone(&first.name)),
+            Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Err(Code::UnknownTopicId),
+            Err(rejection) => Err(code_of(rejection.kind)),
+        });
+    }
+    names
+}
+
+/// Returns the parts of the response. The records are not copied, so the fields between them are separate parts.
+fn encode(header: Header, topics: &[FetchTopic<'_>], found: Vec<PartitionData>) -> Vec<Part> {
+    let mut unused = found.iter();
+    let responses = topics.iter().map(|topic| {
+        let partitions =
+            topic.partitions.iter().zip(unused.by_ref()).map(|(wanted, found)| FetchablePartitionResponse {
+                partition_index: wanted.partition,
+                error_code: found.code,
+                high_watermark: found.high_watermark,
+                // Without transactions, the last stable offset equals the high watermark.
+                last_stable_offset: found.high_watermark,
+                log_start_offset: found.first,
+                records: Records { bytes: found.bytes() },
+                ..Default::default()
+            });
+        FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions: partitions.collect() }
+    });
+    let response = FetchResponse { responses: responses.collect(), ..Default::default() };
+    // Usually enough for the fields, so that the buffer is allocated once.
+    let mut fields = Vec::with_capacity(64 * (1 + found.len()));
+    let gaps = header.put_response(&mut fields, &response);
+    let fields = Bytes::from(fields);
+    let (mut parts, mut start) = (Vec::with_capacity(2 * gaps.len() + 1), 0);
+    for ((position, _), found) in gaps.into_iter().zip(found.into_iter().filter(|found| found.bytes() > 0)) {
+        parts.push(Part::literal(fields.slice(start..position)));
+        parts.push(Part::records(found.records, 0, found.source.expect("a read with records has a source")));
+        start = position;
+    }
+    parts.push(Part::literal(fields.slice(start..)));
+    parts
+}
+
+/// Reads the partitions in order until the size limit is reached. The first batch is returned even if it exceeds the
+/// limit. Without `has_capacity`, only offsets and errors are returned.
+///
+/// `memory` grows with each read, so that requests that wait for their next partition stay within the reply budget.
+async fn read_all(
+    broker: &Arc<Broker>,
+    fetch: &Fetch<'_>,
+    mut has_capacity: bool,
+    memory: &mut ReplyMemory,
+) -> Vec<PartitionData> {
+    // Regardless of the client's limit, a response exceeds `--max-frame-bytes` by at most one batch.
+    let mut bytes_left = fetch.max_bytes.min(broker.log.config.max_frame_bytes);
+    let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, fetch.partitions.len());
+    let mut all = Vec::with_capacity(fetch.partitions.len());
+    let mut bytes = 0;
+    for wanted in &fetch.partitions {
+        let mut found = read(broker, wanted, has_capacity.then_some(bytes_left), leader_wait).await;
+        let is_idle = found.code == Code::None && found.records.is_empty();
+        if !is_idle && wanted.topic_id.is_some_and(|id| !is_from_topic(broker, id, &found)) {
+            found = PartitionData::error(Code::UnknownTopicId);
+        }
+        // A client that cannot receive more than it asked for would repeat the same fetch forever.
+        let exceeds = bytes > 0 && bytes + found.bytes() > fetch.max_bytes;
+        if !found.records.is_empty() && (exceeds || memory.grow(broker, bytes + found.bytes()).is_err()) {
+            has_capacity = false;
+            // If these are the first records, the caller waits for memory. Otherwise leave them for the next fetch.
+            if bytes > 0 {
+                // A failed `grow` has released the reservation for the earlier records.
+                let _ = memory.grow(broker, bytes);
+                found = read(broker, wanted, None, leader_wait).await;
+            }
+        }
+        bytes += found.bytes();
+        bytes_left = bytes_left.saturating_sub(found.bytes());
+        has_capacity &= bytes_left > 0 || found.records.is_empty();
+        has_capacity &= bytes < SCARCE_REPLY_BYTES || !broker.replies.is_scarce();
+        all.push(found);
+    }
+    all
+}
+
+/// Returns true if a read by name reached the topic with this id, rather than an earlier or later topic of that name.
+/// Call it after the read. Ids only rise, so the partitions of an earlier topic have lower ones.
+fn is_from_topic(broker: &Broker, id: PartitionId, found: &PartitionData) -> bool {
+    found.next.as_ref().is_none_or(|(partition, _)| partition.id >= id)
+        && broker.log.metadata.view(|state| state.partition_by_id(id).is_some())
+}
+
+/// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
+async fn read(
+    broker: &Arc<Broker>,
+    wanted: &FetchPartition<'_>,
+    capacity: Option<usize>,
+    leader_wait: LeaderWait,
+) -> PartitionData {
+    let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
+        return PartitionData::error(Code::OffsetOutOfRange);
+    };
+    let name = wanted.topic.and_then(|topic| internal_name(topic, wanted.index).ok_or(Code::UnknownTopicOrPartition));
+    let name = match name {
+        Ok(name) => name,
+        Err(code) => return PartitionData::error(code),
+    };
+    let partition = match broker.log.partition(&name).await {
+        Ok(partition) => partition,
+        Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
+    };
+    if offset >= partition.tail()
+        && (!broker.log.lease.is_valid() || !is_led_here(broker, &partition, leader_wait).await)
+    {
+        // Another node may have newer records. Fail quickly, because the other partitions may have records to return.
+        return PartitionData::error(Code::NotLeaderOrFollower);
+    }
+    let Some(bytes_left) = capacity else {
+        // Skip the read: it might go to another node, only to be discarded.
+        return PartitionData::read(partition, offset, 0, Read { next_offset: offset, count: 0, chunks: Vec::new() });
+    };
+    let (max_records, max_bytes) = (u64::MAX, wanted.max_bytes.min(bytes_left));
+    let request =
+        BrokerRequest::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: RecordFormat::Kafka };
+    // Another node sends the records in Kafka format, in which short text records are larger.
+    let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
+    let context =
+        RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: CAN_SEND_FILES };
+    let read = match broker.handle(request, context).await {
+        Ok(BrokerResponse::Records(read)) => read,
+        Ok(_) => return PartitionData::error(Code::NotLeaderOrFollower),
+        Err(rejection) => return PartitionData::error(code_of(rejection.kind)),
+    };
+    if read.count == 0 && matches!(partition.chain().route(), Route::Node(_)) {
+        // Consumers must wait for new records at the leader.
+        return PartitionData::error(Code::NotLeaderOrFollower);
+    }
+    PartitionData::read(partition, offset, max_bytes, read)
+}
+
+/// Returns a code that is valid in a fetch response. Java consumers treat any other as fatal, even a retriable one.
+fn code_of(kind: ErrorKind) -> Code {
+    match kind.into() {
+        code @ (Code::OffsetOutOfRange | Code::UnknownTopicOrPartition | Code::NotLeaderOrFollower) => code,
+        _ => Code::StorageError,
+    }
+}
+
+/// Returns true if this node leads the partition, waiting briefly if it has no leader. The fetch is not forwarded to
+/// another leader, because the client would then learn neither the new leader nor its own lag.
+async fn is_led_here(broker: &Broker, partition: &Partition, leader_wait: LeaderWait) -> bool {
+    if partition.chain().route() == Route::Wait && leader_wait.is_over(&broker.log, partition) {
+        return false;
+    }
+    let route = partition.wait_for(|chain| Some(chain.route()).filter(|route| *route != Route::Wait));
+    timeout_at(leader_wait.deadline, route).await.is_ok_and(|route| route == Route::Here)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transient_errors_map_to_codes_that_consumers_retry() {
+        for kind in [ErrorKind::Overloaded, ErrorKind::Timeout, ErrorKind::DiskFull, ErrorKind::Corrupt] {
+            assert_eq!(code_of(kind), Code::StorageError);
+        }
+        assert_eq!(code_of(ErrorKind::NotReady), Code::NotLeaderOrFollower);
+        assert_eq!(code_of(ErrorKind::UnknownTopic), Code::UnknownTopicOrPartition);
+    }
+
+    /// Such a node does not know the high watermark. If it forwarded the fetch, the client would seem to have no lag.
+    #[cfg(not(feature = "sim"))]
+    #[test]
+    fn a_node_without_a_replica_redirects_consumers_to_the_leader() {
+        use walrus_common::types::TopicSettings;
+
+        use crate::node::test_nodes::{Running, eventually};
+
+        let dirs = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
+        let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path()]);
+        let mut client = nodes[0].client();
+        client.register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() }).expect("is registered");
+        client.put("t", b"x").expect("is stored");
+        let partition = |node: &Running| eventually("it knows the topic", || node.log().partitions.get("t"));
+        let leader = eventually("a node leads", || nodes.iter().position(|node| partition(node).is_led_here()));
+        let code_of = |node: &Running| {
+            let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1000 };
+            let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
+            node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait)).code
+        };
+        assert_eq!(code_of(&nodes[leader]), Code::None);
+        assert_eq!(code_of(&nodes[1 - leader]), Code::NotLeaderOrFollower);
+    }
+}
