@@ -210,6 +210,7 @@ impl Node {
         }
         self.broker.log.shutdown.stop_leading();
         let left = async {
+            self.broker.log.metadata.announce_stop().await;
             loop {
                 let led: Vec<_> =
                     self.broker.log.partitions.all().into_iter().filter(|partition| partition.is_led_here()).collect();

@@ -286,6 +286,14 @@ impl Metadata {
         }
     }
 
+    /// Tells the controller to give this node no new segments, because it is shutting down. If that fails, the next
+    /// lease renewal does so.
+    pub async fn announce_stop(&self) {
+        let raft_node = Arc::clone(&self.raft_node);
+        raft_node.stopping.store(true, Ordering::Release);
+        let _ = self.runtime.spawn(async move { raft_node.request_lease().await }).await;
+    }
+
     /// Transfers Raft leadership if this node has it, which takes about 0.3 s. Call it before shutting down: this
     /// process never leads again.
     pub async fn transfer_leadership(&self) {

@@ -38,6 +38,8 @@ pub(crate) enum Request {
         incarnation_id: u64,
         #[serde(default)]
         full: bool,
+        /// True if the sender is shutting down, so that it should get no new segments.
+        stopping: bool,
     },
     /// Asks a follower to start an election, as part of a leadership transfer.
     Elect { target: RaftId },

@@ -131,8 +131,9 @@ fn fill_in(
     }
     let now = raft_node.clock.now();
     let (mut live, full) = {
+        let nodes = raft_node.view.read(|state| state.nodes.len());
         let granter = raft_node.granter();
-        (granter.live(now), granter.full())
+        (granter.available(now, nodes), granter.full())
     };
     raft_node.view.read(|state| {
         // Ignore leases of old incarnations: a restarted node registers before it gets a new lease.

@@ -63,6 +63,8 @@ struct Leading {
     nodes: BTreeMap<NodeId, Granted>,
     /// Nodes that last reported a full disk.
     full: BTreeSet<NodeId>,
+    /// The nodes that are shutting down.
+    stopping: BTreeSet<NodeId>,
     /// Nodes whose renewals are rejected, so that their leases expire.
     withheld: BTreeSet<NodeId>,
     /// By node id: the incarnation that was last admitted, and the deadline for its first lease.
@@ -169,6 +171,25 @@ impl Granter {
         } else {
             leading.full.remove(&node_id);
         }
+    }
+
+    /// Records whether a node is shutting down.
+    pub(crate) fn record_stopping(&mut self, node_id: NodeId, stopping: bool) {
+        let Some(leading) = &mut self.leading else { return };
+        if stopping {
+            leading.stopping.insert(node_id);
+        } else {
+            leading.stopping.remove(&node_id);
+        }
+    }
+
+    /// Returns the live nodes that may get new segments, in a cluster of `nodes`. A segment given to a node that is
+    /// about to exit would stall until its lease has expired. Such nodes count only if the others are no majority,
+    /// because a write quorum may need them then.
+    pub(crate) fn available(&self, now: Instant, nodes: usize) -> LiveNodes {
+        let mut staying = self.live(now);
+        staying.retain(|node_id, _| self.leading.as_ref().is_some_and(|leading| !leading.stopping.contains(node_id)));
+        if 2 * staying.len() > nodes { staying } else { self.live(now) }
     }
 
     /// Returns the nodes that last reported a full disk.

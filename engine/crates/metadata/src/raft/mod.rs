@@ -83,7 +83,7 @@ pub(crate) struct RaftNode {
     pub(crate) granter: Mutex<Granter>,
     /// True if this node has stopped acting as leader, even if Raft still reports it as one.
     pub(crate) resigned: AtomicBool,
-    /// True during shutdown, which makes `resigned` permanent.
+    /// True during shutdown, which makes `resigned` permanent. Lease requests report it.
     pub(crate) stopping: AtomicBool,
     pub(crate) self_check: SelfCheck,
     /// How long voters reject candidates after hearing from a leader. Equals the longest election timeout.
@@ -303,12 +303,15 @@ impl RaftNode {
     }
 
     /// Requests a lease once, and waits until this node has applied the index that the grant names.
-    async fn request_lease(&self) -> Result<(), Rejection> {
+    pub(crate) async fn request_lease(&self) -> Result<(), Rejection> {
         let full = self.self_check.store.write_error().is_some() || self.view.snapshot_failed();
+        let stopping = self.stopping.load(Ordering::Acquire);
+        self.granter().record_stopping(self.node_id, stopping);
         let index = match self.leader() {
             Some(leader) if leader == self.node_id => self.grant(self.node_id, self.info.incarnation_id, full).await,
             Some(leader) => {
-                let request = Request::Lease { node_id: self.node_id, incarnation_id: self.info.incarnation_id, full };
+                let request =
+                    Request::Lease { node_id: self.node_id, incarnation_id: self.info.incarnation_id, full, stopping };
                 match rpc::call(&self.nodes.control(leader), request).await {
                     Ok(Reply::Lease(result)) => result,
                     _ => Err(Rejection::NotLeader),
@@ -357,7 +360,8 @@ impl RaftNode {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
             }
             Request::ReadIndex => Reply::ReadIndex(self.read_index_batcher.confirm().await),
-            Request::Lease { node_id, incarnation_id, full } => {
+            Request::Lease { node_id, incarnation_id, full, stopping } => {
+                self.granter().record_stopping(node_id, stopping);
                 Reply::Lease(self.grant(node_id, incarnation_id, full).await)
             }
             Request::Elect { target } if meant(target) => {
