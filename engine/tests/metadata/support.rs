@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use tempfile::TempDir;
+use walrus_common::level::Levels;
 use walrus_common::types::{DirectoryStamp, NodeId};
 use walrus_metadata::state::{Command, Outcome, State, fixtures};
 use walrus_metadata::{Metadata, MetadataError, Setup, Timeouts};
@@ -78,6 +79,7 @@ impl MetadataCluster {
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
+            levels: Levels::default(),
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use walrus_common::level::UnsupportedLevel;
 use walrus_common::types::NodeId;
 
 /// An error from the metadata layer.
@@ -23,12 +24,21 @@ pub enum MetadataError {
          start with --join to replicate the records from the other nodes"
     )]
     Corrupt { path: PathBuf, reason: String },
+    /// The Raft log is intact, but holds something that this release does not know.
+    #[error(
+        "{path} cannot be decoded: {reason}. It was probably written at a higher feature level; start the release that \
+         last used this directory"
+    )]
+    Undecodable { path: PathBuf, reason: String },
     /// A file has an unsupported format version.
     #[error(
         "{path} has metadata format {found}, this program reads format {wanted}; use the matching version or another \
          --data-dir"
     )]
     Version { path: PathBuf, found: u32, wanted: u32 },
+    /// This release does not support the cluster's feature level.
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
     /// The Raft log is full and cannot be purged until a snapshot has been written.
     #[error("the metadata log is full and cannot be purged until a snapshot is written; check the free disk space")]
     Full,

@@ -39,6 +39,7 @@ pub mod state;
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::level::Level;
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::Hello;
 use walrus_peer::{PeerListener, Peers};
@@ -97,6 +98,11 @@ impl Metadata {
     /// Reads the state. Keep the closure short, because it blocks the state machine, and do not nest calls.
     pub fn view<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         self.raft_node.view.read(read)
+    }
+
+    /// Returns the feature level that this node has applied. It may send and write what this level allows.
+    pub fn level(&self) -> Level {
+        self.raft_node.view.level.applied()
     }
 
     /// Returns the random id that this process drew at start-up.
@@ -267,6 +273,12 @@ impl Metadata {
         }
     }
 
+    /// Completes when this node learns that it does not support the cluster's feature level, and returns the error to
+    /// exit with. Raft may stop as a consequence.
+    pub async fn unsupported_level(&self) -> MetadataError {
+        self.raft_node.view.level.refused().await.into()
+    }
+
     /// Completes with the cause when Raft has stopped permanently. openraft stops when its log fails, and occasionally
     /// when it is about to send a snapshot to a node that has just been elected.
     pub async fn raft_stopped(&self) -> MetadataError {
@@ -279,6 +291,14 @@ impl Metadata {
                 return MetadataError::Raft("its task ended without reporting an error".into());
             }
         }
+    }
+
+    /// Tells the controller to give this node no new segments, because it is shutting down. If that fails, the next
+    /// lease renewal does so.
+    pub async fn announce_stop(&self) {
+        let raft_node = Arc::clone(&self.raft_node);
+        raft_node.stopping.store(true, Ordering::Release);
+        let _ = self.runtime.spawn(async move { raft_node.request_lease(raft_node.timeouts.lease).await }).await;
     }
 
     /// Transfers Raft leadership if this node has it, which takes about 0.3 s. Call it before shutting down: this

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use openraft::{CommittedLeaderId, LogId};
+use walrus_common::level::{LevelTracker, Levels};
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u128;
@@ -68,7 +69,7 @@ impl StoppedMetadata {
         if stored.last_index() < log.purged_index {
             return Err(vec![MetadataError::forgotten(&snapshot_path, "is missing or older than the Raft log")]);
         }
-        stored.apply(log.entries);
+        stored.apply(log.entries).map_err(|error| vec![error.into()])?;
         Ok(Some(StoppedMetadata {
             last_term: stored.last_term(),
             last_index: stored.last_index(),
@@ -110,6 +111,7 @@ impl StoppedMetadata {
             address: String::new(),
             membership: OnceLock::new(),
             former_clusters: OnceLock::new(),
+            level: Arc::new(LevelTracker::new(Levels::SUPPORTED)),
         };
         let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), Backoff::default());
         for node_id in self.other_members() {

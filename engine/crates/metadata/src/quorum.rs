@@ -7,6 +7,7 @@ use crate::{Metadata, node_of};
 
 /// The Raft leader's view of the group. An end is the index after the last entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct QuorumStatus {
     pub leader: NodeId,
     pub term: u64,
@@ -16,6 +17,7 @@ pub struct QuorumStatus {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct QuorumMember {
     pub node_id: NodeId,
     pub is_voter: bool,

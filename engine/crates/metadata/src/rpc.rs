@@ -9,6 +9,7 @@ use openraft::raft::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::control::{CallError, Control};
 
@@ -17,6 +18,7 @@ use crate::raft::types::{RaftId, TypeConfig};
 use crate::state::{Command, NodeInfo, Outcome};
 
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) enum Request {
     /// Raft entries or a heartbeat. `target` is the recipient's Raft id, which changes if the node rejoins with an
     /// empty directory.
@@ -38,6 +40,8 @@ pub(crate) enum Request {
         full: bool,
         /// The length that the sender asks for.
         length_ms: u32,
+        /// True if the sender is shutting down, so that it should get no new segments.
+        stopping: bool,
     },
     /// Asks a follower to start an election, as part of a leadership transfer.
     Elect { target: RaftId },
@@ -56,6 +60,8 @@ pub(crate) enum Reply {
     ReadIndex(Result<u64, Rejection>),
     Lease(Result<Grant, Rejection>),
     Join(Result<Joined, Rejection>),
+    /// The reply to a `Join` from a node that does not support the cluster's feature level, which is this one.
+    UnsupportedLevel(Level),
     Elect,
     /// The request was malformed, misaddressed or timed out.
     Bad(String),
@@ -63,6 +69,7 @@ pub(crate) enum Reply {
 
 /// A granted lease.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Grant {
     /// The lease takes effect once this index is applied.
     pub(crate) index: u64,
@@ -71,6 +78,7 @@ pub(crate) struct Grant {
 
 /// The reply to a successful join.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Joined {
     /// In hexadecimal, because JSON numbers cannot hold 128 bits.
     pub(crate) cluster_id: String,
@@ -83,6 +91,7 @@ pub(crate) struct Joined {
 
 /// Why a request to the Raft leader failed. Except for `Unknown`, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(deny_unknown_fields)]
 pub(crate) enum Rejection {
     #[error("this node is not the Raft leader")]
     NotLeader,

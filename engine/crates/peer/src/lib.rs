@@ -12,17 +12,20 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 pub mod backoff;
+mod compatibility;
 pub mod control;
 pub mod frame;
 pub mod handshake;
 pub mod rpc;
 
 use parking_lot::Mutex;
+use walrus_common::level::{Level, LevelTracker};
 use walrus_common::platform::net;
 use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 use walrus_common::types::NodeId;
 
 use self::backoff::Backoff;
+use self::compatibility::{PeerLevels, Problems, describe_unanswered};
 use self::control::Incoming;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 
@@ -46,7 +49,7 @@ pub enum PeerError {
     /// The connection failed or was closed during the handshake.
     #[error("node {node_id} at {address} cannot be reached: {reason}")]
     Unreachable { node_id: NodeId, address: String, reason: String },
-    /// The handshake showed a wrong cluster, a wrong node or a replaced data directory.
+    /// The handshake showed a wrong cluster, a wrong node, a replaced data directory or incompatible levels.
     #[error("handshake with node {node_id} at {address} failed: {reason}")]
     Rejected { node_id: NodeId, address: String, reason: &'static str },
 }
@@ -71,6 +74,8 @@ pub struct DataConnection {
     pub incarnation_id: u64,
     /// The generation of that node's data directory.
     pub generation: u64,
+    /// The highest feature level that it supports.
+    level_max: Level,
     pub stream: TcpStream,
 }
 
@@ -79,6 +84,7 @@ struct Accepted {
     node_id: NodeId,
     incarnation_id: u64,
     generation: u64,
+    level_max: Level,
     stream: DetachedStream,
 }
 
@@ -91,9 +97,9 @@ impl PeerListener {
     /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
     pub async fn accept(&mut self) -> Option<DataConnection> {
         loop {
-            let Accepted { node_id, incarnation_id, generation, stream } = self.accepted.recv().await?;
+            let Accepted { node_id, incarnation_id, generation, level_max, stream } = self.accepted.recv().await?;
             match net::attach(stream) {
-                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, stream }),
+                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, level_max, stream }),
                 Err(error) => tracing::warn!(%node_id, %error, "failed to register a peer connection with the runtime"),
             }
         }
@@ -111,6 +117,7 @@ pub struct Local {
     pub membership: OnceLock<Membership>,
     /// The clusters that lost their majority and were replaced by this node's cluster. Set with `membership`.
     pub former_clusters: OnceLock<Vec<u128>>,
+    pub level: Arc<LevelTracker>,
 }
 
 impl Local {
@@ -143,6 +150,7 @@ pub struct Peers {
     backoff: Arc<Backoff>,
     /// The address of a node that has reported this node's cluster as one of its former clusters.
     superseded_by: watch::Sender<Option<String>>,
+    problems: Arc<Problems>,
 }
 
 impl Peers {
@@ -153,6 +161,7 @@ impl Peers {
             learned: Arc::default(),
             replaced: Arc::default(),
             backoff: Arc::new(backoff),
+            problems: Arc::default(),
             superseded_by: watch::Sender::new(None),
         }
     }
@@ -174,6 +183,11 @@ impl Peers {
         &self.backoff
     }
 
+    /// Returns what this node knows about its cluster's feature level.
+    pub fn level(&self) -> &LevelTracker {
+        &self.local.level
+    }
+
     /// Returns the current generation of a node id. A peer that presents an older one has been replaced.
     pub fn generation(&self, node_id: NodeId) -> u64 {
         (self.lookup)(node_id).generation
@@ -191,7 +205,8 @@ impl Peers {
             match self.connect_to(&address, node_id, purpose).await {
                 Ok((stream, answer)) => {
                     let (incarnation_id, generation) = (answer.incarnation_id, answer.membership.generation);
-                    return Ok(DataConnection { node_id, incarnation_id, generation, stream });
+                    let level_max = answer.levels.supported.max;
+                    return Ok(DataConnection { node_id, incarnation_id, generation, level_max, stream });
                 }
                 Err(error) => last = error,
             }
@@ -232,7 +247,16 @@ impl Peers {
             Verdict::Welcome if answer.membership.generation < self.generation(answer.node_id) => {
                 Err(rejected("its data directory was replaced by another one"))
             }
-            Verdict::Welcome => Ok((stream, answer)),
+            Verdict::Welcome => {
+                self.problems.solved(address);
+                Ok((stream, answer))
+            }
+            Verdict::Incompatible => {
+                self.problems.incompatible(answer.node_id, address, PeerLevels::of(self.level()), answer.levels);
+                // A failed check stops this node.
+                let _ = self.level().check_reached(answer.levels.applied);
+                Err(rejected("no feature level suits both nodes"))
+            }
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),
             Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
@@ -288,10 +312,10 @@ impl Peers {
             incarnation_id: self.local.incarnation_id,
             to: node_id,
             address: self.local.address.clone(),
+            levels: PeerLevels::of(self.level()),
         };
-        let answer = handshake::greet(&mut stream, &hello, &self.backoff)
-            .await
-            .map_err(|error| unreachable(error.to_string()))?;
+        let answer = handshake::greet(&mut stream, &hello, &self.backoff).await;
+        let answer = answer.map_err(|error| unreachable(describe_unanswered(&error)))?;
         Ok((stream, answer))
     }
 
@@ -348,7 +372,7 @@ impl Acceptor {
     async fn handle_connection(&self, mut stream: TcpStream) -> std::io::Result<()> {
         let hello = handshake::receive(&mut stream, &self.peers.backoff).await?;
         let local = &self.peers.local;
-        let membership = local.membership();
+        let (membership, levels) = (local.membership(), PeerLevels::of(&local.level));
         let verdict = match verdict(&hello, local.node_id, membership.cluster_id) {
             // A joining node has no generation yet.
             Verdict::Welcome
@@ -360,10 +384,19 @@ impl Acceptor {
             Verdict::OtherCluster if self.peers.former_clusters().contains(&hello.membership.cluster_id) => {
                 Verdict::Replaced
             }
+            Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
             verdict => verdict,
         };
-        let answer = HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id };
+        let answer =
+            HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id, levels };
         handshake::answer(&mut stream, &answer).await?;
+        if verdict == Verdict::Incompatible {
+            self.peers.problems.incompatible(hello.from, &hello.address, levels, hello.levels);
+            // Only a member knows the cluster's level. A failed check stops this node.
+            if hello.purpose != Purpose::Join {
+                let _ = local.level.check_reached(hello.levels.applied);
+            }
+        }
         if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
             let earlier = self.foreign.send_replace(Some(hello.clone()));
             if earlier.is_none() && membership.cluster_id != 0 {
@@ -381,7 +414,9 @@ impl Acceptor {
             Purpose::Data => {
                 let (node_id, incarnation_id, generation) =
                     (hello.from, hello.incarnation_id, hello.membership.generation);
-                let accepted = Accepted { node_id, incarnation_id, generation, stream: net::detach(stream)? };
+                let level_max = hello.levels.supported.max;
+                let accepted =
+                    Accepted { node_id, incarnation_id, generation, level_max, stream: net::detach(stream)? };
                 // If the listener is gone, dropping the connection closes it.
                 let _ = self.data.send(accepted).await;
             }
@@ -403,76 +438,4 @@ fn verdict(hello: &Hello, node_id: NodeId, cluster_id: u128) -> Verdict {
 }
 
 #[cfg(all(test, not(feature = "sim")))]
-mod tests {
-    use super::*;
-    use crate::control::Control;
-
-    fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
-        of_generations(node_id, address, of_others, 0, 0)
-    }
-
-    /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
-    fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
-        let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-        let local =
-            Local { node_id, incarnation_id: 1, address: address.into(), membership, former_clusters: OnceLock::new() };
-        let of_others = of_others.to_owned();
-        let known = move |node_id| NodeRecord {
-            address: (node_id == NodeId(1)).then(|| of_others.clone()),
-            generation: newest,
-        };
-        Peers::new(Arc::new(local), Arc::new(known), Backoff::default())
-    }
-
-    /// A machine that was declared dead and replaced comes back with its old data.
-    #[tokio::test]
-    async fn a_replaced_data_directory_is_rejected_in_both_directions() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (acceptor, ..) = Acceptor::new(of_generations(NodeId(1), &address, "", 1, 1));
-        let here = acceptor.peers.clone();
-        tokio::spawn(acceptor.run(listener));
-        let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
-        let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
-        assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
-        assert_eq!(here.addresses(NodeId(2)), Vec::<String>::new(), "the replaced node's address is not recorded");
-        let ahead = of_generations(NodeId(2), "", &address, 2, 2);
-        assert!(reason(ahead.connect_data(NodeId(1)).await).contains("was replaced"));
-        let same = of_generations(NodeId(2), "127.0.0.1:2", &address, 1, 1);
-        assert_eq!(same.connect_data(NodeId(1)).await.unwrap().generation, 1);
-    }
-
-    #[tokio::test]
-    async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
-        let node = tokio::spawn(acceptor.run(listener));
-        let client = peers(NodeId(2), "", &address);
-        let control = Control::spawn(client.clone(), NodeId(1));
-        let calling = control.clone();
-        let call = tokio::spawn(async move { calling.call(Vec::new()).await });
-        let asked = requests.recv().await.unwrap();
-        assert!(!client.is_gone(NodeId(1)).await, "it listens");
-        assert!(!client.is_gone(NodeId(3)).await, "its address is unknown");
-        let lost = control.lost();
-        tokio::pin!(lost);
-        assert!(is_pending(&mut lost).await, "the connection is open");
-        node.abort();
-        assert!(node.await.unwrap_err().is_cancelled());
-        // The task that serves the connection ends when the request receiver is dropped.
-        drop((asked, requests));
-        call.abort();
-        let _ = control.call(Vec::new()).await;
-        lost.await;
-        assert!(client.is_gone(NodeId(1)).await);
-    }
-
-    /// Polls once.
-    async fn is_pending(future: &mut (impl Future<Output = ()> + Unpin)) -> bool {
-        std::future::poll_fn(|context| {
-            std::task::Poll::Ready(std::pin::Pin::new(&mut *future).poll(context).is_pending())
-        })
-        .await
-    }
-}
+mod tests;

@@ -15,7 +15,7 @@ pub(crate) fn replica(node_id: u64) -> Replica {
 pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
     let mut state = State::default();
     for node_id in 1..=nodes {
-        let (peer_address, client_address, listeners) = Default::default();
+        let (peer_address, client_address, listeners, levels) = Default::default();
         let disk_id = replica(node_id).disk_id;
         state.nodes.insert(
             NodeId(node_id),
@@ -27,6 +27,7 @@ pub(crate) fn cluster(nodes: u64, sealed: &[u64], open: &[u64]) -> State {
                 peer_address,
                 client_address,
                 listeners,
+                levels,
             },
         );
     }

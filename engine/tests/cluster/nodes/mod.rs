@@ -8,5 +8,6 @@ mod leader_killed;
 mod one_node;
 mod paused_leader;
 mod rolling_restart;
+mod rolling_upgrade;
 mod seeds;
 mod wrong_clock;

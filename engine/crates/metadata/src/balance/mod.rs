@@ -52,6 +52,7 @@ pub fn expected_replicas(
 
 /// A request to roll over an open segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Handover {
     pub segment: SegmentAt,
     /// The leader of the next segment. It is the current leader if only the followers change.

@@ -75,6 +75,7 @@ pub(crate) async fn ask_to_join(
     match Reply::decode(&body)? {
         Reply::Join(Ok(joined)) => Ok(joined),
         Reply::Join(Err(rejection)) => Err(rejection.to_string()),
+        Reply::UnsupportedLevel(level) => Err(peers.level().refuse(level).to_string()),
         _ => Err("unexpected reply".into()),
     }
 }
@@ -116,6 +117,10 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
         });
         match outcome {
             Ok(Outcome::Registered(_)) => {}
+            Ok(Outcome::UnsupportedLevel(level)) => {
+                raft_node.view.level.refuse(level);
+                return;
+            }
             _ if has_left => {
                 tracing::info!(
                     node_id = %raft_node.node_id,
@@ -281,7 +286,7 @@ pub(crate) async fn compact(raft_node: Arc<RaftNode>) {
             // Fails only if Raft has stopped.
             let _ = raft_node.raft.trigger().purge_log(upto).await;
         }
-        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed())
+        if (raft_node.log.wants_snapshot() || raft_node.view.snapshot_failed() || raft_node.view.has_unsaved_level())
             && *raft_node.view.index().borrow() > index
         {
             let _ = raft_node.raft.trigger().snapshot().await;

@@ -232,8 +232,9 @@ impl RaftNode {
     /// Returns the leases that this node has granted as the Raft leader.
     pub(crate) fn leases(&self, now: Instant) -> Leases {
         let (mut live, full) = {
+            let nodes = self.view.read(|state| state.nodes.len());
             let granter = self.granter();
-            (granter.live(now), granter.full())
+            (granter.available(now, nodes), granter.full())
         };
         // Ignore leases of old incarnations: a restarted node registers before it gets a new lease.
         self.view.read(|state| {

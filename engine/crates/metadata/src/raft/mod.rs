@@ -86,7 +86,7 @@ pub(crate) struct RaftNode {
     pub(crate) granted: Notify,
     /// True if this node has stopped acting as leader, even if Raft still reports it as one.
     pub(crate) resigned: AtomicBool,
-    /// True during shutdown, which makes `resigned` permanent.
+    /// True during shutdown, which makes `resigned` permanent. Lease requests report it.
     pub(crate) stopping: AtomicBool,
     pub(crate) self_check: SelfCheck,
     pub(crate) timeouts: Timeouts,
@@ -313,13 +313,15 @@ impl RaftNode {
 
     /// Requests a lease once, and waits until this node has applied the index that the grant names. Returns the
     /// length that was granted.
-    async fn request_lease(&self, wanted: Duration) -> Result<Duration, Rejection> {
+    pub(crate) async fn request_lease(&self, wanted: Duration) -> Result<Duration, Rejection> {
         let (node_id, incarnation_id, length_ms) = (self.node_id, self.info.incarnation_id, lease::to_ms(wanted));
         let full = self.self_check.store.write_error().is_some() || self.view.snapshot_failed();
+        let stopping = self.stopping.load(Ordering::Acquire);
+        self.granter().record_stopping(node_id, stopping);
         let grant = match self.leader() {
             Some(leader) if leader == node_id => self.grant(node_id, incarnation_id, full, length_ms).await,
             Some(leader) => {
-                let request = Request::Lease { node_id, incarnation_id, full, length_ms };
+                let request = Request::Lease { node_id, incarnation_id, full, length_ms, stopping };
                 match rpc::call(&self.nodes.control(leader), request).await {
                     Ok(Reply::Lease(result)) => result,
                     _ => Err(Rejection::NotLeader),
@@ -378,7 +380,8 @@ impl RaftNode {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
             }
             Request::ReadIndex => Reply::ReadIndex(self.read_index_batcher.confirm().await),
-            Request::Lease { node_id, incarnation_id, full, length_ms } => {
+            Request::Lease { node_id, incarnation_id, full, length_ms, stopping } => {
+                self.granter().record_stopping(node_id, stopping);
                 Reply::Lease(self.grant(node_id, incarnation_id, full, length_ms).await)
             }
             Request::Elect { target } if meant(target) => {
@@ -387,15 +390,21 @@ impl RaftNode {
                 Reply::Elect
             }
             Request::Elect { .. } => Reply::Bad("the request is for another Raft id".into()),
-            Request::Join { node_id, info } => Reply::Join(self.admit_node(node_id, info).await),
+            Request::Join { node_id, info } => {
+                self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))
+            }
         }
     }
 
     /// Registers a node with an empty directory under its next generation.
-    async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Joined, Rejection> {
+    async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Reply, Rejection> {
         // Choose the generation before verifying that this incarnation is still waiting to join. A delayed request,
         // arriving after this or another incarnation was admitted, then changes nothing.
         self.catch_up().await.map_err(|_| Rejection::NotLeader)?;
+        if self.view.read(|state| state.nodes.is_empty()) {
+            // The founder registers first, because that sets the cluster's feature level.
+            return Err(Rejection::NotRegistered);
+        }
         let generation = self.view.read(|state| {
             let known = state.nodes.get(&node_id).filter(|_| injected_bugs::is_on(Bug::OldVoterReturns));
             known.map_or_else(|| state.generation_to_join(node_id, &info), |known| known.generation)
@@ -407,8 +416,13 @@ impl RaftNode {
         match self.propose(command).await {
             Ok(Outcome::Registered(generation)) => {
                 let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();
-                Ok(Joined { cluster_id: format!("{:032x}", self.cluster_id), generation, former_cluster_ids })
+                Ok(Reply::Join(Ok(Joined {
+                    cluster_id: format!("{:032x}", self.cluster_id),
+                    generation,
+                    former_cluster_ids,
+                })))
             }
+            Ok(Outcome::UnsupportedLevel(level)) => Ok(Reply::UnsupportedLevel(level)),
             Err(MetadataError::NodeIdInUse(node_id)) => Err(Rejection::NodeIdInUse(node_id)),
             Err(MetadataError::OutOfReach(address)) => Err(Rejection::OutOfReach(address)),
             Err(MetadataError::Unknown) => Err(Rejection::Unknown),

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::level::Level;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 
 use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SegmentAt {
     pub uid: SegmentUid,
     /// The segment's epoch as the proposer last saw it.
@@ -18,6 +20,7 @@ pub struct SegmentAt {
 /// The leader and replica set of a new segment. Proposers pass `Placement::default()`; the Raft leader, which knows the
 /// live nodes, fills it in.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Placement {
     /// The node that appends.
     pub leader: NodeId,
@@ -32,6 +35,7 @@ pub struct Placement {
 
 /// One rollover: seals a segment and opens its successor. See [`Command::SealAndOpen`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Closing {
     /// The segment to seal, at its current epoch.
     pub segment: SegmentAt,
@@ -65,6 +69,7 @@ pub struct Closing {
 
 /// The cursor of one consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CursorMove {
     pub group: String,
     pub cursor: CursorInfo,
@@ -72,6 +77,7 @@ pub struct CursorMove {
 
 /// The cursor updates of one partition. See [`Command::CommitCursors`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CursorCommit {
     /// The partition's open segment, whose leader owns the cursors.
     pub segment: SegmentAt,
@@ -96,6 +102,7 @@ pub enum ConfigChange {
 
 /// A change to the metadata. Lists are applied item by item: a stale item is skipped and does not affect the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Command {
     /// Registers a node. A restarted node presents its current generation and disk id. A new node, or one with an empty
     /// data directory, must present the next generation.
@@ -110,6 +117,9 @@ pub enum Command {
     },
     /// Removes a leaving node that is no longer in any replica set. Proposed by the Raft leader.
     RemoveNode { node_id: NodeId, generation: u64 },
+    /// Raises the cluster's feature level, if every registered node supports the new one. Stale if `level` is lower
+    /// than the current level.
+    SetLevel { level: Level },
     /// Creates a topic and opens segment 1 of each partition, unless the name is in use.
     CreateTopic {
         name: String,
@@ -222,11 +232,16 @@ pub enum Command {
 
 /// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Outcome {
     /// One flag per item of the command, true if the item was applied.
     Applied(Vec<bool>),
     /// The node is registered with this generation.
     Registered(u64),
+    /// The node does not support the cluster's feature level, which is this one. Nothing changed.
+    UnsupportedLevel(Level),
+    /// These nodes do not support the requested feature level. Nothing changed.
+    BlockedBy(BTreeSet<NodeId>),
     /// The topic was created with this id.
     Created(PartitionId),
     /// A topic with this name exists and has this id. Nothing changed.

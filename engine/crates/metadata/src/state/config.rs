@@ -17,6 +17,7 @@ const SEGMENTS_KEPT_MIN: u64 = 8;
 
 /// Settings of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TopicConfig {
     /// Number of partitions.
     #[serde(default = "one")]
@@ -60,6 +61,7 @@ pub struct TopicConfig {
 
 /// The settings that the leader applies to each append. `None` selects the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AppendRules {
     /// Number of replicas that must store a record before it is acknowledged, even if a majority is fewer.
     pub min_replicas: Option<u32>,

@@ -14,6 +14,7 @@ mod command;
 mod config;
 pub mod fixtures;
 mod gaps;
+pub(crate) mod level;
 mod nodes;
 mod racks;
 pub mod seal_times;
@@ -26,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::level::{Level, Levels, is_default};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
@@ -40,6 +42,7 @@ use crate::lease;
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Incarnation {
     /// [`NodeId::NONE`] until a node has been chosen.
     pub node_id: NodeId,
@@ -49,6 +52,7 @@ pub struct Incarnation {
 
 /// A registered node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeInfo {
     /// Number of times this node id has rejoined with an empty data directory. The node's Raft id is `generation *
     /// 65536 + node id`.
@@ -68,11 +72,15 @@ pub struct NodeInfo {
     /// The `host:port` of each named listener. Empty if the node has only [`DEFAULT_LISTENER`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, String>,
+    /// The feature levels that its release supports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub levels: Levels,
 }
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
 /// data.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Replica {
     pub node_id: NodeId,
     /// Disk id, in hexadecimal.
@@ -81,6 +89,7 @@ pub struct Replica {
 
 /// The lifecycle state of a segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Phase {
     /// The leader may append.
     Open,
@@ -104,6 +113,7 @@ pub enum Phase {
 
 /// One segment in a partition's chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SegmentInfo {
     /// Position in the chain, starting at 1. Never reused within a partition.
     pub number: u64,
@@ -148,6 +158,7 @@ impl SegmentInfo {
 
 /// The committed position of a consumer group in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CursorInfo {
     /// Next offset to deliver.
     pub offset: Offset,
@@ -161,6 +172,7 @@ pub struct CursorInfo {
 
 /// A partition: its segment chain and its cursors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PartitionInfo {
     /// Number of the command that created the partition. Never reused.
     pub id: PartitionId,
@@ -218,10 +230,14 @@ impl PartitionInfo {
 
 /// The complete metadata of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct State {
     /// The last command number used. Each command takes one number. A command that creates partitions takes one per
     /// partition, which becomes the partition's id.
     pub commands: u64,
+    /// The cluster's feature level. Every registered node supports it. See [`walrus_common::level`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub level: Level,
     /// Nodes by id.
     pub nodes: BTreeMap<NodeId, NodeInfo>,
     /// Nodes that are being decommissioned.
@@ -251,6 +267,7 @@ impl State {
             Command::RegisterNode { node_id, info } => self.register_node(*node_id, info),
             Command::LeaveNode { node_id, generation, lost } => self.leave_node(*node_id, *generation, *lost),
             Command::RemoveNode { node_id, generation } => self.remove_node(*node_id, *generation),
+            Command::SetLevel { level } => self.set_level(*level),
             Command::CreateTopic { name, config, placement, others, at_ms } => {
                 self.create_topic(name, config, placement, others, *at_ms)
             }

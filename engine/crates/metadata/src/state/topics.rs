@@ -10,6 +10,7 @@ use super::{ConfigChange, Outcome, PartitionInfo, Placement, State, TopicConfig,
 
 /// A topic: its settings and its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TopicInfo {
     /// The id of partition 0. It distinguishes the topic from an earlier one with the same name.
     pub id: PartitionId,

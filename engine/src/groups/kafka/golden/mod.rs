@@ -6,10 +6,10 @@ use walrus_common::golden;
 
 #[test]
 fn events() {
-    golden::check::<LegacyEvent>(include_str!("events.json"));
+    golden::check_local::<LegacyEvent>(include_str!("level1/events.json"));
 }
 
 #[test]
 fn positions() {
-    golden::check::<Positions>(include_str!("positions.json"));
+    golden::check::<Positions>(include_str!("level1/positions.json"));
 }

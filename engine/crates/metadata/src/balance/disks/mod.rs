@@ -34,6 +34,7 @@ pub struct SegmentMove {
 
 /// The sealed segments that one node stores, and those that it has yet to receive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DiskUsage {
     pub stored_bytes: u64,
     pub incoming_segments: u64,

@@ -19,7 +19,7 @@ use std::cell::Cell;
 use std::fs;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use walrus_common::level::{Level, LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::{atomic_file, exec};
 
 use super::compression::{pack, unpack};
@@ -73,6 +74,10 @@ pub(crate) struct View {
     snapshot_index: watch::Sender<u64>,
     /// The last attempt to write a snapshot failed.
     snapshot_failed: AtomicBool,
+    /// Follows the level of the applied state.
+    pub(crate) level: Arc<LevelTracker>,
+    /// The applied index at which this process last saw the level rise, or 0.
+    raised_index: AtomicU64,
 }
 
 impl View {
@@ -108,6 +113,12 @@ impl View {
         self.snapshot_failed.load(Ordering::Acquire)
     }
 
+    /// Returns true if no durable snapshot has the current feature level. An older release can read the level from any
+    /// snapshot, whereas it may fail to decode the log.
+    pub(crate) fn has_unsaved_level(&self) -> bool {
+        self.snapshot_index() < self.raised_index.load(Ordering::Acquire)
+    }
+
     /// Waits until a durable snapshot covers more than `index`.
     pub(crate) async fn wait_snapshot(&self, index: u64) {
         // An error means that the state machine is gone, and the callers with it.
@@ -117,8 +128,13 @@ impl View {
     fn change<R>(&self, change: impl FnOnce(&mut Applied) -> R) -> R {
         let mut applied = self.applied.write();
         let result = change(&mut applied);
+        let index = applied.last.map_or(0, |id| id.index);
+        if applied.state.level != self.level.applied() {
+            self.level.set_applied(applied.state.level);
+            self.raised_index.store(index, Ordering::Release);
+        }
         // Publish under the lock, so that the index never runs ahead of the readable state.
-        self.index.send_replace(applied.last.map_or(0, |id| id.index));
+        self.index.send_replace(index);
         result
     }
 }
@@ -128,6 +144,7 @@ type StoredSnapshot = (Meta, Vec<u8>);
 
 /// The body of a snapshot, as stored and sent.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Content {
     meta: Meta,
     /// 32 hex digits.
@@ -142,6 +159,14 @@ struct OnlyMeta {
     meta: Meta,
     #[serde(default)]
     cluster_id: Option<String>,
+    state: OnlyLevel,
+}
+
+/// The one field of [`State`] that every release can decode, whichever release wrote it.
+#[derive(Deserialize)]
+struct OnlyLevel {
+    #[serde(default)]
+    level: Level,
 }
 
 /// Applies entries to a [`View`] and builds its snapshots.
@@ -157,9 +182,10 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Loads the snapshot at `path`, or starts empty if there is none.
-    pub(crate) fn open(path: &Path) -> Result<Self, MetadataError> {
-        let (current, cluster_id) = read_snapshot(path)?;
+    /// Loads the snapshot at `path`, or starts empty if there is none. Fails if its level is above `supported`.
+    pub(crate) fn open(path: &Path, supported: Levels) -> Result<Self, MetadataError> {
+        let level = Arc::new(LevelTracker::new(supported));
+        let (current, cluster_id) = read_snapshot(path, &level)?;
         if let Err(error) = reserve_space(path) {
             tracing::warn!(%error, "failed to reserve space for metadata snapshots");
         }
@@ -170,11 +196,14 @@ impl StateMachine {
             applied.membership = meta.last_membership.clone();
         }
         let index = applied.last.map_or(0, |id| id.index);
+        level.set_applied(applied.state.level);
         let view = View {
             applied: RwLock::new(applied),
             index: watch::Sender::new(index),
             snapshot_index: watch::Sender::new(index),
             snapshot_failed: AtomicBool::new(false),
+            level,
+            raised_index: AtomicU64::new(0),
         };
         Ok(StateMachine {
             path: path.to_owned(),
@@ -234,6 +263,9 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<RaftId>> {
         let (meta, state) = {
             let applied = self.view.applied.read();
+            // The state then includes only part of an entry. See `apply_batch`.
+            let checked = self.view.level.check_reached(applied.state.level);
+            checked.map_err(|error| StorageIOError::write_snapshot(None, &error))?;
             let index = applied.last.map_or(0, |id| id.index);
             let meta = Meta {
                 last_log_id: applied.last,
@@ -271,7 +303,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        Ok(self.view.change(|applied| entries.into_iter().map(|entry| apply_entry(applied, entry)).collect()))
+        let outcomes: Result<_, UnsupportedLevel> = self
+            .view
+            .change(|applied| entries.into_iter().map(|entry| apply_entry(applied, entry, &self.view.level)).collect());
+        Ok(outcomes.map_err(|error| StorageIOError::write_state_machine(&error))?)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -289,7 +324,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), StorageError<RaftId>> {
         let body = snapshot.into_inner();
         let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
-        let read = blocking(move || Ok((decode_content(&body)?, body)));
+        let level = Arc::clone(&self.view.level);
+        let read = blocking(move || {
+            level.check_reached(decode::<OnlyMeta>(&body)?.state.level).map_err(io::Error::other)?;
+            Ok((decode_content(&body)?, body))
+        });
         let (content, body) = read.await.map_err(failed)?;
         self.persist_with_retry(meta, body).await.map_err(failed)?;
         self.view.change(|applied| {
@@ -313,21 +352,29 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     exec::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-fn apply_entry(applied: &mut Applied, entry: Entry) -> Vec<Outcome> {
-    applied.last = Some(entry.log_id);
-    match entry.payload {
+fn apply_entry(applied: &mut Applied, entry: Entry, level: &LevelTracker) -> Result<Vec<Outcome>, UnsupportedLevel> {
+    let outcomes = match entry.payload {
         EntryPayload::Blank => Vec::new(),
-        EntryPayload::Normal(batch) => apply_batch(&mut applied.state, &batch, entry.log_id.leader_id.term),
+        EntryPayload::Normal(batch) => apply_batch(&mut applied.state, &batch, entry.log_id.leader_id.term, level)?,
         EntryPayload::Membership(membership) => {
             applied.membership = StoredMembership::new(Some(entry.log_id), membership);
             Vec::new()
         }
-    }
+    };
+    applied.last = Some(entry.log_id);
+    Ok(outcomes)
 }
 
-fn apply_batch(state: &mut State, batch: &Batch, term: u64) -> Vec<Outcome> {
+/// Applies the commands of one entry. Stops at a level that this release does not support, because the following
+/// commands may have another meaning there.
+fn apply_batch(
+    state: &mut State,
+    batch: &Batch,
+    term: u64,
+    level: &LevelTracker,
+) -> Result<Vec<Outcome>, UnsupportedLevel> {
     if batch.term.is_some_and(|wanted| wanted != term) {
-        return vec![Outcome::Stale; batch.commands.len()];
+        return Ok(vec![Outcome::Stale; batch.commands.len()]);
     }
     let apply = |command| {
         let outcome = state.apply(command);
@@ -335,7 +382,7 @@ fn apply_batch(state: &mut State, batch: &Batch, term: u64) -> Vec<Outcome> {
         {
             crate::sim::applied(state, command, &outcome);
         }
-        outcome
+        level.check_reached(state.level).map(|()| outcome)
     };
     batch.commands.iter().map(apply).collect()
 }
@@ -372,7 +419,7 @@ fn write_snapshot(path: &Path, body: &[u8]) -> io::Result<()> {
 }
 
 /// Reads the snapshot, if there is one, and the id of its cluster.
-fn read_snapshot(path: &Path) -> Result<(Option<StoredSnapshot>, Option<String>), MetadataError> {
+fn read_snapshot(path: &Path, level: &LevelTracker) -> Result<(Option<StoredSnapshot>, Option<String>), MetadataError> {
     let mut bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),
@@ -399,6 +446,7 @@ fn read_snapshot(path: &Path) -> Result<(Option<StoredSnapshot>, Option<String>)
         return Ok((None, None));
     }
     let content: OnlyMeta = decode(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
+    level.check_reached(content.state.level)?;
     Ok((Some((content.meta, body)), content.cluster_id))
 }
 

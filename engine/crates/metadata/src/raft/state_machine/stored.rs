@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use openraft::{BasicNode, LogId, Membership, StoredMembership};
+use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 
 use super::{Applied, Content, Meta, apply_entry, decode_content, read_snapshot, write_snapshot};
 use crate::MetadataError;
@@ -15,6 +16,7 @@ use crate::state::State;
 /// The state in a snapshot file, and in the entries that were applied to it since it was read.
 pub(crate) struct StoredState {
     applied: Applied,
+    level: LevelTracker,
     /// The cluster that the snapshot names, if there is one.
     pub(crate) cluster_id: Option<String>,
 }
@@ -22,21 +24,23 @@ pub(crate) struct StoredState {
 impl StoredState {
     /// Reads and verifies the file without changing it.
     pub(crate) fn read(path: &Path) -> Result<Self, MetadataError> {
-        let (snapshot, cluster_id) = read_snapshot(path)?;
+        let level = LevelTracker::new(Levels::SUPPORTED);
+        let (snapshot, cluster_id) = read_snapshot(path, &level)?;
         let mut applied = Applied::default();
         if let Some((meta, body)) = snapshot {
             let content = decode_content(&body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
             (applied.state, applied.last) = (content.state, meta.last_log_id);
         }
-        Ok(StoredState { applied, cluster_id })
+        Ok(StoredState { applied, level, cluster_id })
     }
 
     /// Applies those of the consecutive `entries` that the state does not include yet.
-    pub(crate) fn apply(&mut self, entries: Vec<Entry>) {
+    pub(crate) fn apply(&mut self, entries: Vec<Entry>) -> Result<(), UnsupportedLevel> {
         let last = self.applied.last.map(|id| id.index);
         for entry in entries.into_iter().filter(|entry| Some(entry.log_id.index) > last) {
-            apply_entry(&mut self.applied, entry);
+            apply_entry(&mut self.applied, entry, &self.level)?;
         }
+        Ok(())
     }
 
     /// Returns the index of the last applied entry, or 0.
