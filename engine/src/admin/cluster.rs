@@ -137,7 +137,7 @@ impl ClusterView {
             "replicas": last.replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>(),
             "in_sync": states.in_sync(state, info),
             "fully_replicated": !states.is_under_replicated(state, info),
-            "replicas_wanted": state.topic_of(info).config.replicas,
+            "replicas_wanted": state.target_replicas(&state.topic_of(info).config),
             "write_quorum": last.write_quorum,
             "tier": state.topic_of(info).config.effective_durability(),
             "losses": info.losses,

@@ -282,7 +282,11 @@ fn append_to(
             rules::check_batch(rules, &batch, now_ms)?;
             let mut copy = Vec::new();
             append_time_ms = rules.log_append_time.then_some(now_ms);
-            let batch = if rules.log_append_time { batch.with_append_time(now_ms, &mut copy) } else { batch };
+            let batch = if rules.log_append_time {
+                batch.with_append_time(now_ms, &mut copy)
+            } else {
+                batch.with_max_time(&mut copy)
+            };
             segment.try_append_batch(batch, *base_offset)
         }
     };

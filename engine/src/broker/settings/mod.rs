@@ -206,10 +206,14 @@ pub fn describe_broker(defaults: Defaults<'_>) -> Vec<Entry> {
         Entry { synonyms: vec![value.clone()], value, kind, is_read_only: true, documentation: "" }
     };
     let int = Kind::Int(0, i32::MAX);
+    // Kafka has no value for unlimited retention.
+    let retention_ms = if node.group_retention_ms == 0 { u64::MAX } else { node.group_retention_ms };
+    let retention_minutes = i32::try_from(retention_ms.div_ceil(60_000)).unwrap_or(i32::MAX);
     let mut entries = vec![
         own("node.id", int, node.node_id.to_string()),
         own("num.partitions", int, node.kafka_partitions.to_string()),
         own("auto.create.topics.enable", Kind::Boolean, node.kafka_auto_create.to_string()),
+        own("offsets.retention.minutes", int, retention_minutes.to_string()),
         // Debezium uses this as the replication factor of its topic.
         own("default.replication.factor", int, REPLICAS_DEFAULT.to_string()),
         // Kafka UI chooses features by this version.

@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Durability, PartitionId, Rotation, TopicSettings, partition_name, split_partition};
+use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 
 pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
@@ -178,12 +179,27 @@ impl Coordinators {
             // Nothing expires by a clock that has just jumped.
             let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
             let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
+            self.raise_replicas().await;
             // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
             for partition in self.partitions().iter().filter(|partition| partition.chain().route() != Route::Wait) {
                 let coordinator = self.for_partition(partition);
                 // After an error, either another node has taken over or the next pass retries.
                 let _ = coordinator.maintain(cutoff_ms).await;
             }
+        }
+    }
+
+    /// Gives an internal topic that an earlier version created the current replication factor.
+    async fn raise_replicas(&self) {
+        let outdated = self.log.metadata.view(|state| {
+            let topic = state.topics.get(TOPIC).filter(|topic| topic.config.replicas < REPLICAS)?;
+            let config = TopicConfig { replicas: REPLICAS, ..topic.config.clone() };
+            let (name, changes) = (TOPIC.to_owned(), vec![ConfigChange::Replace(Box::new(config))]);
+            Some(Command::ConfigureTopic { name, id: topic.id, configured: Some(topic.configured), changes })
+        });
+        if let Some(command) = outdated {
+            // After an error, the next pass retries.
+            let _ = self.log.metadata.propose(command).await;
         }
     }
 

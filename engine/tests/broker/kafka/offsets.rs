@@ -43,4 +43,6 @@ fn timestamp_lookup_handles_batches_without_a_max_timestamp() {
     client.produce("t", with_max_timestamp(&batch(&["a", "b", "c"], Compression::None), -1));
     client.produce("t", batch(&["a", "b", "c", "d", "e"], Compression::None));
     assert_eq!((find(&mut client, 1001), find(&mut client, 1003)), ((1, 1001), (6, 1003)));
+    let stored = client.fetch("t", 0, 0).records.expect("records");
+    assert_eq!(stored[35..43], 1002_i64.to_be_bytes(), "the leader has filled in the maximum for the index");
 }

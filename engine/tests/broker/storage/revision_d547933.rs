@@ -47,6 +47,7 @@ fn opens_with_records_settings_and_offsets_intact() {
     check_contents(&mut broker.client());
     let groups = format!("STATE __consumer_offsets/{}", crc_fast::crc32_iscsi(b"billing") % 16);
     eventually("the group is rewritten in Kafka's format", || broker.client().json(&groups)["first_offset"] != 0);
+    eventually("every node is a replica", || broker.client().json(&groups)["settings"]["replicas"] != 3);
     // Check again after this version has rewritten the files that it updates at startup and shutdown.
     broker.restart();
     let client = &mut broker.client();

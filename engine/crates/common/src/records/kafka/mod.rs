@@ -257,16 +257,27 @@ impl<'a> RecordBatch<'a> {
     /// Copies the batch into `buffer`, with `time_ms` as the log append time of all its records. Only the header
     /// changes, because consumers then ignore the timestamps in the records.
     pub fn with_append_time<'b>(&self, time_ms: u64, buffer: &'b mut Vec<u8>) -> RecordBatch<'b> {
+        let time_ms = time_ms as i64;
+        let contents = Contents { earliest_ms: time_ms, latest_ms: time_ms, ..self.contents };
+        let times = Times { base_ms: time_ms, max_ms: time_ms };
+        RecordBatch { contents, ..self.with_times(i16_at(self.bytes, 21) | APPEND_TIME, times, buffer) }
+    }
+
+    /// Returns the batch with a maximum timestamp that covers its records, because searches by timestamp rely on it.
+    /// Some producers leave it unset. Only their batches are copied into `buffer`.
+    pub fn with_max_time(self, buffer: &'a mut Vec<u8>) -> Self {
+        let times = Times { max_ms: self.times.about_ms().max(self.contents.latest_ms), ..self.times };
+        if times == self.times { self } else { self.with_times(i16_at(self.bytes, 21), times, buffer) }
+    }
+
+    fn with_times<'b>(&self, attributes: i16, times: Times, buffer: &'b mut Vec<u8>) -> RecordBatch<'b> {
         self.bytes.clone_into(buffer);
-        buffer[21..23].copy_from_slice(&(i16_at(self.bytes, 21) | APPEND_TIME).to_be_bytes());
-        buffer[27..35].copy_from_slice(&time_ms.to_be_bytes());
-        buffer[35..43].copy_from_slice(&time_ms.to_be_bytes());
+        buffer[21..23].copy_from_slice(&attributes.to_be_bytes());
+        buffer[27..35].copy_from_slice(&times.base_ms.to_be_bytes());
+        buffer[35..43].copy_from_slice(&times.max_ms.to_be_bytes());
         let crc = crc_fast::crc32_iscsi(&buffer[CRC_END..]);
         buffer[17..CRC_END].copy_from_slice(&crc.to_be_bytes());
-        let time_ms = time_ms as i64;
-        let times = Times { base_ms: time_ms, max_ms: time_ms };
-        let contents = Contents { earliest_ms: time_ms, latest_ms: time_ms, ..self.contents };
-        RecordBatch { stamp: self.stamp, times, contents, bytes: buffer, count: self.count }
+        RecordBatch { stamp: self.stamp, times, contents: self.contents, bytes: buffer, count: self.count }
     }
 
     /// Returns true if the batch is compressed with zstd, which older clients cannot read.
