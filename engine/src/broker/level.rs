@@ -31,8 +31,19 @@ impl Broker {
         let level = level.or(highest).unwrap_or(previous);
         // Logged before the proposal, which may take effect even if this node never learns its outcome.
         tracing::info!(%previous, %level, "setting the cluster's feature level at a client's request");
-        let text = match metadata.propose(Command::SetLevel { level }).await? {
-            Outcome::Applied(_) => return Ok(json!({ "previous_level": previous, "level": level })),
+        self.level_result(level, metadata.propose(Command::SetLevel { level }).await?)?;
+        Ok(json!({ "previous_level": previous, "level": level }))
+    }
+
+    /// Checks that the cluster's level can be raised to `level`, without changing it.
+    pub async fn check_level(&self, level: Level) -> Result<(), BrokerError> {
+        self.log.metadata.catch_up().await?;
+        self.level_result(level, self.log.metadata.view(|state| state.check_level(level)))
+    }
+
+    fn level_result(&self, level: Level, outcome: Outcome) -> Result<(), BrokerError> {
+        let text = match outcome {
+            Outcome::Applied(_) => return Ok(()),
             Outcome::BlockedBy(nodes) => {
                 let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
                 format!(
@@ -41,7 +52,9 @@ impl Broker {
                     nodes.join(", ")
                 )
             }
-            _ => format!("the cluster is at feature level {}, and a level cannot be lowered", metadata.level()),
+            _ => {
+                format!("the cluster is at feature level {}, and a level cannot be lowered", self.log.metadata.level())
+            }
         };
         Err(BrokerError::new(ErrorKind::BadRequest, text))
     }

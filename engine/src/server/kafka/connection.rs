@@ -253,6 +253,7 @@ impl Connection {
             Api::DescribeLogDirs => self.describe_log_dirs(request),
             Api::DescribeCluster => self.describe_cluster(request).await,
             Api::DescribeQuorum => self.describe_quorum(request).await,
+            Api::UpdateFeatures => self.update_features(request).await,
             Api::ElectLeaders => self.elect_leaders(request).await,
             Api::AlterPartitionReassignments => self.alter_reassignments(request).await,
             Api::ListPartitionReassignments => self.list_reassignments(request),

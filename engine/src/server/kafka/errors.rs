@@ -59,6 +59,7 @@ pub(super) enum Code {
     NoReassignmentInProgress = 85,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    InvalidUpdateVersion = 95,
     UnknownTopicId = 100,
     MismatchedEndpointType = 114,
     RebootstrapRequired = 129,

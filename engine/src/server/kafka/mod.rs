@@ -13,6 +13,7 @@ mod cluster;
 mod configs;
 mod connection;
 mod errors;
+mod features;
 mod fetch;
 mod groups;
 mod init_producer_id;

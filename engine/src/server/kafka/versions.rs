@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use super::connection::{Connection, Request};
 use super::errors::Code;
+use super::features;
 use super::messages::cluster::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::wire::{Encoding, broker_id};
 use crate::server::connection::Close;
@@ -67,6 +68,7 @@ apis! {
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
     OffsetDelete = 47, versions 0..=0, flexible from i16::MAX;
     DescribeQuorum = 55, versions 0..=2, flexible from 0;
+    UpdateFeatures = 57, versions 0..=2, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
     /// Always rejected. It is listed because librdkafka otherwise waits for it without reporting an error.
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
@@ -96,7 +98,8 @@ impl Connection {
             max_version: *served.versions.end(),
         };
         let api_keys = SERVED.iter().map(describe).collect();
-        self.respond(request.header, &ApiVersionsResponse { error_code, api_keys, ..Default::default() });
+        let response = ApiVersionsResponse { error_code, api_keys, ..features::describe(&self.channel.broker.log) };
+        self.respond(request.header, &response);
         Ok(())
     }
 

@@ -2,8 +2,10 @@
 
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
 use kafka_protocol::messages::{
-    DescribeClusterRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest, MetadataRequest,
+    ApiVersionsRequest, DescribeClusterRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest, MetadataRequest,
+    UpdateFeaturesRequest,
 };
 use walrus_testkit::frames::name;
 
@@ -46,4 +48,31 @@ fn a_partition_with_a_leader_needs_no_election() {
     assert_eq!(codes, [84, 3, 3], "ELECTION_NOT_NEEDED, UNKNOWN_TOPIC_OR_PARTITION");
     let all = client.call(&ElectLeadersRequest::default().with_topic_partitions(None), 2);
     assert_eq!((all.error_code, all.replica_election_results.len()), (0, 0));
+}
+
+#[test]
+fn the_feature_level_is_shown_and_raised_as_metadata_version() {
+    let mut broker = TestBroker::start_with(|config| config.levels = "1".parse().expect("a range"));
+    broker.config.levels = "1-2".parse().expect("a range");
+    broker.restart();
+    let client = &mut Client::connect(&broker);
+    let levels = |client: &mut Client| {
+        let found = client.call(&ApiVersionsRequest::default(), 4);
+        let (supported, finalized) = (&found.supported_features[0], &found.finalized_features[0]);
+        assert_eq!([&*supported.name, &*finalized.name], ["metadata.version"; 2]);
+        (supported.min_version..=supported.max_version, finalized.max_version_level)
+    };
+    let update = |client: &mut Client, feature: &'static str, level, validate_only| {
+        let update = FeatureUpdateKey::default().with_feature(feature.into()).with_max_version_level(level);
+        let request = UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
+        client.call(&request.with_validate_only(validate_only), 2).error_code
+    };
+    for validate_only in [true, false] {
+        assert_eq!(levels(client), (1..=2, 1));
+        assert_eq!(update(client, "metadata.version", 3, validate_only), 95, "INVALID_UPDATE_VERSION");
+        assert_eq!(update(client, "transaction.version", 2, validate_only), 95);
+        assert_eq!(update(client, "metadata.version", 2, validate_only), 0);
+    }
+    assert_eq!(levels(client), (1..=2, 2));
+    assert_eq!([true, false].map(|validate_only| update(client, "metadata.version", 1, validate_only)), [95; 2]);
 }

@@ -125,6 +125,7 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     check::<messages::InitProducerIdRequest>(client);
     check::<messages::ListPartitionReassignmentsRequest>(client);
     check::<messages::OffsetDeleteRequest>(client);
+    check::<messages::UpdateFeaturesRequest>(client);
 }
 
 #[test]

@@ -7,18 +7,23 @@ use walrus_common::level::Level;
 use super::{Outcome, State};
 
 impl State {
-    pub(super) fn set_level(&mut self, level: Level) -> Outcome {
+    /// Returns the outcome that `SetLevel` would have.
+    pub fn check_level(&self, level: Level) -> Outcome {
         if level < self.level {
             return Outcome::Stale;
         }
         // Nodes that are down or leaving count too, because they may still hold votes and replicas.
         let blocking = self.nodes.iter().filter(|(_, node)| !node.levels.contains(level));
         let blocking: BTreeSet<_> = blocking.map(|(node_id, _)| *node_id).collect();
-        if !blocking.is_empty() {
-            return Outcome::BlockedBy(blocking);
+        if blocking.is_empty() { Outcome::Applied(vec![true]) } else { Outcome::BlockedBy(blocking) }
+    }
+
+    pub(super) fn set_level(&mut self, level: Level) -> Outcome {
+        let outcome = self.check_level(level);
+        if matches!(outcome, Outcome::Applied(_)) {
+            self.level = level;
         }
-        self.level = level;
-        Outcome::Applied(vec![true])
+        outcome
     }
 }
 

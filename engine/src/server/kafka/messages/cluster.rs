@@ -10,15 +10,28 @@ message! {
         cluster_id: Option<&'a str> [5..],
         node_id: i32 [5..] = -1,
     }
-    response ApiVersionsResponse {
+    response ApiVersionsResponse<'a> {
         error_code: Code,
         api_keys: Vec<ApiVersion>,
         throttle_time_ms: i32 [1..],
+        supported_features: Vec<SupportedFeatureKey<'a>> [3.., tag 0],
+        finalized_features_epoch: i64 [3.., tag 1] = -1,
+        finalized_features: Vec<FinalizedFeatureKey<'a>> [3.., tag 2],
     }
     response ApiVersion {
         api_key: i16,
         min_version: i16,
         max_version: i16,
+    }
+    response SupportedFeatureKey<'a> {
+        name: &'a str,
+        min_version: i16,
+        max_version: i16,
+    }
+    response FinalizedFeatureKey<'a> {
+        name: &'a str,
+        max_version_level: i16,
+        min_version_level: i16,
     }
 }
 
@@ -93,5 +106,30 @@ message! {
         name: &'a str,
         host: String,
         port: u16,
+    }
+}
+
+message! {
+    request UpdateFeaturesRequest<'a> {
+        timeout_ms: i32 = 60_000,
+        feature_updates: Vec<FeatureUpdateKey<'a>>,
+        validate_only: bool [1..],
+    }
+    request FeatureUpdateKey<'a> {
+        feature: &'a str,
+        max_version_level: i16,
+        allow_downgrade: bool [..=0],
+        upgrade_type: i8 [1..] = 1,
+    }
+    response UpdateFeaturesResponse<'a> {
+        throttle_time_ms: i32,
+        error_code: Code,
+        error_message: Option<String>,
+        results: Vec<UpdatableFeatureResult<'a>> [..=1],
+    }
+    response UpdatableFeatureResult<'a> {
+        feature: &'a str,
+        error_code: Code,
+        error_message: Option<String>,
     }
 }

@@ -64,7 +64,8 @@ fn declarations(api: Api) -> [Type; 2] {
             pair::<configs::IncrementalAlterConfigsRequest<'_>, configs::AlterConfigsResponse<'_>>()
         }
         Api::DescribeAcls => pair::<configs::DescribeAclsRequest<'_>, configs::DescribeAclsResponse<'_>>(),
-        Api::Versions => pair::<cluster::ApiVersionsRequest<'_>, cluster::ApiVersionsResponse>(),
+        Api::Versions => pair::<cluster::ApiVersionsRequest<'_>, cluster::ApiVersionsResponse<'_>>(),
+        Api::UpdateFeatures => pair::<cluster::UpdateFeaturesRequest<'_>, cluster::UpdateFeaturesResponse<'_>>(),
         Api::DescribeCluster => pair::<cluster::DescribeClusterRequest, cluster::DescribeClusterResponse<'_>>(),
         Api::DescribeQuorum => pair::<cluster::DescribeQuorumRequest<'_>, cluster::DescribeQuorumResponse<'_>>(),
     }

@@ -1,0 +1,79 @@
+//! Kafka's feature flags, of which Walrus has one: `metadata.version` is the cluster's feature level. Both fix the
+//! formats that nodes exchange and store, and both are raised after a rolling upgrade.
+
+use std::sync::Arc;
+
+use walrus_common::level::Level;
+
+use super::connection::{Connection, Request};
+use super::errors::{ApiError, Code, api_error, code_and_message};
+use super::messages::cluster::{
+    ApiVersionsResponse, FeatureUpdateKey, FinalizedFeatureKey, SupportedFeatureKey, UpdatableFeatureResult,
+    UpdateFeaturesRequest, UpdateFeaturesResponse,
+};
+use crate::broker::Broker;
+use crate::error::ErrorKind;
+use crate::log::Log;
+use crate::server::connection::Close;
+
+const FEATURE: &str = "metadata.version";
+/// The `upgrade_type` that raises a level. The others lower it.
+const UPGRADE: i8 = 1;
+
+/// Returns the feature fields of an `ApiVersions` response.
+pub(super) fn describe(log: &Log) -> ApiVersionsResponse<'static> {
+    let (supported, level) = (log.config.levels, log.metadata.level().0 as i16);
+    let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
+    ApiVersionsResponse {
+        supported_features: vec![SupportedFeatureKey { name: FEATURE, min_version, max_version }],
+        // Clients trust the response with the highest epoch, and the level only rises.
+        finalized_features_epoch: level.into(),
+        finalized_features: vec![FinalizedFeatureKey {
+            name: FEATURE,
+            max_version_level: level,
+            min_version_level: level,
+        }],
+        ..Default::default()
+    }
+}
+
+impl Connection {
+    /// Applies all updates or none.
+    pub(super) async fn update_features(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let UpdateFeaturesRequest { feature_updates, validate_only, .. } = request.decode()?;
+        let broker = Arc::clone(&self.channel.broker);
+        let done = self.channel.send_while(Box::pin(update(&broker, &feature_updates, validate_only))).await?;
+        let (error_code, error_message) = code_and_message(done);
+        let results = feature_updates.iter().map(|update| UpdatableFeatureResult {
+            feature: update.feature,
+            error_code,
+            error_message: error_message.clone(),
+        });
+        let results = results.collect();
+        self.respond(
+            request.header,
+            &UpdateFeaturesResponse { error_code, error_message, results, ..Default::default() },
+        );
+        Ok(())
+    }
+}
+
+async fn update(broker: &Broker, updates: &[FeatureUpdateKey<'_>], validate_only: bool) -> Result<(), ApiError> {
+    let invalid = |text: &str| (Code::InvalidUpdateVersion, text.to_owned());
+    // Level 0 disables a feature, and all others are disabled already.
+    let mut changes = updates.iter().filter(|update| update.feature == FEATURE || update.max_version_level != 0);
+    let Some(update) = changes.next() else { return Ok(()) };
+    if update.feature != FEATURE || changes.next().is_some() {
+        return Err(invalid("Walrus has one feature, its feature level; use --feature metadata.version=LEVEL"));
+    }
+    if update.allow_downgrade || update.upgrade_type != UPGRADE {
+        return Err(invalid("a feature level cannot be lowered"));
+    }
+    let level = Level(update.max_version_level.max(0) as u32);
+    let done =
+        if validate_only { broker.check_level(level).await } else { broker.raise_level(Some(level)).await.map(drop) };
+    done.map_err(|rejection| match rejection.kind {
+        ErrorKind::BadRequest => invalid(&rejection.text),
+        _ => api_error(&rejection),
+    })
+}
