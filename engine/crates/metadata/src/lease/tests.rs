@@ -22,6 +22,19 @@ impl Granter {
 }
 
 #[test]
+fn a_stopping_node_gets_new_segments_only_if_the_others_are_no_majority() {
+    let mut granter = leading();
+    assert!((1..=3).all(|id| granter.renew(NodeId(id), id, at(0))));
+    let mut available = |id, stopping| {
+        granter.record_stopping(NodeId(id), stopping);
+        granter.available(at(0), 3).keys().map(|node_id| node_id.0).collect::<Vec<_>>()
+    };
+    assert_eq!(available(1, true), [2, 3]);
+    assert_eq!(available(2, true), [1, 2, 3]);
+    assert_eq!(available(1, false), [1, 3]);
+}
+
+#[test]
 fn a_longer_lease_is_granted_only_under_a_committed_limit_which_falls_only_after_it_has_expired() {
     let (mut granter, short, long) = (leading(), DEFAULT_LENGTH, 4 * DEFAULT_LENGTH);
     assert_eq!(granter.next_limit(short, at(0)), None);

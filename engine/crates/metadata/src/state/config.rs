@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::level::is_default;
 use walrus_common::types::{AckPolicy, Durability, Rotation};
 use walrus_store::format::DATA_START;
 
@@ -79,10 +80,6 @@ pub struct AppendRules {
 
 fn one() -> u32 {
     1
-}
-
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 impl TopicConfig {

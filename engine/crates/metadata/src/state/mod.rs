@@ -27,13 +27,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::{Level, Levels, is_default};
+use walrus_common::level::{Level, is_default};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::config::{AppendRules, SEGMENT_BYTES, TopicConfig};
 pub use self::gaps::Loss;
-pub use self::nodes::DEFAULT_LISTENER;
+pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
 pub use self::topics::TopicInfo;
@@ -48,33 +48,6 @@ pub struct Incarnation {
     pub node_id: NodeId,
     #[serde(rename = "run_id")]
     pub incarnation_id: u64,
-}
-
-/// A registered node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NodeInfo {
-    /// Number of times this node id has rejoined with an empty data directory. The node's Raft id is `generation *
-    /// 65536 + node id`.
-    pub generation: u64,
-    /// Disk id of its data directory, in hexadecimal.
-    pub disk_id: String,
-    /// Nodes in one rack may fail together, so a segment's replicas are spread over racks.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rack: Option<String>,
-    /// Id of its latest incarnation.
-    #[serde(rename = "run_id")]
-    pub incarnation_id: u64,
-    /// `host:port` for other nodes.
-    pub peer_address: String,
-    /// `host:port` of its first listener for clients.
-    pub client_address: String,
-    /// The `host:port` of each named listener. Empty if the node has only [`DEFAULT_LISTENER`].
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub listeners: BTreeMap<String, String>,
-    /// The feature levels that its release supports.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub levels: Levels,
 }
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -132,7 +105,7 @@ pub struct SegmentInfo {
     /// though [`AckPolicy::All`] waits for the other replicas too.
     pub write_quorum: u32,
     /// The value of [`TopicConfig::flush`] when the segment was opened.
-    #[serde(default, skip_serializing_if = "config::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub flush: bool,
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use walrus_common::level::Levels;
 
 use super::*;
 use crate::state::fixtures::topic_config;

@@ -1,14 +1,43 @@
-//! The commands and queries for registering and decommissioning nodes.
+//! Nodes, and the commands and queries for registering and decommissioning them.
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+use walrus_common::level::{Levels, is_default};
 use walrus_common::types::NodeId;
 
-use super::{NodeInfo, Outcome, State};
+use super::{Outcome, State};
 use crate::raft::types::{RaftId, raft_id};
 
 /// The name of the listener of a node that has no named ones.
 pub const DEFAULT_LISTENER: &str = "default";
+
+/// A registered node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeInfo {
+    /// Number of times this node id has rejoined with an empty data directory. The node's Raft id is `generation *
+    /// 65536 + node id`.
+    pub generation: u64,
+    /// Disk id of its data directory, in hexadecimal.
+    pub disk_id: String,
+    /// Nodes in one rack may fail together, so a segment's replicas are spread over racks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
+    /// Id of its latest incarnation.
+    #[serde(rename = "run_id")]
+    pub incarnation_id: u64,
+    /// `host:port` for other nodes.
+    pub peer_address: String,
+    /// `host:port` of its first listener for clients.
+    pub client_address: String,
+    /// The `host:port` of each named listener. Empty if the node has only [`DEFAULT_LISTENER`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub listeners: BTreeMap<String, String>,
+    /// The feature levels that its release supports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub levels: Levels,
+}
 
 impl NodeInfo {
     /// Returns the `host:port` that the node advertises for a listener, or `None` if it has no listener of that name.
