@@ -103,9 +103,19 @@ struct Granted {
 impl Granter {
     /// Starts a leadership, after an election or after restarting as leader.
     pub(crate) fn enter(&mut self, term: u64, now: Instant) {
-        let (lengths, nodes, full, withheld, admitted) = Default::default();
-        self.leading =
-            Some(Leading { term, entered: now, floor: now, limit: None, lengths, nodes, full, withheld, admitted });
+        let (lengths, nodes, full, stopping, withheld, admitted) = Default::default();
+        self.leading = Some(Leading {
+            term,
+            entered: now,
+            floor: now,
+            limit: None,
+            lengths,
+            nodes,
+            full,
+            stopping,
+            withheld,
+            admitted,
+        });
     }
 
     /// Ends the leadership and forgets its grants.

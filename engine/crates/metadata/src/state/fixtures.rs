@@ -56,6 +56,7 @@ pub fn cluster_in_racks(racks: &[&str]) -> State {
             peer_address: String::new(),
             client_address: String::new(),
             listeners: BTreeMap::new(),
+            levels: walrus_common::level::Levels::default(),
         };
         state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
     }

@@ -30,7 +30,7 @@ fn binary_structures() {
         FlushedMark { position: 5, index: 6 }.encode().to_vec(),
         batch(RecordFormat::Plain),
         batch(RecordFormat::Kafka),
-        Footer { uid, epoch, count: 5, data_end: 6, entries: 1 }.encode(&[(7, 8)]),
+        Footer { uid, epoch, count: 5, data_end: 6, entries: 1, summary_bytes: 0, summary_crc: 0 }.encode(&[(7, 8)]),
         round.seal([b"body".as_slice()].into_iter()).to_vec(),
         PartHeader { uid, position: 5, length: 6 }.encode().to_vec(),
         fence(true, false, None),
