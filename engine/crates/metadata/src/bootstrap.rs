@@ -232,13 +232,12 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         listeners: setup.client_listeners.clone(),
         levels: setup.levels,
     };
-    let identity = match files.identity.clone() {
-        Some(identity) => identity,
-        None => {
-            let identity = find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?;
-            identity.write(&files.identity_path)?;
-            identity
-        }
+    let identity = if let Some(identity) = files.identity.clone() {
+        identity
+    } else {
+        let identity = find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?;
+        identity.write(&files.identity_path)?;
+        identity
     };
     identity.present_as(&local);
     let info = NodeInfo { generation: identity.generation, ..info };

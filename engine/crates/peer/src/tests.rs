@@ -12,7 +12,7 @@ fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
 /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
 fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
     let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-    let level = Arc::new(LevelTracker::new("1-2".parse().unwrap()));
+    let level = Arc::new(LevelTracker::new("1-2".parse().expect("a range")));
     let local = Local {
         node_id,
         incarnation_id: 1,

@@ -271,7 +271,7 @@ mod tests {
             };
             let second = SegmentInfo { opened_at_ms: first_sealed_ms, ..sealed(2, 3000, max_times_ms[1]) };
             let segments = vec![sealed(1, first_sealed_ms, max_times_ms[0]), second, segment(3, Phase::Open)];
-            let info = PartitionInfo { segments: segments.into_iter().collect(), ..partition() };
+            let info = PartitionInfo { segments: segments.into(), ..partition() };
             [10, 20].map(|end| (3000..20_000).rfind(|now_ms| too_old(&info, 5000, 2000, *now_ms) < Some(Offset(end))))
         };
         assert_eq!(expires_after(2000, [100, 4000]), [Some(5100), Some(9000)]);

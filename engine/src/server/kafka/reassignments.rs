@@ -51,16 +51,15 @@ impl Connection {
             };
             ElectionResult { partition_id, error_code, error_message: text }
         };
-        let replica_election_results = broker.log.metadata.view(|state| match topic_partitions {
-            Some(topics) => {
+        let replica_election_results = broker.log.metadata.view(|state| {
+            if let Some(topics) = topic_partitions {
                 let all = topics.into_iter().map(|ElectionTopic { topic, partitions }| {
                     let results = partitions.into_iter().map(|index| result(index, find(state, topic, index)));
                     ReplicaElectionResult { topic: topic.to_owned(), partition_result: results.collect() }
                 });
                 all.collect()
-            }
-            // As in Kafka, a request for all partitions omits those that need no election.
-            None => {
+            } else {
+                // As in Kafka, a request for all partitions omits those that need no election.
                 let all = state.topics.keys().map(|topic| {
                     let leaderless = state.partitions_of(topic).filter(|info| !is_led(info));
                     let results = leaderless.map(|info| result(info.index as i32, Some(info)));

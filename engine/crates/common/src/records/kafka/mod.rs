@@ -265,6 +265,7 @@ impl<'a> RecordBatch<'a> {
 
     /// Returns the batch with a maximum timestamp that covers its records, because searches by timestamp rely on it.
     /// Some producers leave it unset. Only their batches are copied into `buffer`.
+    #[must_use]
     pub fn with_max_time(self, buffer: &'a mut Vec<u8>) -> Self {
         let times = Times { max_ms: self.times.about_ms().max(self.contents.latest_ms), ..self.times };
         if times == self.times { self } else { self.with_times(i16_at(self.bytes, 21), times, buffer) }
