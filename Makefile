@@ -184,7 +184,7 @@ cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 
 cluster-segments: build ## Measure rollovers, idle cost and restarts with SEGMENTS=100000 in TOPICS=1
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture many_segments_cost_little
 
-cluster-starved: build ## Measure the writes that five nodes acknowledge next to busy loops, for STARVED_SECONDS=120
+cluster-starved: build ## Measure the writes that five nodes acknowledge at NICE=12 next to busy loops, for STARVED_SECONDS=120
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_starved_cluster
 
 raft-entries: build ## Count the Raft entries per million records

@@ -9,7 +9,6 @@ use walrus_testkit::cluster::Cluster;
 use crate::support::long_run::from_env;
 
 const NODES: u64 = 5;
-const NICE: &str = "12";
 /// Each client writes to a topic of its own. Together they offer 1,000 records per second.
 const CLIENTS: u64 = 10;
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -23,13 +22,14 @@ const ACKED_PERCENT_MIN: f64 = 95.0;
 #[ignore = "measurement: run with `make cluster-starved`"]
 fn a_starved_cluster_acknowledges_nearly_all_writes() {
     let duration = Duration::from_secs(from_env("STARVED_SECONDS").unwrap_or(120));
+    let nice: String = from_env("NICE").unwrap_or_else(|| "12".into());
     let cluster = Cluster::start(NODES);
     (0..CLIENTS).for_each(|client| cluster.register(&format!("t{client}"), &[]));
     for id in cluster.ids() {
         // Linux keeps a priority per thread. New threads inherit it.
         let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.node(id).pid())).expect("it runs");
         let threads = threads.map(|thread| thread.expect("an entry").file_name());
-        Command::new("renice").args(["-n", NICE, "-p"]).args(threads).output().expect("renice is installed");
+        Command::new("renice").args(["-n", nice.as_str(), "-p"]).args(threads).output().expect("renice is installed");
     }
     let term = || cluster.node(1).metrics().and_then(|metrics| metrics["current_term"].as_u64());
     let (first_term, done) = (term(), AtomicBool::new(false));
@@ -54,7 +54,7 @@ fn a_starved_cluster_acknowledges_nearly_all_writes() {
     let count =
         |text: &str| cluster.ids().iter().map(|id| cluster.node(*id).log().matches(text).count()).sum::<usize>();
     let (backoffs, stalls) = (count("extending the timeouts"), count("the disk is stalled"));
-    println!("{NODES} nodes at nice {NICE}, {cores} busy loop(s), {duration:?}: {percent:.1} % acknowledged");
+    println!("{NODES} nodes at nice {nice}, {cores} busy loop(s), {duration:?}: {percent:.1} % acknowledged");
     println!("longest gap {:.1?}, Raft term {first_term:?} to {:?}", gaps.iter().max().expect("some"), term());
     println!("{backoffs} backoffs, {stalls} reports of a stalled disk");
     assert!(percent >= ACKED_PERCENT_MIN && stalls == 0);

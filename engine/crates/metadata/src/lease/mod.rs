@@ -130,14 +130,15 @@ impl Granter {
 
     /// Records that a quorum confirmed this leader in a round that began in `term`. `limit` is the lease limit after
     /// applying every entry that this leader inherited. Assumes that every node was granted a lease of that length just
-    /// before this leadership began.
-    pub(crate) fn confirm(&mut self, term: u64, limit: Duration) {
-        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term && leading.limit.is_none()) {
-            let inherited = if injected_bugs::is_on(Bug::LeasesForgotten) { Duration::ZERO } else { waited(limit) };
-            leading.floor = leading.floor.max(leading.entered.plus(inherited));
-            leading.lengths.insert(limit, leading.floor);
-            leading.limit = Some(limit);
-        }
+    /// before this leadership began. Returns true the first time, when this leader starts to grant leases.
+    pub(crate) fn confirm(&mut self, term: u64, limit: Duration) -> bool {
+        let unconfirmed = self.leading.as_mut().filter(|leading| leading.term == term && leading.limit.is_none());
+        let Some(leading) = unconfirmed else { return false };
+        let inherited = if injected_bugs::is_on(Bug::LeasesForgotten) { Duration::ZERO } else { waited(limit) };
+        leading.floor = leading.floor.max(leading.entered.plus(inherited));
+        leading.lengths.insert(limit, leading.floor);
+        leading.limit = Some(limit);
+        true
     }
 
     /// Grants a lease and returns its length, which may be less than `wanted`. Call it only after a `ReadIndex` round

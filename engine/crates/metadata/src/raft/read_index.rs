@@ -70,7 +70,11 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             && *raft_node.view.index().borrow() >= *index
         {
             let limit = raft_node.view.read(State::lease_limit);
-            raft_node.granter().confirm(term, limit);
+            let (mut granter, factor) = (raft_node.granter(), raft_node.peers.backoff().factor());
+            if granter.confirm(term, limit) && factor > 1 {
+                // A slow election may have outlasted every lease, so give the nodes time to ask for a new one.
+                granter.postpone_expiry(raft_node.clock.now().plus(raft_node.timeouts.lease * factor));
+            }
         }
         for sender in waiting {
             // The caller may have stopped waiting.
