@@ -15,8 +15,10 @@ use super::types::{RaftId, node_of};
 use crate::rpc;
 use crate::rpc::Request;
 
+/// Timeout for asking a successor to start an election.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for the successor's election.
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Added to the stickiness period to allow for clock drift and tick granularity.
 const MARGIN: Duration = Duration::from_millis(20);
 
@@ -24,34 +26,28 @@ impl RaftNode {
     /// Transfers leadership permanently, if this node is the leader.
     pub(crate) async fn transfer_leadership(&self) {
         self.stopping.store(true, Ordering::Release);
-        let successors = self.stop_leading().await;
-        let mut metrics = self.raft.server_metrics();
-        for successor in successors {
-            let control = self.nodes.control(node_of(successor));
-            let elected = async {
-                // Ignore the reply; success means that another node becomes leader.
-                let _ = rpc::call(&control, Request::Elect { target: successor }).await;
-                let other = |leader: Option<RaftId>| leader.is_some_and(|leader| leader != self.raft_id);
-                let _ = metrics.wait_for(|metrics| other(metrics.current_leader)).await;
-            };
-            if timeout(ELECTION_TIMEOUT + self.log.election_timer().time(), elected).await.is_ok() {
-                return;
-            }
+        if self.step_down().await {
+            // Stay to vote. Asking a second successor meanwhile would depose the first one if it is merely slow.
+            let other = |leader: Option<RaftId>| leader.is_some_and(|leader| leader != self.raft_id);
+            let mut metrics = self.raft.server_metrics();
+            let elected = metrics.wait_for(|metrics| other(metrics.current_leader));
+            let _ = timeout(ELECTION_TIMEOUT + self.log.election_timer().time(), elected).await;
         }
     }
 
     /// Transfers leadership, if this node is the leader, and stays passive until [`RaftNode::resume_leading`].
     ///
     /// The local Raft core may be blocked on a stalled disk and never see the election's result. This therefore returns
-    /// once one follower has accepted the request. If that election fails, the others' timeouts start another.
-    pub(crate) async fn step_down(&self) {
+    /// true once one follower has accepted the request. If that election fails, the others' timeouts start another.
+    pub(crate) async fn step_down(&self) -> bool {
         for successor in self.stop_leading().await {
             let control = self.nodes.control(node_of(successor));
-            let asked = timeout(ELECTION_TIMEOUT, rpc::call(&control, Request::Elect { target: successor })).await;
+            let asked = timeout(REQUEST_TIMEOUT, rpc::call(&control, Request::Elect { target: successor })).await;
             if matches!(asked, Ok(Ok(_))) {
-                return;
+                return true;
             }
         }
+        false
     }
 
     /// Allows this node to act as leader again, unless it is shutting down.
