@@ -61,26 +61,27 @@ fn failed_repairs_are_retried_last() {
 fn an_incomplete_replica_counts_again_once_it_is_repaired() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
-    let mut client = nodes[0].client();
-    let leader = |name: &str| nodes[0].log().metadata.view(|state| state.named(name).last().leader);
-    let name = ["a", "b", "c"].into_iter().find(|name| {
-        client.register(name, TopicSettings::default()).expect("is registered");
-        leader(name) != NodeId(3)
-    });
-    let name = name.expect("leaders take turns");
-    client.put(name, b"a record").expect("is stored");
-    drop(nodes.pop());
-    // Otherwise the leader expects node 3 to catch up, and only a second rollover within its lease would mark it.
-    nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.pause_follower(NodeId(3)));
-    let lacks = |node: &Running| {
-        node.log().metadata.view(|state| state.named(name).segments.iter().any(|info| info.incomplete == [NodeId(3)]))
-    };
-    eventually("a segment is sealed without node 3", || {
-        (0..RECORDS).for_each(|_| client.put(name, b"a record").expect("two nodes are enough"));
-        lacks(&nodes[0]).then_some(())
+    let (mut client, mut third, mut attempts) = (nodes[0].client(), nodes.pop(), 0);
+    let first = |name: &str| nodes[0].log().metadata.view(|state| state.named(name).segments[0].clone());
+    let name = eventually("a segment is sealed without node 3", || {
+        third.get_or_insert_with(|| Running::start(3, dirs[2].path(), &[&nodes[0]]));
+        attempts += 1;
+        let name = format!("t{attempts}");
+        client.register(&name, TopicSettings::default()).expect("is registered");
+        if first(&name).leader == NodeId(3) || first(&name).replicas.len() < 3 {
+            return None;
+        }
+        client.put(&name, b"a record").expect("is stored");
+        third = None;
+        // Otherwise the leader expects node 3 to catch up.
+        nodes.iter().flat_map(|node| node.log().led.all()).for_each(|(_, leading)| leading.pause_follower(NodeId(3)));
+        (0..RECORDS).for_each(|_| client.put(&name, b"a record").expect("two nodes are enough"));
+        eventually("the segment is sealed", || first(&name).is_sealed().then_some(()));
+        // On a busy machine, a recovery may seal it instead, which drops node 3 from the replica set.
+        (first(&name).incomplete == [NodeId(3)]).then_some(name)
     });
     let _back = Running::start(3, dirs[2].path(), &[&nodes[0]]);
-    eventually("node 3 has completed its replica", || (!lacks(&nodes[0])).then_some(()));
+    eventually("node 3 has completed its replica", || first(&name).incomplete.is_empty().then_some(()));
 }
 
 #[test]
