@@ -8,3 +8,12 @@ pub fn release_free_pages() {
         libc::malloc_trim(0);
     }
 }
+
+/// Returns a zeroed buffer of at least `bytes`, whose memory goes back to the operating system when it is dropped. Only
+/// the pages that are written count as resident.
+///
+/// After freeing a block of up to 32 MiB, glibc keeps twice as much in each thread's arena. Large buffers
+/// that different threads use now and then would add up there, so this one is larger than that.
+pub fn transient_buffer(bytes: usize) -> Vec<u8> {
+    vec![0; bytes.max(33 << 20)]
+}

@@ -12,6 +12,9 @@
 use std::borrow::Cow;
 use std::io;
 
+use serde::Serialize;
+use walrus_common::platform::allocator::transient_buffer;
+
 /// First byte of the compressed form.
 const TAG: u8 = 1;
 /// The highest compression ratio that LZ4 can reach.
@@ -29,7 +32,18 @@ pub(crate) fn pack(json: Vec<u8>) -> Vec<u8> {
     packed
 }
 
-/// Reverses [`pack`].
+/// Serializes and compresses a value that may take many megabytes, without leaving that memory with the allocator.
+pub(crate) fn pack_large(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut json = transient_buffer(0);
+    json.clear();
+    serde_json::to_writer(&mut json, value)?;
+    let length = u32::try_from(json.len()).map_err(io::Error::other)?;
+    let mut block = transient_buffer(lz4_flex::block::get_maximum_output_size(json.len()));
+    let block_bytes = lz4_flex::block::compress_into(&json, &mut block).map_err(io::Error::other)?;
+    Ok([&[TAG][..], &length.to_le_bytes()[..], &block[..block_bytes]].concat())
+}
+
+/// Reverses [`pack`] and [`pack_large`].
 pub(crate) fn unpack(packed: &[u8]) -> io::Result<Cow<'_, [u8]>> {
     // Validate the length before allocating, because it may come from another node.
     if unpacked_bytes(packed) > packed.len().saturating_mul(RATIO_MAX) {
@@ -64,6 +78,12 @@ mod tests {
             assert_eq!(unpacked_bytes(&packed), json.len());
             assert!(json.len() < COMPRESS_BYTES_MIN || packed.len() < json.len() / 10);
         }
+    }
+
+    #[test]
+    fn a_large_value_is_packed_in_the_same_format() {
+        let value = vec!["a segment"; 1000];
+        assert_eq!(unpack(&pack_large(&value).unwrap()).unwrap(), serde_json::to_vec(&value).unwrap());
     }
 
     #[test]

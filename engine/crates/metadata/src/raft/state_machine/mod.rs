@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use walrus_common::level::{Level, LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::{atomic_file, exec};
 
-use super::compression::{pack, unpack};
+use super::compression::{pack_large, unpack};
 use super::log::file::{VERSION, check_version, crc, u32_at, u64_at};
 use super::types::{Batch, Entry, EntryPayload, RaftId, TypeConfig};
 use crate::MetadataError;
@@ -277,7 +277,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         let (this, signature) = (self.clone(), meta.signature());
         let built = blocking(move || {
             let content = Content { meta: meta.clone(), cluster_id: this.cluster_id.get().cloned(), state };
-            let body = pack(serde_json::to_vec(&content)?);
+            let body = pack_large(&content)?;
             if let Err(error) = this.persist(&meta, &body) {
                 // Not fatal: the log is purged only up to the last durable snapshot.
                 tracing::warn!(%error, "failed to write a metadata snapshot");
