@@ -257,9 +257,12 @@ impl Granter {
     /// about to exit would stall until its lease has expired. Such nodes count only if the others are no majority,
     /// because a write quorum may need them then.
     pub(crate) fn available(&self, now: Instant, nodes: usize) -> LiveNodes {
+        let Some(leading) = &self.leading else { return LiveNodes::new() };
         let mut staying = self.live(now);
-        staying.retain(|node_id, _| self.leading.as_ref().is_some_and(|leading| !leading.stopping.contains(node_id)));
-        if 2 * staying.len() > nodes { staying } else { self.live(now) }
+        staying.retain(|node_id, _| !leading.stopping.contains(node_id));
+        // A new Raft leader has not heard from all live nodes yet, and its predecessor is often the one that stops.
+        let is_new = now.since(leading.entered) < DEFAULT_LENGTH;
+        if is_new || 2 * staying.len() > nodes { staying } else { self.live(now) }
     }
 
     /// Returns the nodes that last reported a full disk.

@@ -24,14 +24,15 @@ impl Granter {
 #[test]
 fn a_stopping_node_gets_new_segments_only_if_the_others_are_no_majority() {
     let mut granter = leading();
-    assert!((1..=3).all(|id| granter.renew(NodeId(id), id, at(0))));
-    let mut available = |id, stopping| {
+    assert!((1..=3).all(|id| granter.renew(NodeId(id), id, at(500))));
+    let mut available = |id, stopping, now_ms| {
         granter.record_stopping(NodeId(id), stopping);
-        granter.available(at(0), 3).keys().map(|node_id| node_id.0).collect::<Vec<_>>()
+        granter.available(at(now_ms), 3).keys().map(|node_id| node_id.0).collect::<Vec<_>>()
     };
-    assert_eq!(available(1, true), [2, 3]);
-    assert_eq!(available(2, true), [1, 2, 3]);
-    assert_eq!(available(1, false), [1, 3]);
+    assert_eq!(available(1, true, 600), [2, 3]);
+    assert_eq!(available(2, true, 600), [3], "a new leader may still hear from other nodes");
+    assert_eq!(available(2, true, 1100), [1, 2, 3]);
+    assert_eq!(available(1, false, 1100), [1, 3]);
 }
 
 #[test]
