@@ -204,22 +204,22 @@ impl Node {
     }
 
     /// Hands over the partitions that this node leads. It keeps serving meanwhile, and forwards requests to the new
-    /// leaders.
-    async fn leave(&self) {
+    /// leaders. Returns true if other nodes have taken over all of them.
+    async fn leave(&self) -> bool {
         if self.broker.log.metadata.view(|state| state.nodes.len() <= 1) {
-            return;
+            return false;
         }
         self.broker.log.shutdown.stop_leading();
         let left = async {
             self.broker.log.metadata.announce_stop().await;
             loop {
+                self.broker.log.wait_reconciled().await;
                 let led: Vec<_> =
                     self.broker.log.partitions.all().into_iter().filter(|partition| partition.is_led_here()).collect();
                 if led.is_empty() {
                     return;
                 }
                 rollover::hand_over(&self.broker.log, led).await;
-                self.broker.log.wait_reconciled().await;
             }
         };
         // Without a lease this node cannot reach a majority, so the handover cannot succeed.
@@ -234,15 +234,20 @@ impl Node {
                 () = lease_expired => false,
             }
         };
-        if !tokio::time::timeout(HANDOVER_TIMEOUT, in_time).await.unwrap_or(false) {
+        let has_left = tokio::time::timeout(HANDOVER_TIMEOUT, in_time).await.unwrap_or(false);
+        if !has_left {
             tracing::warn!("failed to hand over some partitions; the other nodes will recover them");
         }
+        has_left
     }
 
     /// Stops gracefully: hands over leadership, commits cursors and fsyncs all acknowledged records.
     pub async fn stop(self) {
-        self.leave().await;
-        self.broker.log.metadata.transfer_leadership().await;
+        let has_left = self.leave().await;
+        if self.broker.log.metadata.transfer_leadership().await && has_left {
+            // The new Raft leader may have assigned segments to this node before it learned of the shutdown.
+            self.leave().await;
+        }
         self.broker.log.shutdown.stop();
         for task in self.tasks {
             // A panic has already been reported, and the remaining tasks must still be stopped.

@@ -302,12 +302,13 @@ impl Metadata {
     }
 
     /// Transfers Raft leadership if this node has it, which takes about 0.3 s. Call it before shutting down: this
-    /// process never leads again.
-    pub async fn transfer_leadership(&self) {
-        let raft_node = Arc::clone(&self.raft_node);
+    /// process never leads again. Returns true if another node has taken over.
+    pub async fn transfer_leadership(&self) -> bool {
+        let (raft_node, has_led) = (Arc::clone(&self.raft_node), self.raft_node.leads());
         let resigned = self.runtime.spawn(async move { raft_node.transfer_leadership().await });
         // An error means that the Raft thread has stopped, so the node no longer leads either way.
         let _ = resigned.await;
+        has_led && self.raft_node.leader().is_some_and(|leader| leader != self.raft_node.node_id)
     }
 
     /// Stops the Raft thread and blocks until it has exited. Later proposals fail with `Stopped`.
