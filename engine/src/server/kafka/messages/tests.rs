@@ -120,7 +120,7 @@ impl Schema<'_> {
         let theirs: Vec<&Value> = elements(&schema["fields"]).iter().filter(is_expected).collect();
         let our_names: Vec<String> = ours.iter().map(|field| field.name.replace('_', "")).collect();
         let their_names: Vec<String> =
-            theirs.iter().flat_map(|it| it["name"].as_str()).map(str::to_lowercase).collect();
+            theirs.iter().filter_map(|it| it["name"].as_str()).map(str::to_lowercase).collect();
         assert_eq!(our_names, their_names, "the fields of {path}");
         for (ours, theirs) in ours.into_iter().zip(theirs) {
             let path = format!("{path}.{}", ours.name);
