@@ -1,0 +1,1 @@
+//! TLS, logins and access control.
