@@ -8,6 +8,7 @@
 //! | Level | Adds |
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
+//! | 2 | Not released yet |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -50,7 +51,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level::FIRST, max: Level::FIRST };
+    pub const SUPPORTED: Levels = Levels { min: Level::FIRST, max: Level(2) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)

@@ -40,7 +40,10 @@ const PARTS: [(&str, &[Damage]); 9] = [
 /// Runs `work` against a node, then marks the directory as not shut down cleanly.
 fn run(dir: &Path, work: impl FnOnce(&mut RawClient)) -> Result<(), NodeError> {
     let runtime = Runtime::new().expect("runtime");
-    let node = runtime.block_on(Node::start(config(dir)))?;
+    let mut config = config(dir);
+    // A cluster that starts above the first level writes a snapshot in the background, at no predictable time.
+    config.levels = "1".parse().expect("a range");
+    let node = runtime.block_on(Node::start(config))?;
     work(&mut RawClient::connect(node.client_address()));
     runtime.block_on(node.stop());
     let path = dir.join("store.json");
