@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+use walrus_common::histogram::Histogram;
+
 /// Counters of client traffic. Hot paths update them once per socket read, never once per record.
 #[derive(Debug)]
 pub struct Counters {
@@ -20,6 +22,10 @@ pub struct Counters {
     pub bytes_out: AtomicU64,
     /// Client connections closed because of a timeout.
     pub connection_timeouts: AtomicU64,
+    /// Durations of produce requests.
+    pub produce_latency: Histogram,
+    /// Durations of fetch requests.
+    pub fetch_latency: Histogram,
 }
 
 impl Counters {
@@ -39,6 +45,8 @@ impl Default for Counters {
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
             connection_timeouts: AtomicU64::new(0),
+            produce_latency: Histogram::default(),
+            fetch_latency: Histogram::default(),
         }
     }
 }

@@ -301,6 +301,8 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         records_in: count(&counters.records_in),
         bytes_in: count(&counters.bytes_in),
         bytes_out: count(&counters.bytes_out),
+        produce_latency: counters.produce_latency.snapshot(),
+        fetch_latency: counters.fetch_latency.snapshot(),
         balance: balance_metrics(broker),
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::histogram::HistogramSnapshot;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId};
 use walrus_metadata::RaftMetrics;
 use walrus_metadata::balance::disks::DiskUsage;
@@ -130,6 +131,10 @@ pub struct BrokerMetrics {
     pub records_in: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
+    /// Time from reading a produce request to its reply, in both protocols, since the node started.
+    pub produce_latency: HistogramSnapshot,
+    /// The same for fetch requests, without the time spent waiting for new records.
+    pub fetch_latency: HistogramSnapshot,
     pub balance: BalanceMetrics,
 }
 
