@@ -6,8 +6,10 @@ mod args;
 mod bulk;
 mod commands;
 mod complete;
+mod kafka;
 mod output;
 mod shell;
+mod units;
 mod words;
 
 use std::io::IsTerminal;

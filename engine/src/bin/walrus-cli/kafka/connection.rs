@@ -1,0 +1,137 @@
+//! One connection to one node: framing and version negotiation.
+
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::messages::api_versions_response::ApiVersion;
+use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader};
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
+use walrus_client::ClientConfig;
+
+use super::{KafkaError, check};
+
+/// The highest versions that the CLI uses of some APIs. Later ones replace topic names with ids, or one group with a
+/// list, so callers would have to fill in different fields depending on the broker.
+const VERSION_LIMITS: [(ApiKey, i16); 7] = [
+    (ApiKey::Produce, 11),
+    (ApiKey::Fetch, 12),
+    (ApiKey::OffsetCommit, 9),
+    (ApiKey::OffsetFetch, 7),
+    (ApiKey::FindCoordinator, 3),
+    (ApiKey::DeleteTopics, 5),
+    (ApiKey::ApiVersions, 0),
+];
+
+/// A healthy node answers these from memory, so they get the short connect timeout and skip a stalled node quickly.
+const QUICK: [ApiKey; 3] = [ApiKey::ApiVersions, ApiKey::Metadata, ApiKey::FindCoordinator];
+
+/// Maximum size of a response. The first bytes of other protocols, such as `HTTP`, read as a larger one.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    stream: TcpStream,
+    addr: String,
+    versions: Vec<ApiVersion>,
+    correlation_id: i32,
+}
+
+/// Opens a socket. Every connection of the Kafka client starts here.
+fn open_socket(addr: &str, config: &ClientConfig) -> io::Result<TcpStream> {
+    let mut result = Err(io::Error::new(io::ErrorKind::NotFound, "the host name has no address"));
+    for resolved in addr.to_socket_addrs()? {
+        result = result.or_else(|_| TcpStream::connect_timeout(&resolved, config.connect_timeout));
+    }
+    let stream = result?;
+    stream.set_nodelay(true)?;
+    stream.set_write_timeout(Some(config.request_timeout))?;
+    Ok(stream)
+}
+
+impl Connection {
+    /// Connects to `addr` and asks for the node's API versions.
+    pub(super) fn open(addr: &str, config: &ClientConfig) -> Result<Self, KafkaError> {
+        let stream = open_socket(addr, config).map_err(|error| KafkaError::Connect { addr: addr.into(), error })?;
+        let versions = vec![ApiVersion::default().with_api_key(ApiKey::ApiVersions as i16)];
+        let mut connection = Connection { stream, addr: addr.into(), versions, correlation_id: 0 };
+        let response = connection.call(&ApiVersionsRequest::default(), config)?;
+        check(response.error_code, None)?;
+        connection.versions = response.api_keys;
+        Ok(connection)
+    }
+
+    /// Sends a request and waits for its response. The connection is unusable after an error.
+    pub(super) fn call<R: Request>(&mut self, request: &R, config: &ClientConfig) -> Result<R::Response, KafkaError> {
+        let version = self.version::<R>()?;
+        let frame = self.encode(request, version)?;
+        let is_quick = QUICK.iter().any(|&key| key as i16 == R::KEY);
+        let timeout = if is_quick { config.connect_timeout } else { config.request_timeout };
+        let mut body = self.exchange(&frame, timeout).map_err(|error| {
+            let error = match error.kind() {
+                io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the broker closed the connection"),
+                _ => error,
+            };
+            KafkaError::Connection { addr: self.addr.clone(), error }
+        })?;
+        let invalid = |cause: String| {
+            KafkaError::Protocol(format!("invalid response from {}: {cause}; check that it is a broker", self.addr))
+        };
+        let header = ResponseHeader::decode(&mut body, R::Response::header_version(version))
+            .map_err(|error| invalid(error.to_string()))?;
+        if header.correlation_id != self.correlation_id {
+            return Err(invalid("wrong correlation id".into()));
+        }
+        R::Response::decode(&mut body, version).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Returns the highest version of the API that both sides support.
+    fn version<R: Request>(&self) -> Result<i16, KafkaError> {
+        let limit = VERSION_LIMITS.iter().find(|(key, _)| *key as i16 == R::KEY);
+        let highest = limit.map_or(R::VERSIONS.max, |&(_, limit)| limit);
+        let served = self.versions.iter().find(|api| api.api_key == R::KEY);
+        let common = served.map(|api| api.min_version.max(R::VERSIONS.min)..=api.max_version.min(highest));
+        common.and_then(Iterator::max).ok_or_else(|| {
+            let api = ApiKey::try_from(R::KEY).map_or_else(|()| R::KEY.to_string(), |key| format!("{key:?}"));
+            KafkaError::Protocol(format!(
+                "{} does not support the {api} API; upgrade the nodes, then run `walrus-cli cluster upgrade`",
+                self.addr
+            ))
+        })
+    }
+
+    fn encode<R: Request>(&mut self, request: &R, version: i16) -> Result<Vec<u8>, KafkaError> {
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        let header = RequestHeader::default()
+            .with_request_api_key(R::KEY)
+            .with_request_api_version(version)
+            .with_correlation_id(self.correlation_id)
+            .with_client_id(Some(StrBytes::from_static_str("walrus-cli")));
+        let mut frame = vec![0; 4];
+        header
+            .encode(&mut frame, R::header_version(version))
+            .and_then(|()| request.encode(&mut frame, version))
+            .map_err(|error| KafkaError::Protocol(format!("failed to encode a request: {error}")))?;
+        let body_bytes = (frame.len() - 4) as u32;
+        frame[..4].copy_from_slice(&body_bytes.to_be_bytes());
+        Ok(frame)
+    }
+
+    fn exchange(&mut self, frame: &[u8], timeout: Duration) -> io::Result<Bytes> {
+        self.stream.set_read_timeout(Some(timeout))?;
+        self.stream.write_all(frame)?;
+        let mut prefix = [0; 4];
+        self.stream.read_exact(&mut prefix)?;
+        let body_bytes = u32::from_be_bytes(prefix) as usize;
+        if body_bytes > RESPONSE_BYTES_MAX {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the port does not speak the Kafka protocol"));
+        }
+        let mut body = Vec::with_capacity(body_bytes);
+        if (&mut self.stream).take(body_bytes as u64).read_to_end(&mut body)? < body_bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(body.into())
+    }
+}
