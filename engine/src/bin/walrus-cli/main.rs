@@ -2,22 +2,24 @@
 //!
 //! Data goes to stdout and messages go to stderr, so that pipes carry only records.
 
+mod admin;
 mod args;
-mod bulk;
-mod commands;
-mod complete;
+mod failure;
 mod kafka;
 mod output;
+mod session;
 mod shell;
 mod units;
-mod words;
+mod verbs;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use args::{Args, Command};
-use commands::{Failure, Session};
+use failure::Failure;
 use output::Output;
+use session::Session;
+use verbs::VerbCommand;
 
 fn main() -> ExitCode {
     let args = Args::from_command_line();
@@ -25,9 +27,9 @@ fn main() -> ExitCode {
     let mut session = Session::new(args.client_config(), output);
     session.needs_confirmation = !args.yes && std::io::stdin().is_terminal();
     // A broken pipe is an error for `get`, which has already consumed its record, and for a script, which ends early.
-    let may_be_cut_off = !matches!(args.command, None | Some(Command::Get { .. }));
+    let may_be_cut_off = !matches!(args.command, None | Some(Command::Verb(VerbCommand::Get { .. })));
     let result = match args.command {
-        Some(command) => session.run(&command),
+        Some(command) => command.run(&mut session),
         None => shell::run(&mut session),
     };
     match result {

@@ -1,5 +1,8 @@
 //! The shell. On a terminal it is a prompt with history and completion; otherwise it runs stdin as a script.
 
+mod complete;
+mod words;
+
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
@@ -16,11 +19,12 @@ use reedline::{
 };
 use walrus_client::protocol::Verb;
 
+use self::complete::{SETTINGS, ShellCompleter, VerbHighlighter};
 use crate::args::{Command, ShellLine};
-use crate::commands::{Failure, Session};
-use crate::complete::{SETTINGS, ShellCompleter, VerbHighlighter};
+use crate::failure::Failure;
 use crate::output::{escape, paint};
-use crate::words;
+use crate::session::Session;
+use crate::verbs::VerbCommand;
 
 /// The shell's own commands, with their help texts.
 pub(crate) const BUILTINS: [(&str, &str); 3] = [
@@ -129,8 +133,8 @@ fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
 /// Shows the stored record if quoting changed it. POSIX quoting rules can surprise users who type JSON or paths.
 fn show_if_changed(session: &Session, line: &str, command: &Command) {
     let stored = match command {
-        Command::Put { payload, file: None, .. } => vec![payload.join(" ")],
-        Command::Append { records, .. } => records.clone(),
+        Command::Verb(VerbCommand::Put { payload, file: None, .. }) => vec![payload.join(" ")],
+        Command::Verb(VerbCommand::Append { records, .. }) => records.clone(),
         _ => Vec::new(),
     };
     if let Some(changed) = stored.iter().find(|record| !line.contains(record.as_str())) {
@@ -144,9 +148,11 @@ fn show_if_changed(session: &Session, line: &str, command: &Command) {
 /// Runs a command, treating `-` as a literal record, because stdin carries the shell's own input.
 fn run_command(session: &mut Session, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::Put { topic, payload, file: None, .. } => session.put(topic, payload.join(" ").as_bytes()),
-        Command::Append { topic, records, .. } => session.append(topic, records),
-        other => session.run(other),
+        Command::Verb(VerbCommand::Put { topic, payload, file: None, .. }) => {
+            session.put(topic, payload.join(" ").as_bytes())
+        }
+        Command::Verb(VerbCommand::Append { topic, records, .. }) => session.append(topic, records),
+        other => other.run(session),
     }
 }
 
@@ -170,7 +176,7 @@ fn parse(line: &str) -> Result<Line, Failure> {
         }
         // Accept the protocol's spelling, `LEAVE 3 lost`.
         "leave" if words.len() == 3 && words[2] == "lost" => words[2].insert_str(0, "--"),
-        "create" | "balance" => {}
+        "create" | "balance" | "topic" => {}
         verb if Verb::from_name(&verb.to_ascii_uppercase()).is_none() => {
             return Err(Failure::Usage(format!("there is no verb `{verb}`; `help` lists them")));
         }
@@ -324,14 +330,19 @@ mod tests {
     #[test]
     fn lines_are_commands() {
         assert!(matches!(command(r#"PUT logs "hello world""#),
-            Command::Put { topic, payload, .. } if topic == "logs" && payload == ["hello world"]));
-        assert!(matches!(command("put logs --raw -1"), Command::Put { payload, .. } if payload == ["--raw", "-1"]));
-        assert!(matches!(command("put logs ''"), Command::Put { payload, .. } if payload == [""]));
+            Command::Verb(VerbCommand::Put { topic, payload, .. }) if topic == "logs" && payload == ["hello world"]));
+        assert!(
+            matches!(command("put logs --raw -1"), Command::Verb(VerbCommand::Put { payload, .. }) if payload == ["--raw", "-1"])
+        );
+        assert!(matches!(command("put logs ''"), Command::Verb(VerbCommand::Put { payload, .. }) if payload == [""]));
         assert!(matches!(
             command("Fetch logs 5 10 --follow"),
-            Command::Fetch { offset, max_records: Some(10), follow: true, .. } if offset == "5"
+            Command::Verb(VerbCommand::Fetch { offset, max_records: Some(10), follow: true, .. }) if offset == "5"
         ));
-        assert!(matches!(command("LEAVE 3 lost"), Command::Leave { node_id: NodeId(3), lost: true }));
+        assert!(matches!(
+            command("LEAVE 3 lost"),
+            Command::Verb(VerbCommand::Leave { node_id: NodeId(3), lost: true })
+        ));
         assert!(matches!(parse("  # a comment"), Ok(Line::Nothing)));
         assert!(matches!(parse("exit"), Ok(Line::Exit)));
         assert!(matches!(parse("help put"), Ok(Line::Help(topic)) if topic == "put"));

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use walrus_client::protocol::ErrorCode;
 
 use crate::args::ColorChoice;
-use crate::commands::Failure;
+use crate::failure::Failure;
 
 /// How records are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

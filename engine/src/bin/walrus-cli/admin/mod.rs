@@ -1,0 +1,4 @@
+//! The administrative commands.
+
+pub(crate) mod cluster;
+pub(crate) mod topic;

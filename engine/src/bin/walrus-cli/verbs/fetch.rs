@@ -1,0 +1,142 @@
+//! `fetch`: prints the records of one partition, read over the text protocol.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use walrus_client::protocol::{Retry, SeekTo};
+use walrus_client::{Reader, ReaderConfig};
+
+use super::{bad_offset, parse_offset};
+use crate::failure::Failure;
+use crate::session::Session;
+
+/// How long to wait for a partition leader when only it knows the answer. See [`Failure::NoLeader`].
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Session {
+    /// Prints records up to the current high watermark. With `follow`, keeps printing new ones.
+    pub(super) fn fetch(
+        &mut self,
+        topic: &str,
+        offset: &str,
+        max_records: Option<u64>,
+        follow: bool,
+    ) -> Result<(), Failure> {
+        self.interrupted.store(false, Ordering::Relaxed);
+        let (offset, end) = self.resolve_offset(topic, offset)?;
+        let mut left = max_records.unwrap_or(u64::MAX);
+        let mut expected = offset;
+        let wait = if follow { Duration::from_millis(250) } else { Duration::ZERO };
+        let config = ReaderConfig { offset, max_records: left, wait, ..ReaderConfig::default() };
+        let mut reader = Reader::open(self.config.clone(), topic, config)?;
+        let mut out = BufWriter::with_capacity(256 << 10, io::stdout().lock());
+        while left > 0 && !self.interrupted.load(Ordering::Relaxed) {
+            let batch = match reader.next_batch() {
+                // The reader's position is unchanged, so retrying skips nothing.
+                Err(error) if follow && error.code().is_some_and(|code| code.retry() == Retry::Safe) => {
+                    self.output.note(&format!("{error}; trying again"));
+                    std::thread::sleep(wait);
+                    continue;
+                }
+                batch => batch?,
+            };
+            if batch.records.is_empty() && !follow {
+                break;
+            }
+            let first = batch.first_offset();
+            if first > expected && !batch.records.is_empty() {
+                let lost = format!("records from offset {expected} on may be lost; the next one is at offset {first}");
+                self.output.note(&lost);
+            }
+            for (index, record) in batch.records.iter().enumerate().take(usize::try_from(left).unwrap_or(usize::MAX)) {
+                self.output.record(&mut out, Some(first + index as u64), record)?;
+            }
+            left = left.saturating_sub(batch.records.len());
+            if !batch.records.is_empty() {
+                expected = batch.next_offset;
+            }
+            // Stop at the original end, or a busy partition would be read forever.
+            if !follow && end.is_some_and(|end| expected >= end) {
+                break;
+            }
+            // When following, show each record immediately.
+            if follow {
+                out.flush()?;
+                if batch.records.is_empty() && is_stdout_closed() {
+                    break;
+                }
+            }
+        }
+        Ok(out.flush()?)
+    }
+
+    /// Returns the start offset, and the partition's high watermark if its leader reported one.
+    fn resolve_offset(&mut self, topic: &str, offset: &str) -> Result<(u64, Option<u64>), Failure> {
+        let (state, offset) = match parse_offset(offset).ok_or_else(|| bad_offset(offset))? {
+            // Ignore a failure here. The reader will fail too, with a better message.
+            SeekTo::Offset(offset) => (self.state(topic).unwrap_or_default(), Ok(offset)),
+            SeekTo::First => {
+                let state = self.state(topic).or_else(|error| self.stale_row(topic).ok_or(error))?;
+                (state, Err("first_offset"))
+            }
+            SeekTo::Last => (self.state_from_leader(topic)?, Err("next_offset")),
+            SeekTo::Time(_) => {
+                return Err(Failure::Usage("`fetch` needs an offset; to start at a time, use `seek`".into()));
+            }
+        };
+        self.report_partition(topic, &state);
+        let offset = offset.or_else(|field| {
+            let missing = || Failure::Usage(format!("the broker's STATE has no {field}; give a numeric offset"));
+            state[field].as_u64().ok_or_else(missing)
+        })?;
+        Ok((offset, state["next_offset"].as_u64().filter(|_| state["from_leader"] != false)))
+    }
+
+    fn state(&mut self, topic: &str) -> Result<Value, Failure> {
+        Ok(serde_json::from_str(self.client()?.state(topic)?).unwrap_or_default())
+    }
+
+    /// Returns the partition's `TOPICS` row from a node without a majority, which rejects `STATE` but serves `FETCH`.
+    fn stale_row(&mut self, topic: &str) -> Option<Value> {
+        let rows: Vec<Value> = serde_json::from_str(self.client().ok()?.topics().ok()?).ok()?;
+        let name = topic.strip_suffix("/0").unwrap_or(topic);
+        let row = rows.into_iter().find(|row| row["topic"] == name && row["stale"] == true)?;
+        Some(json!({ "first_offset": row["first_offset"] }))
+    }
+
+    /// Tells the user that only partition 0 is read, if the topic has several.
+    fn report_partition(&self, topic: &str, state: &Value) {
+        if let Some(partitions) = state["partition_leaders"].as_array() {
+            let last = partitions.len() - 1;
+            self.output.note(&format!("reading partition {topic}/0; fetch {topic}/1 to {topic}/{last} separately"));
+        }
+    }
+
+    /// Returns the `STATE` reported by the leader. Other nodes may know only where the open segment begins, not where
+    /// it ends.
+    fn state_from_leader(&mut self, topic: &str) -> Result<Value, Failure> {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        loop {
+            let state = self.state(topic)?;
+            if state["from_leader"] != false {
+                return Ok(state);
+            }
+            if Instant::now() > deadline {
+                return Err(Failure::NoLeader { topic: topic.into() });
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+/// Returns true if the reader of stdout has closed the pipe. Polling detects this on an idle topic, where no write
+/// would fail.
+fn is_stdout_closed() -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let stdout = io::stdout();
+    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
+}
