@@ -1,15 +1,15 @@
 //! The `walrus` binary: the broker and its offline tools.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::num::NonZero;
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use clap::{Args, Command, FromArgMatches, Subcommand};
+use clap::{Command, FromArgMatches, Subcommand};
 use tracing_subscriber::EnvFilter;
-use walrus_engine::config::Config;
-use walrus_engine::node;
+use walrus_engine::config::{self, Config};
+use walrus_engine::node::{self, TemporaryData};
 use walrus_engine::tools::Tool;
 
 /// Worker threads per core. Connections write to the page cache on their own thread, and the kernel may block such a
@@ -17,25 +17,35 @@ use walrus_engine::tools::Tool;
 const WORKERS_PER_CORE: usize = 2;
 /// How long the process waits for blocking tasks before it exits.
 const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The exit code for an invalid configuration, which is also clap's for an invalid command line.
+const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    let command = Config::augment_args(Tool::augment_subcommands(Command::new("walrus")));
+    let command = Tool::augment_subcommands(Command::new("walrus"));
+    let command = config::command().subcommands(command.get_subcommands().cloned());
     let command = command.args_conflicts_with_subcommands(true).subcommand_help_heading("Offline tools");
     let arguments = command.subcommand_value_name("TOOL").get_matches();
     if arguments.subcommand().is_some() {
         return Tool::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit()).run();
     }
-    let config = Config::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
-    let filter = match EnvFilter::try_new(&config.log_filter) {
-        Ok(filter) => filter,
+    // Not logged, because the log level is one of the settings.
+    let warn = |warning| drop(writeln!(std::io::stderr(), "walrus: warning: {warning}"));
+    let loaded = match config::load(&arguments, std::env::vars_os(), warn) {
+        Ok(loaded) => loaded,
         Err(error) => {
-            eprintln!("walrus: --log {}: {error}", config.log_filter);
-            return ExitCode::FAILURE;
+            eprintln!("walrus: {error}");
+            return ExitCode::from(EXIT_USAGE);
         }
     };
+    if arguments.get_flag(config::CHECK_CONFIG) {
+        // The exit code is the verdict, even if the reader has closed the pipe.
+        let _ = write!(std::io::stdout(), "{loaded}");
+        return ExitCode::SUCCESS;
+    }
+    let config = loaded.config;
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     tracing_subscriber::fmt()
-        .with_env_filter(filter)
+        .with_env_filter(EnvFilter::new(&config.log_filter))
         .with_ansi(colours)
         .with_writer(std::io::stderr)
         // Drop log lines that cannot be written (full disk, closed pipe). Otherwise the logging task would panic.
@@ -50,7 +60,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(config: Config) -> Result<(), Box<dyn std::error::Error>> {
+fn run(mut config: Config) -> Result<(), Box<dyn std::error::Error>> {
+    // Declared first, so that the directory outlives the runtime.
+    let temporary = config.dev.then(TemporaryData::create).transpose()?;
+    if let Some(temporary) = &temporary {
+        config.data_dir = temporary.data_dir();
+    }
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(cores * WORKERS_PER_CORE).enable_all().build()?;

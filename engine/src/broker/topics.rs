@@ -27,7 +27,7 @@ use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 /// the topic exists, so a topic found in the local metadata is confirmed by catching up first.
 pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
-    let settings = if name == kafka::TOPIC { kafka::topic_settings() } else { settings };
+    let settings = if name == kafka::TOPIC { kafka::topic_settings(&broker.log.config) } else { settings };
     if broker.log.partitions.get(name).is_some() {
         broker.log.catch_up().await?;
         if broker.log.partitions.get(name).is_some() {
@@ -65,7 +65,7 @@ pub async fn create(
 ) -> Result<TopicConfig, BrokerError> {
     let node = &broker.log.config;
     let requested = settings::alter(config_of(node, settings), changes, node)?;
-    let config = if name == kafka::TOPIC { config_of(node, kafka::topic_settings()) } else { requested };
+    let config = if name == kafka::TOPIC { config_of(node, kafka::topic_settings(node)) } else { requested };
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     broker.log.catch_up().await?;
     if broker.log.partitions.get(name).is_some() {

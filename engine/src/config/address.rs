@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use walrus_metadata::state::DEFAULT_LISTENER;
 
-use super::{Config, ConfigError, require};
+use super::validate::require;
+use super::{Config, ConfigError};
 
 /// The reason why a wildcard address is rejected where an advertised one is needed.
 const NOT_WILDCARD: &str = "0.0.0.0 and [::] cannot be advertised, because other machines cannot connect \
@@ -81,6 +82,17 @@ impl Config {
             advertised_host: self.client_advertise_host.clone(),
             advertised_port: None,
         }]
+    }
+
+    /// Returns the admin port to try if `--admin-port` is not set, where 0 is any free port.
+    ///
+    /// Only the customary client ports have a counterpart. For an arbitrary one, the counterpart could be the client
+    /// or peer port of a node that starts later on this machine.
+    pub fn default_admin_port(&self) -> u16 {
+        match self.client_listeners()[0].port {
+            port @ 9000..=9999 => port - 1000,
+            _ => 0,
+        }
     }
 
     /// Returns the host to advertise to other nodes.

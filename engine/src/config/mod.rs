@@ -1,26 +1,33 @@
-//! The node's configuration, read once at start-up from flags and environment variables.
+//! The node's configuration, read once at start-up from flags, environment variables and a file.
 //!
-//! A renamed flag keeps its old name as a hidden alias.
+//! [`Config`] is the only definition of the settings. A new field gets its `WALRUS_*` variable, its key in the file and
+//! its line in `--check-config` from there, and accepts units if its value is named `BYTES` or `MS`. A renamed flag
+//! keeps its old name as a hidden alias.
 
 mod address;
+mod command;
+mod environment;
+mod file;
+mod load;
+mod setting;
+mod validate;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
 use walrus_common::level::Levels;
-use walrus_common::types::{Durability, NodeId, PARTITIONS_MAX};
+use walrus_common::types::{Durability, NodeId};
 use walrus_metadata::Timeouts;
 use walrus_store::StoreConfig;
 
 pub use self::address::{ListenerConfig, host_port};
+pub use self::command::{CHECK_CONFIG, command};
+pub use self::load::{LoadError, Loaded, load};
+pub use self::validate::ConfigError;
 
 /// Upper limit for `--max-frame-bytes`.
 pub const CLIENT_FRAME_BYTES_MAX: usize = 128 << 20;
-/// Write buffer space that a batch needs in addition to its records.
-const BATCH_OVERHEAD_BYTES: usize = 64 << 10;
-/// Lower limit for `--request-memory-bytes`: enough for the replies that one connection can have queued.
-const REQUEST_MEMORY_BYTES_MIN: usize = 1 << 20;
 
 // The sections of `--help`.
 const NODE: &str = "Node";
@@ -33,15 +40,21 @@ const STORAGE: &str = "Storage";
 const MEMORY: &str = "Memory";
 const LIMITS: &str = "Request limits and timeouts";
 
-/// The configuration of one node. `Config::parse()` reads the command line and the environment, while
-/// `Config::default()` reads neither. The comments on the fields are the text of `--help`.
+/// The defaults that `--dev` changes, by flag.
+const DEV_DEFAULTS: [(&str, &str); 6] = [
+    ("log", "warn,openraft=off"),
+    ("raft-port", "0"),
+    ("admin-port", "0"),
+    ("auto-create", "true"),
+    ("group-initial-rebalance-delay-ms", "0"),
+    // Fits a limit of 4,096 open files without a warning.
+    ("max-connections", "2000"),
+];
+
+/// The configuration of one node. [`load`] reads it from all sources. The comments on the fields are the text of
+/// `--help` and of `docs/configuration.md`.
 #[derive(Debug, Clone, Parser)]
-#[command(
-    name = "walrus",
-    version,
-    about = "Walrus: a Kafka-compatible distributed log. Without --seeds or --join, it runs as a single-node broker.",
-    after_help = "Example:\n  walrus --node-id 1 --data-dir ./data\n  walrus-cli register logs && walrus-cli put logs 'hello world' && walrus-cli get logs"
-)]
+#[allow(clippy::struct_excessive_bools, reason = "each one is an independent flag")]
 pub struct Config {
     /// This node's id, unique in the cluster, from 1 to 65535.
     #[arg(long, value_name = "ID", default_value_t = Config::default().node_id, help_heading = NODE)]
@@ -49,12 +62,15 @@ pub struct Config {
     /// Directory for all data of this node. It is created if it does not exist.
     #[arg(long, default_value = "./data", value_name = "DIR", help_heading = NODE)]
     pub data_dir: PathBuf,
+    /// Run a single node for tests, whose data is temporary. It prints one line of JSON when it is ready.
+    #[arg(long, conflicts_with_all = ["data_dir", "seeds", "join"], help_heading = NODE)]
+    pub dev: bool,
     /// Log level (error, warn, info, debug, trace), or a comma-separated list of module=level.
     #[arg(long = "log", env = "RUST_LOG", value_name = "FILTER", help_heading = NODE)]
     #[arg(default_value_t = Config::default().log_filter)]
     pub log_filter: String,
     /// The feature levels that the node claims to support. Only for tests, which play other releases with it.
-    #[arg(long = "test-levels", hide = true, default_value_t = Levels::SUPPORTED)]
+    #[arg(long = "test-levels", hide = true, default_value_t = Levels::SUPPORTED, help_heading = NODE)]
     pub levels: Levels,
 
     /// Address to listen on for clients. There is no authentication, so expose it only to a trusted network.
@@ -119,9 +135,13 @@ pub struct Config {
     /// Address to listen on for the admin port. There is no authentication.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().admin_host, help_heading = ADMIN)]
     pub admin_host: String,
-    /// Serve the status page, `/metrics`, `/healthz` and `/readyz` on this port; 0 picks a free port.
+    /// Port for the console, `/metrics`, `/healthz` and `/readyz`; 0 picks a free port. Defaults to 8xxx if the client
+    /// port is 9xxx and that port is free, and otherwise to any free port.
     #[arg(long, value_name = "PORT", help_heading = ADMIN)]
     pub admin_port: Option<u16>,
+    /// Do not open the admin port.
+    #[arg(long, conflicts_with_all = ["admin_host", "admin_port"], help_heading = ADMIN)]
+    pub disable_admin: bool,
 
     /// Create an unknown topic when a `PUT` or `APPEND` writes to it.
     #[arg(long, help_heading = TOPICS)]
@@ -138,18 +158,18 @@ pub struct Config {
     #[arg(default_value_t = Config::default().default_durability)]
     pub default_durability: Durability,
     /// Default maximum number of records per segment for new topics.
-    #[arg(long = "max-segment-entries", env = "WALRUS_MAX_SEGMENT_ENTRIES", value_name = "COUNT")]
+    #[arg(long = "max-segment-entries", value_name = "COUNT")]
     #[arg(default_value_t = Config::default().segment_entries, help_heading = TOPICS)]
     pub segment_entries: u64,
     /// Default maximum segment size for new topics.
-    #[arg(long = "max-segment-bytes", env = "WALRUS_MAX_SEGMENT_BYTES", value_name = "BYTES", help_heading = TOPICS)]
+    #[arg(long = "max-segment-bytes", value_name = "BYTES", help_heading = TOPICS)]
     #[arg(default_value_t = Config::default().segment_bytes)]
     pub segment_bytes: u64,
     /// Maximum number of partitions in the cluster, across all topics.
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_partitions, help_heading = TOPICS)]
     pub max_partitions: usize,
     /// Interval between retention checks.
-    #[arg(long, visible_alias = "retention-check-ms", env = "WALRUS_MONITOR_CHECK_MS", value_name = "MS")]
+    #[arg(long, visible_alias = "retention-check-ms", value_name = "MS")]
     #[arg(default_value_t = Config::default().monitor_check_ms, help_heading = TOPICS)]
     pub monitor_check_ms: u64,
 
@@ -165,6 +185,10 @@ pub struct Config {
     #[arg(long, value_name = "MS", help_heading = GROUPS)]
     #[arg(default_value_t = Config::default().group_max_session_timeout_ms)]
     pub group_max_session_timeout_ms: u64,
+    /// How long an empty Kafka group waits for more members after the first, to avoid one rebalance per member.
+    #[arg(long, value_name = "MS", help_heading = GROUPS)]
+    #[arg(default_value_t = Config::default().group_initial_rebalance_delay_ms)]
+    pub group_initial_rebalance_delay_ms: u64,
     /// Maximum number of `GET` cursors in the cluster. A group has one per partition that it reads.
     #[arg(long, value_name = "COUNT", default_value_t = Config::default().max_cursors, help_heading = GROUPS)]
     pub max_cursors: usize,
@@ -179,8 +203,7 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", help_heading = STORAGE)]
     pub writeback_backlog_bytes: Option<u64>,
     /// Use blocking I/O even if `io_uring` is available.
-    #[arg(long, env = "WALRUS_DISABLE_IO_URING", help_heading = STORAGE)]
-    #[arg(value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(long, help_heading = STORAGE)]
     pub disable_io_uring: bool,
 
     /// Memory for records that have not been written to their segment yet.
@@ -231,6 +254,7 @@ impl Default for Config {
         Config {
             node_id: NodeId(1),
             data_dir: PathBuf::from("./data"),
+            dev: false,
             log_filter: "info,openraft=off".into(),
             levels: Levels::SUPPORTED,
             client_host: "127.0.0.1".into(),
@@ -250,6 +274,7 @@ impl Default for Config {
             balance_bytes_per_second: 20_000_000,
             admin_host: "127.0.0.1".into(),
             admin_port: None,
+            disable_admin: false,
             auto_create: false,
             kafka_auto_create: true,
             kafka_partitions: 1,
@@ -261,6 +286,7 @@ impl Default for Config {
             group_retention_ms: 7 * 24 * 3_600_000,
             group_min_session_timeout_ms: 6_000,
             group_max_session_timeout_ms: 1_800_000,
+            group_initial_rebalance_delay_ms: 300,
             max_cursors: 200_000,
             flush_interval_ms: 5_000,
             writeback_backlog_bytes: None,
@@ -280,81 +306,7 @@ impl Default for Config {
     }
 }
 
-/// An invalid setting.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{flag}: {problem}")]
-pub struct ConfigError {
-    /// The flag, including its leading dashes.
-    pub flag: &'static str,
-    /// What is wrong with its value.
-    pub problem: String,
-}
-
-fn require(holds: bool, flag: &'static str, problem: &str) -> Result<(), ConfigError> {
-    if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
-}
-
 impl Config {
-    /// Checks value ranges and the constraints between settings.
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        require(self.node_id != NodeId::NONE, "--node-id", "node ids start at 1")?;
-        require(self.node_id < NodeId(65_536), "--node-id", "node ids must be below 65536")?;
-        let partitions = 1..=PARTITIONS_MAX;
-        require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
-        require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
-        require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
-        require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
-        require(
-            (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
-            "--group-min-session-timeout-ms",
-            "must be at least 1 and at most --group-max-session-timeout-ms",
-        )?;
-        require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
-        require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
-        require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
-        require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
-        require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
-        require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
-        require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
-        require(
-            (self.election_timeout_ms..=60_000).contains(&self.lease_timeout_ms),
-            "--lease-timeout-ms",
-            "must be at most 60,000 and at least --election-timeout-ms, or every election would interrupt all writes",
-        )?;
-        let is_name = |rack: &String| (1..=255).contains(&rack.len());
-        require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
-        require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
-        // Repair waits for the pause after each fetch of 1 MiB.
-        let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
-        require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
-        require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
-        require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
-        require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;
-        require(
-            self.max_frame_bytes <= CLIENT_FRAME_BYTES_MAX,
-            "--max-frame-bytes",
-            "must be at most 128 MiB (134217728), or the largest frame could not be replicated",
-        )?;
-        require(
-            self.write_buffer_bytes / 2 >= self.max_frame_bytes + BATCH_OVERHEAD_BYTES,
-            "--write-buffer-bytes",
-            "must be at least twice --max-frame-bytes plus 128 KiB, or the largest frame could never be stored",
-        )?;
-        require(
-            self.request_memory_bytes >= REQUEST_MEMORY_BYTES_MIN.max(4 * self.max_frame_bytes),
-            "--request-memory-bytes",
-            "must be at least four times --max-frame-bytes, and at least 1 MiB",
-        )?;
-        require(
-            self.read_buffer_bytes <= self.request_memory_bytes / 4,
-            "--read-buffer-bytes",
-            "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
-        )?;
-        self.validate_addresses()?;
-        require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
-        require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
-    }
-
     /// Returns the timeouts that detect failed nodes.
     pub fn timeouts(&self) -> Timeouts {
         let [lease, election] = [self.lease_timeout_ms, self.election_timeout_ms].map(Duration::from_millis);
@@ -376,8 +328,6 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
@@ -408,7 +358,7 @@ mod tests {
 
     #[test]
     fn the_help_hides_old_flag_names() {
-        let help = Config::command().render_long_help().to_string();
+        let help = command().render_long_help().to_string();
         for old in ["default-tier", "pool-bytes", "connection-bytes", "write-wait-ms", "fetch-wait-ms-max"] {
             assert!(!help.contains(old), "{old}");
         }

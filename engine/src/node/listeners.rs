@@ -1,11 +1,13 @@
-//! Binds the client ports, and determines the addresses that the node advertises for them.
+//! Binds the client ports and the admin port, and determines the addresses that the node advertises to clients.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use walrus_common::platform::net;
+use walrus_common::platform::net::{self, TcpListener};
 
 use super::NodeError;
+use crate::admin;
 use crate::config::{Config, host_port};
 use crate::server::Listener;
 
@@ -22,6 +24,21 @@ pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
         listeners.push(Listener { name: listener.name.into(), socket, bound, advertised });
     }
     Ok(listeners)
+}
+
+/// Binds the admin port, unless it is disabled. A default port that is in use is replaced by a free one.
+pub(super) async fn bind_admin(config: &Config) -> Result<Option<(TcpListener, SocketAddr)>, NodeError> {
+    if config.disable_admin {
+        return Ok(None);
+    }
+    let port = config.admin_port.unwrap_or_else(|| config.default_admin_port());
+    let address = host_port(&config.admin_host, port);
+    let mut listening = admin::listen(&address).await;
+    if config.admin_port.is_none() && listening.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+        tracing::warn!(port, "the default admin port is in use, so a free port replaces it; set --admin-port");
+        listening = admin::listen(&host_port(&config.admin_host, 0)).await;
+    }
+    listening.map(Some).map_err(|error| NodeError::Listen { flags: "--admin-host or --admin-port", address, error })
 }
 
 /// Returns the advertised address of each `--listener`, by name.

@@ -6,25 +6,30 @@
 //!         → stop serving peers → stop the metadata → fsync the store
 //! ```
 
+mod dev;
 mod listeners;
 #[cfg(feature = "sim")]
 pub mod probe;
+mod process;
+mod systemd;
 #[cfg(all(test, not(feature = "sim")))]
 pub(crate) mod test_nodes;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use walrus_common::platform::net::{DetachedListener, TcpListener};
+use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_metadata::{Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
 use walrus_store::format::STORE_VERSION_LEVEL_1;
 use walrus_store::{Store, StoreError};
 
+pub use self::dev::TemporaryData;
+pub use self::process::run;
 use crate::broker::{Broker, status};
 use crate::config::{Config, ConfigError, host_port};
 use crate::groups::cursors::checkpoint::{Committer, commit_moved};
@@ -38,12 +43,6 @@ use crate::{admin, broker, server};
 
 /// How long a stopping node waits for other nodes to take over its partitions.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Minimum uptime for an automatic restart. A node that fails sooner would probably fail again.
-const RESTART_MIN_UPTIME: Duration = Duration::from_secs(10);
-
-/// How long a restart waits for tasks of the stopped node to release the data directory.
-const DIRECTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a node failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -104,8 +103,9 @@ impl Node {
         // the listen backlog.
         let listeners = listeners::bind(&config).await?;
         let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.bound).collect();
-        let admin = open_admin_port(&config).await?;
         let peer_listener = bind_peers(&config).await?;
+        // Last, because its default gives way to the other ports.
+        let admin = listeners::bind_admin(&config).await?;
         let starting = async {
             match &admin {
                 Some((listener, _)) => admin::serve_while_starting(listener).await,
@@ -281,14 +281,6 @@ fn log_limits(broker: &Broker) {
     }
 }
 
-async fn open_admin_port(config: &Config) -> Result<Option<(TcpListener, SocketAddr)>, NodeError> {
-    let Some(port) = config.admin_port else { return Ok(None) };
-    let flags = "--admin-host or --admin-port";
-    let address = host_port(&config.admin_host, port);
-    let listening = admin::listen(&address).await;
-    listening.map(Some).map_err(|error| NodeError::Listen { flags, address, error })
-}
-
 /// Binds the peer port. For a single node a failure is only a warning, because it does not need the port.
 async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeError> {
     let address = host_port(&config.raft_host, config.raft_port);
@@ -315,6 +307,9 @@ async fn open(
         store.raise_version(STORE_VERSION_LEVEL_1).map(|()| store)
     });
     let store = store.await.map_err(|_| NodeError::Aborted)??;
+    if config.has_peers() && store.member().is_none() {
+        systemd::ready("waiting for the other nodes, to join or found a cluster");
+    }
     let port = peer_listener.as_ref().and_then(|listener| listener.local_addr().ok());
     let setup = Setup {
         dir: config.data_dir.join("metadata"),
@@ -394,51 +389,4 @@ async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
     }
     broker.log.cleaned.store(true, Ordering::Release);
     Ok(())
-}
-
-/// Runs a node until SIGTERM or SIGINT (Ctrl-C). If Raft fails after `RESTART_MIN_UPTIME` or later, restarts the node
-/// within the same process.
-pub async fn run(config: Config) -> Result<(), NodeError> {
-    use tokio::signal::unix::{SignalKind, signal};
-    fd_limit::raise_limit();
-    let handlers = signal(SignalKind::terminate()).and_then(|term| Ok((term, signal(SignalKind::interrupt())?)));
-    let (mut term, mut interrupt) = handlers.map_err(|_| NodeError::Aborted)?;
-    let mut ended = None;
-    loop {
-        let node = tokio::select! {
-            node = start_with_retry(&config, ended) => node?,
-            // No client has been served yet, so there is nothing to shut down.
-            _ = term.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
-        };
-        let began = Instant::now();
-        let failure = tokio::select! {
-            _ = term.recv() => None,
-            _ = interrupt.recv() => None,
-            error = node.failed() => Some(error),
-        };
-        tracing::info!("stopping");
-        node.stop().await;
-        tracing::info!("stopped");
-        match failure {
-            None => return Ok(()),
-            Some(error @ MetadataError::Raft(_)) if began.elapsed() >= RESTART_MIN_UPTIME => {
-                tracing::error!(%error, "restarting the node");
-                ended = Some(Instant::now());
-            }
-            Some(error) => return Err(error.into()),
-        }
-    }
-}
-
-/// Starts a node. If the previous one `ended` recently, retries while its tasks still lock the data directory.
-async fn start_with_retry(config: &Config, ended: Option<Instant>) -> Result<Node, NodeError> {
-    loop {
-        match Node::start(config.clone()).await {
-            Err(NodeError::Store(StoreError::InUse { .. }))
-                if ended.is_some_and(|at| at.elapsed() < DIRECTORY_LOCK_TIMEOUT) => {}
-            started => return started,
-        }
-        tokio::time::sleep(broker::RETRY_INTERVAL).await;
-    }
 }

@@ -3,7 +3,9 @@
 //! ```text
 //! text    │ u32 little-endian: length │ a letter ...
 //! Kafka   │ i32 big-endian: length    │ 0 (API keys are below 256) ...
+//! lines   │ four printable characters │ ...
 //! ```
+//! Read as a length, four printable characters or line endings exceed the largest frame.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,14 +20,19 @@ use walrus_common::records::PREFIX_BYTES;
 use super::connection::InitialBytes;
 use super::kafka;
 use crate::broker::Broker;
+use crate::config::CLIENT_FRAME_BYTES_MAX;
 
 /// Number of bytes that always suffices to detect the protocol.
 const DETECT_BYTES: usize = PREFIX_BYTES + 1;
+
+const _: () = assert!(CLIENT_FRAME_BYTES_MAX < (b'\n' as usize) << 24, "a line must not pass for a frame");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
     /// The Walrus text protocol.
     Text,
+    /// The text protocol with newlines in place of frames.
+    Lines,
     Kafka,
 }
 
@@ -34,7 +41,8 @@ pub(super) enum Protocol {
 fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
     let length = first.first_chunk::<PREFIX_BYTES>()?;
     if kafka::frame_bytes(*length, kafka_bytes_max).is_none() {
-        return Some(Protocol::Text);
+        let is_typed = length.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\r' | b'\n'));
+        return Some(if is_typed { Protocol::Lines } else { Protocol::Text });
     }
     match first.get(PREFIX_BYTES)? {
         0 => Some(Protocol::Kafka),
@@ -93,7 +101,10 @@ mod tests {
         assert_eq!(classify(b"\x04\0\0\0"), Some(Protocol::Text), "64 MiB exceeds the Kafka request limit");
         assert_eq!(classify(b"\x01\0\0\0"), None, "16 MiB is within the limit");
         assert_eq!(classify(b"\x01\0\0\0P"), Some(Protocol::Text));
-        for bad in [[0; 4], [0xff; 4], *b"GET "] {
+        for typed in [b"GET ", b"PING", b"\r\nPI", b"foo\n"] {
+            assert_eq!(classify(typed), Some(Protocol::Lines));
+        }
+        for bad in [[0; 4], [0xff; 4]] {
             assert_eq!(
                 classify(&bad),
                 Some(Protocol::Text),

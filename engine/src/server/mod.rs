@@ -106,7 +106,10 @@ async fn serve(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>) {
         let broker = Arc::clone(&broker);
         // Errors that matter were logged where they occurred.
         let _ = match protocol {
-            Protocol::Text => text::Connection::new(Channel::new(stream, listener, broker, initial)).run().await,
+            Protocol::Text | Protocol::Lines => {
+                let connection = text::Connection::new(Channel::new(stream, listener, broker, initial));
+                connection.with_lines(protocol == Protocol::Lines).run().await
+            }
             Protocol::Kafka => {
                 Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, initial)).run()).await
             }
@@ -129,9 +132,12 @@ fn reject_connection(rejecting: &mut VecDeque<AbortHandle>, mut stream: TcpStrea
     let broker = Arc::clone(broker);
     let task = tokio::spawn(async move {
         let detected = tokio::time::timeout(DETECT_TIMEOUT, detect_protocol::detect(&stream, &broker)).await;
-        if matches!(detected, Err(_) | Ok(Some((Protocol::Text, _)))) {
+        if matches!(detected, Err(_) | Ok(Some((Protocol::Text | Protocol::Lines, _)))) {
             let mut frame = Vec::new();
             reply::put_err(&mut frame, ErrorCode::Overloaded, "too many connections");
+            if matches!(detected, Ok(Some((Protocol::Lines, _)))) {
+                text::frames_to_lines(&mut frame, 0);
+            }
             // Best effort: the send buffer of a new socket is empty, so the reply fits.
             let _ = stream.try_write(&frame);
             let _ = close_gracefully(&mut stream).await;

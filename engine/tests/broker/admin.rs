@@ -188,6 +188,7 @@ fn stopping_the_broker_frees_the_port() {
 }
 
 #[test]
-fn without_the_flag_no_port_is_opened() {
-    assert_eq!(TestBroker::start().admin_address(), None);
+fn the_port_is_on_loopback_unless_it_is_disabled() {
+    assert!(TestBroker::start().admin_address().expect("an admin port").ip().is_loopback());
+    assert_eq!(TestBroker::start_with(|config| config.disable_admin = true).admin_address(), None);
 }

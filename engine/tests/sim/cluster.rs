@@ -128,6 +128,7 @@ impl Host {
             raft_advertise_host: Some(self.name()),
             seeds,
             join,
+            disable_admin: true,
             // Short enough for handovers and moves to happen between faults.
             balance_delay_ms: 400,
             // Nodes 1 and 4 share a rack, so the fourth node takes its replicas from the first.

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::random::random_u64;
@@ -47,7 +48,8 @@ impl Coordinator {
             }
             let group = state.group_or_new(name.to_owned());
             group.tick(now);
-            group.join(request, &self.memory, new_id, now)
+            let initial_delay = Duration::from_millis(self.log.config.group_initial_rebalance_delay_ms);
+            group.join(request, initial_delay, &self.memory, new_id, now)
         });
         let (member_id, before) = joined.await?;
         if request.member_id.is_empty() && before.is_none() {

@@ -34,6 +34,7 @@ use walrus_metadata::state::{Command, ConfigChange, TopicConfig};
 pub use self::coordinator::Coordinator;
 pub use self::messages::{Description, JoinRequest, Joined, MemberDescription};
 pub use self::records::Committed;
+use crate::config::Config;
 use crate::log::Log;
 use crate::log::lifecycle::retention::WallClock;
 use crate::log::partition::{Partition, Route};
@@ -59,12 +60,13 @@ pub fn is_internal(name: &str) -> bool {
 }
 
 /// Returns the settings with which the internal topic is created.
-pub fn topic_settings() -> TopicSettings {
+pub fn topic_settings(config: &Config) -> TopicSettings {
     TopicSettings {
         partitions: Some(PARTITIONS),
         replicas: Some(REPLICAS),
         rotation: Some(Rotation::Balance),
-        durability: Some(Durability::Synced),
+        // Temporary data needs no fsync, and the first synced write would create the journal of 64 MiB.
+        durability: Some(if config.dev { Durability::PageCache } else { Durability::Synced }),
         segment_bytes: Some(SEGMENT_BYTES),
         ..TopicSettings::default()
     }

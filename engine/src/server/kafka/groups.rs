@@ -290,7 +290,7 @@ fn describe<'a>(group_id: &'a str, found: &'a Result<Description, GroupError>, v
 /// Creates `__consumer_offsets` on first use.
 async fn create_offsets_topic(broker: &Broker) -> Result<(), Code> {
     if broker.log.partitions.get(kafka::TOPIC).is_none() {
-        let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings()).await;
+        let made = topics::register(broker, kafka::TOPIC, kafka::topic_settings(&broker.log.config)).await;
         if made.is_err_and(|rejection| rejection.kind != ErrorKind::TopicExists) {
             return Err(Code::CoordinatorNotAvailable);
         }

@@ -14,7 +14,7 @@ use crate::server::input::Input;
 use crate::server::reply_memory::SMALL_BYTES;
 
 /// What follows the `PUT`s at the front of the input.
-enum Next<'a> {
+pub(super) enum Next<'a> {
     /// A partial frame that needs `missing` more bytes.
     Incomplete {
         missing: usize,
@@ -35,6 +35,16 @@ impl Connection {
     pub(in crate::server) fn new(channel: Channel<PendingAcks>) -> Self {
         let writes = PutBatch::new(channel.broker.next_turn());
         Connection { channel, writes, gathered: Gathered::default() }
+    }
+
+    /// Switches a new connection to [line mode](super::lines).
+    pub(in crate::server) fn with_lines(mut self, uses_lines: bool) -> Self {
+        self.channel.pending_responses.uses_lines = uses_lines;
+        self
+    }
+
+    pub(super) fn uses_lines(&self) -> bool {
+        self.channel.pending_responses.uses_lines
     }
 
     /// Serves the client until it disconnects, violates the protocol or times out, or the broker shuts down.
@@ -64,6 +74,10 @@ impl Connection {
                     self.handle_input().await?;
                 }
                 Event::Idle => self.writes.release_memory(),
+                Event::End(End::Client) if self.uses_lines() && self.channel.missing > 0 => {
+                    let text = "the last line was not executed, because it does not end with a newline";
+                    return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
+                }
                 Event::End(end) => return Ok(end),
             }
         }
@@ -81,7 +95,8 @@ impl Connection {
         let mut any = false;
         loop {
             let bytes = input.bytes();
-            let (consumed, next) = self.collect_writes(bytes);
+            let (consumed, next) =
+                if self.uses_lines() { self.collect_lines(bytes) } else { self.collect_writes(bytes) };
             any |= consumed > 0;
             if !self.writes.is_empty() {
                 self.store_writes(bytes).await?;
@@ -100,8 +115,9 @@ impl Connection {
                 }
                 Next::Request(request @ Request::Get { topic, group }) => {
                     self.channel.drain().await?;
-                    if let Some(record) =
-                        self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
+                    if !self.uses_lines()
+                        && let Some(record) =
+                            self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
                     {
                         reply::put_payload(&mut self.channel.output.small, &record);
                     } else {

@@ -9,8 +9,10 @@
 mod appends;
 mod connection;
 mod errors;
+mod lines;
 mod pending_acks;
 mod put_batch;
 mod requests;
 
 pub(super) use self::connection::Connection;
+pub(super) use self::lines::frames_to_lines;

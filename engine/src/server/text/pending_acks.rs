@@ -18,6 +18,7 @@ use walrus_client::protocol::reply;
 use walrus_common::types::Offset;
 
 use super::errors::put_error;
+use super::lines::frames_to_lines;
 use crate::broker::route_appends;
 use crate::error::BrokerError;
 use crate::log::Log;
@@ -251,6 +252,8 @@ pub struct PendingAcks {
     pushed: u64,
     /// Total number of requests whose replies have been written.
     answered: u64,
+    /// The connection is in [line mode](super::lines).
+    pub(super) uses_lines: bool,
 }
 
 impl PendingAcks {
@@ -346,7 +349,11 @@ impl PendingResponses for PendingAcks {
                 return Poll::Pending;
             }
             assert_eq!(batch.first_request, self.answered, "replies go out in the order of the requests");
+            let start = out.len();
             batch.put_replies(out);
+            if self.uses_lines {
+                frames_to_lines(out, start);
+            }
             self.answered += batch.requests;
             if let Some(batch) = self.queue.pop_front() {
                 self.recycle(batch);

@@ -11,6 +11,7 @@ use walrus_common::types::{Offset, partition_name, split_partition};
 
 use super::connection::Connection;
 use super::errors::put_error;
+use super::lines::frames_to_lines;
 use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, Origin, RequestContext, status, topics};
 use crate::error::{BrokerError, ErrorKind};
@@ -94,7 +95,17 @@ impl Connection {
     pub(super) async fn execute(&mut self, request: Request<'_>) -> Result<(), Close> {
         let mut memory = ReplyMemory::default();
         let response = self.dispatch_with_memory(request, &mut memory).await?;
-        if let Some(records) = self.put_response(request, response) {
+        if self.uses_lines() {
+            let short = match response {
+                Ok(response) => self.send_data_lines(response).await?.map(Ok),
+                error => Some(error),
+            };
+            if let Some(response) = short {
+                let start = self.channel.output.small.len();
+                self.put_response(request, response);
+                frames_to_lines(&mut self.channel.output.small, start);
+            }
+        } else if let Some(records) = self.put_response(request, response) {
             return self.channel.send_parts(vec![records], memory).await;
         }
         if self.channel.output.is_full() {
@@ -128,7 +139,7 @@ impl Connection {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
                 leader_deadline: None,
-                zero_copy: CAN_SEND_FILES && matches!(request, Request::Fetch { .. }),
+                zero_copy: CAN_SEND_FILES && matches!(request, Request::Fetch { .. }) && !self.uses_lines(),
             };
             let response = self.channel.send_while(Box::pin(dispatch_gated(&broker, request, context))).await?;
             let bytes = match &response {

@@ -30,8 +30,6 @@ use super::messages::{Description, JoinRequest, Joined, MemberDescription};
 use super::records::{StoredOffset, TopicPartition};
 use crate::memory::MemoryBudget;
 
-/// How long an empty group waits for more members after the first, to avoid one rebalance per member.
-const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(300);
 /// A pending member id expires after the session timeout, but at most after this time.
 const PENDING_ID_TIMEOUT: Duration = Duration::from_mins(5);
 
@@ -166,10 +164,12 @@ impl Group {
             || request.protocol_type == self.protocol_type && request.protocols.iter().any(|(name, _)| is_known(name))
     }
 
-    /// Adds or updates a member. Returns its id and, if it must wait for the next generation, the current one.
+    /// Adds or updates a member. Returns its id and, if it must wait for the next generation, the current one. An
+    /// empty group waits `initial_delay` for more members.
     pub(super) fn join(
         &mut self,
         request: &JoinRequest,
+        initial_delay: Duration,
         budget: &Arc<MemoryBudget>,
         new_id: impl FnOnce() -> String,
         now: Instant,
@@ -204,7 +204,7 @@ impl Group {
         self.is_occupied = true;
         self.protocol_type.clone_from(&request.protocol_type);
         match self.phase {
-            Phase::Empty => self.begin_rebalance(now, INITIAL_REBALANCE_DELAY),
+            Phase::Empty => self.begin_rebalance(now, initial_delay),
             Phase::Joining { .. } => {}
             // The member is retrying because its response was lost.
             Phase::Syncing if is_unchanged && !takes_over => return Ok((id, None)),

@@ -2,6 +2,7 @@
 
 use super::*;
 
+const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(300);
 const SESSION: Duration = Duration::from_secs(10);
 
 fn join_request(id: &str, instance_id: Option<&str>, metadata: &str) -> JoinRequest {
@@ -34,7 +35,9 @@ impl Fixture {
     fn join_with_metadata(&mut self, id: &str, instance_id: Option<&str>, metadata: &str) -> (String, Option<i32>) {
         let joining = join_request(id, instance_id, metadata);
         self.group.members.add_pending(id.to_owned(), self.now + SESSION, self.budget.force_reserve(0));
-        self.group.join(&joining, &self.budget, || id.to_owned(), self.now).expect("the join is accepted")
+        self.group
+            .join(&joining, INITIAL_REBALANCE_DELAY, &self.budget, || id.to_owned(), self.now)
+            .expect("the join is accepted")
     }
 
     fn join(&mut self, id: &str) -> Option<i32> {
@@ -228,8 +231,9 @@ fn pending_member_ids_count_against_the_budget_until_the_session_timeout() {
     let mut fixture = Fixture::new();
     fixture.budget = Arc::new(MemoryBudget::new(0, 10_000));
     let request = JoinRequest { member_id: String::new(), ..join_request("", None, "topics") };
-    let join =
-        |fixture: &mut Fixture, id: u32| fixture.group.join(&request, &fixture.budget, || id.to_string(), fixture.now);
+    let join = |fixture: &mut Fixture, id: u32| {
+        fixture.group.join(&request, INITIAL_REBALANCE_DELAY, &fixture.budget, || id.to_string(), fixture.now)
+    };
     assert!((0..1000).any(|id| join(&mut fixture, id) == Err(GroupError::TooManyMembers)));
     fixture.after(SESSION);
     assert_eq!(fixture.budget.used_bytes(), 0);
@@ -291,7 +295,7 @@ fn a_member_needs_a_protocol_that_all_others_support() {
     let mut join = |id: &str, names: &[&str]| {
         let protocols = names.iter().map(|name| ((*name).to_owned(), Vec::new())).collect();
         let request = JoinRequest { protocols, ..join_request(id, None, "") };
-        fixture.group.join(&request, &fixture.budget, String::new, fixture.now).is_ok()
+        fixture.group.join(&request, INITIAL_REBALANCE_DELAY, &fixture.budget, String::new, fixture.now).is_ok()
     };
     assert!(!join("a", &["sticky"]));
     assert!(join("a", &["sticky", "sticky", "range"]));

@@ -1,0 +1,198 @@
+//! Merges the sources of settings into a [`Config`], and attributes each value and each error to its source.
+//!
+//! ```text
+//! flags ▸ variables ▸ file ▸ defaults of --dev ──▶ merge ──▶ one command line ──▶ clap ──▶ Config::validate
+//! ```
+
+use std::error::Error;
+use std::ffi::OsString;
+use std::fmt;
+use std::path::PathBuf;
+
+use clap::error::ContextKind;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, FromArgMatches};
+
+use super::setting::{self, Assignment, Kind, Setting, Source};
+use super::{Config, ConfigError, DEV_DEFAULTS, command, environment, file};
+
+/// An invalid configuration. The message names the flag, the variable, or the file and line.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct LoadError(pub(super) String);
+
+/// A valid configuration. It displays as a TOML file, with the source of each value in a comment.
+#[derive(Debug)]
+pub struct Loaded {
+    pub config: Config,
+    report: String,
+}
+
+impl fmt::Display for Loaded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.report)
+    }
+}
+
+/// Builds and validates the configuration from the matches of [`command`](command::command), the environment
+/// `variables`, and the file that either names. Calls `warn` for each variable or key that has no effect.
+pub fn load(
+    arguments: &ArgMatches,
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+    mut warn: impl FnMut(String),
+) -> Result<Loaded, LoadError> {
+    let settings = Setting::all();
+    let mut variables = environment::collect(variables);
+    let path = variables.remove(environment::CONFIG).map(PathBuf::from);
+    let path = arguments.get_one::<PathBuf>(command::CONFIG).or(path.as_ref());
+    let sources = [
+        flags(&settings, arguments),
+        environment::read(&settings, variables, &mut warn)?,
+        path.map(|path| file::read(&settings, path)).transpose()?.unwrap_or_default(),
+    ];
+    let mut merged = Vec::new();
+    for source in sources {
+        merge(&mut merged, source, &mut warn)?;
+    }
+    if find(&merged, "dev").is_some_and(Assignment::is_active) {
+        merge(&mut merged, dev_defaults(&settings), &mut drop)?;
+    }
+    let config = parse(&merged)?;
+    config.validate().map_err(|error| attribute(&error, &merged))?;
+    Ok(Loaded { config, report: report(&settings, &merged) })
+}
+
+fn flags<'a>(settings: &'a [Setting], arguments: &ArgMatches) -> Vec<Assignment<'a>> {
+    let given = settings.iter().filter(|it| arguments.value_source(&it.name) == Some(ValueSource::CommandLine));
+    let values = |name| arguments.get_raw(name).into_iter().flatten().map(OsString::from).collect();
+    given.map(|setting| Assignment { setting, values: values(&setting.name), source: Source::Flag }).collect()
+}
+
+fn dev_defaults(settings: &[Setting]) -> Vec<Assignment<'_>> {
+    let assignment = |(name, value): (&str, &str)| {
+        let setting = settings.iter().find(|setting| setting.name == name).expect("--dev changes existing settings");
+        Assignment { setting, values: vec![value.into()], source: Source::Dev }
+    };
+    DEV_DEFAULTS.map(assignment).into()
+}
+
+fn find<'a, 'b>(assignments: &'b [Assignment<'a>], name: &str) -> Option<&'b Assignment<'a>> {
+    assignments.iter().find(|assignment| assignment.setting.name == name)
+}
+
+/// Returns an assignment that cannot be combined with `setting`.
+fn excluding<'a, 'b>(assignments: &'b [Assignment<'a>], setting: &Setting) -> Option<&'b Assignment<'a>> {
+    assignments.iter().find(|other| other.is_active() && setting.conflicts.contains(&other.setting.name))
+}
+
+/// Adds the assignments of one source to those of the stronger sources.
+///
+/// Two settings that exclude each other are an error within a source. Across sources the stronger one wins, as it does
+/// for a single setting: `--listener` replaces the `client-port` of a file.
+fn merge<'a>(
+    merged: &mut Vec<Assignment<'a>>,
+    source: Vec<Assignment<'a>>,
+    warn: &mut impl FnMut(String),
+) -> Result<(), LoadError> {
+    let stronger = merged.len();
+    for mut assignment in source {
+        let setting = assignment.setting;
+        let normalize = |value: &OsString| {
+            let invalid = |problem| format!("{assignment}: invalid value `{}`: {problem}", value.to_string_lossy());
+            setting.normalize(value).map_err(|problem| LoadError(invalid(problem)))
+        };
+        assignment.values = assignment.values.iter().map(normalize).collect::<Result<_, _>>()?;
+        if find(merged, &setting.name).is_some() {
+            continue;
+        }
+        if assignment.is_active() {
+            if let Some(winner) = excluding(&merged[..stronger], setting) {
+                warn(format!("{assignment} has no effect, because {winner} replaces it"));
+                continue;
+            }
+            if let Some(other) = excluding(&merged[stronger..], setting) {
+                return Err(LoadError(format!("{assignment} cannot be used with {other}; remove one of them")));
+            }
+        }
+        merged.push(assignment);
+    }
+    Ok(())
+}
+
+fn parse(merged: &[Assignment<'_>]) -> Result<Config, LoadError> {
+    let mut line = Vec::new();
+    for Assignment { setting, values, .. } in merged.iter().filter(|assignment| assignment.is_active()) {
+        for value in values {
+            let mut argument = OsString::from(format!("--{}", setting.name));
+            if setting.kind != Kind::Switch {
+                argument.push("=");
+                argument.push(value);
+            }
+            line.push(argument);
+        }
+    }
+    let parsed = setting::parser().try_get_matches_from(line).and_then(|matches| Config::from_arg_matches(&matches));
+    parsed.map_err(|error| {
+        // clap describes the argument as `--name <VALUE>`.
+        let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+        let assignment = argument.trim_start_matches('-').split(' ').next().and_then(|name| find(merged, name));
+        let rendered = error.to_string();
+        let summary = rendered.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+        LoadError(match (assignment, error.get(ContextKind::InvalidValue), error.source()) {
+            (Some(assignment), Some(value), Some(problem)) => {
+                format!("{assignment}: invalid value `{value}`: {problem}")
+            }
+            (Some(assignment), ..) => format!("{assignment}: {summary}"),
+            (None, ..) => summary.to_owned(),
+        })
+    })
+}
+
+/// Adds the sources of the settings that a failed validation mentions. The rejected setting may be at its default, and
+/// fail only because of another one.
+fn attribute(error: &ConfigError, merged: &[Assignment<'_>]) -> LoadError {
+    let mut message = match find(merged, error.flag.trim_start_matches('-')) {
+        Some(assignment) => format!("{assignment}: {}", error.problem),
+        None => error.to_string(),
+    };
+    let words = error.problem.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
+    for other in words.filter_map(|word| find(merged, word.strip_prefix("--")?)) {
+        if other.source != Source::Flag {
+            message += &format!(" (--{} is set by {})", other.setting.name, other.source);
+        }
+    }
+    LoadError(message)
+}
+
+/// Lists the settings that are in effect, by section of `--help`.
+fn report(settings: &[Setting], merged: &[Assignment<'_>]) -> String {
+    let (mut text, mut section) = (String::new(), None);
+    for setting in settings {
+        let assignment = find(merged, &setting.name);
+        if assignment.is_none() && (setting.arg.is_hide_set() || excluding(merged, setting).is_some()) {
+            continue;
+        }
+        let heading = setting.arg.get_help_heading().unwrap_or_default();
+        if section.replace(heading) != Some(heading) {
+            text += &format!("\n# {heading}\n");
+        }
+        let values: Vec<String> = match assignment {
+            Some(assignment) => assignment.values.iter().map(|value| to_toml(&value.to_string_lossy())).collect(),
+            None if setting.kind == Kind::Switch => vec![false.to_string()],
+            None => setting.arg.get_default_values().iter().map(|value| to_toml(&value.to_string_lossy())).collect(),
+        };
+        let entry = match (setting.kind, values.first()) {
+            (Kind::List, _) => format!("{} = [{}]", setting.name, values.join(", ")),
+            (_, Some(value)) => format!("{} = {value}", setting.name),
+            (_, None) => format!("# {} is not set", setting.name),
+        };
+        let source = assignment.map_or("default".into(), |assignment| assignment.source.to_string());
+        text += &format!("{entry:<47} # {source}\n");
+    }
+    text.trim_start().to_owned()
+}
+
+fn to_toml(value: &str) -> String {
+    let is_number = value.parse::<i64>().is_ok_and(|number| number.to_string() == value);
+    if is_number || value.parse::<bool>().is_ok() { value.to_owned() } else { toml::Value::from(value).to_string() }
+}

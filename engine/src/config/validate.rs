@@ -1,0 +1,94 @@
+//! The value ranges of the settings, and the constraints between them.
+
+use tracing_subscriber::EnvFilter;
+use walrus_common::types::{NodeId, PARTITIONS_MAX};
+
+use super::{CLIENT_FRAME_BYTES_MAX, Config};
+
+/// Write buffer space that a batch needs in addition to its records.
+const BATCH_OVERHEAD_BYTES: usize = 64 << 10;
+/// Lower limit for `--request-memory-bytes`: enough for the replies that one connection can have queued.
+const REQUEST_MEMORY_BYTES_MIN: usize = 1 << 20;
+
+/// An invalid setting.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{flag}: {problem}")]
+pub struct ConfigError {
+    /// The flag, including its leading dashes.
+    pub flag: &'static str,
+    /// What is wrong with its value.
+    pub problem: String,
+}
+
+pub(super) fn require(holds: bool, flag: &'static str, problem: &str) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
+}
+
+impl Config {
+    /// Checks value ranges and the constraints between settings.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        require(self.node_id != NodeId::NONE, "--node-id", "node ids start at 1")?;
+        require(self.node_id < NodeId(65_536), "--node-id", "node ids must be below 65536")?;
+        EnvFilter::try_new(&self.log_filter)
+            .map_err(|error| ConfigError { flag: "--log", problem: error.to_string() })?;
+        let partitions = 1..=PARTITIONS_MAX;
+        require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
+        require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
+        require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
+        require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
+        require(
+            (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
+            "--group-min-session-timeout-ms",
+            "must be at least 1 and at most --group-max-session-timeout-ms",
+        )?;
+        require(
+            self.group_initial_rebalance_delay_ms <= 300_000,
+            "--group-initial-rebalance-delay-ms",
+            "must be at most 300,000",
+        )?;
+        require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
+        require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
+        require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
+        require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
+        require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
+        require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
+        require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
+        require(
+            (self.election_timeout_ms..=60_000).contains(&self.lease_timeout_ms),
+            "--lease-timeout-ms",
+            "must be at most 60,000 and at least --election-timeout-ms, or every election would interrupt all writes",
+        )?;
+        let is_name = |rack: &String| (1..=255).contains(&rack.len());
+        require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
+        require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
+        // Repair waits for the pause after each fetch of 1 MiB.
+        let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
+        require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
+        require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
+        require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
+        require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;
+        require(
+            self.max_frame_bytes <= CLIENT_FRAME_BYTES_MAX,
+            "--max-frame-bytes",
+            "must be at most 128 MiB (134217728), or the largest frame could not be replicated",
+        )?;
+        require(
+            self.write_buffer_bytes / 2 >= self.max_frame_bytes + BATCH_OVERHEAD_BYTES,
+            "--write-buffer-bytes",
+            "must be at least twice --max-frame-bytes plus 128 KiB, or the largest frame could never be stored",
+        )?;
+        require(
+            self.request_memory_bytes >= REQUEST_MEMORY_BYTES_MIN.max(4 * self.max_frame_bytes),
+            "--request-memory-bytes",
+            "must be at least four times --max-frame-bytes, and at least 1 MiB",
+        )?;
+        require(
+            self.read_buffer_bytes <= self.request_memory_bytes / 4,
+            "--read-buffer-bytes",
+            "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
+        )?;
+        self.validate_addresses()?;
+        require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
+        require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
+    }
+}

@@ -1,0 +1,141 @@
+//! Line mode: requests and replies that end with a newline instead of beginning with a length, for people with `nc`.
+//!
+//! Only the framing differs. Requests take the same path as framed ones.
+
+use std::io::BufRead;
+
+use walrus_client::protocol::{Frames, Request, RequestError};
+use walrus_common::records::Records;
+
+use super::connection::{Connection, Next};
+use crate::broker::BrokerResponse;
+use crate::error::{BrokerError, ErrorKind};
+use crate::server::connection::Close;
+
+/// Maximum length of a request, without its line ending.
+const LINE_BYTES_MAX: usize = 64 << 10;
+/// How many more bytes a partial line is assumed to need. The read buffer grows in steps of at least this size.
+const MISSING_BYTES: usize = 4 << 10;
+/// Bytes of a record that are escaped between two checks of the output.
+const ESCAPE_STEP_BYTES: usize = 4 << 10;
+
+impl Connection {
+    /// Collects the `PUT` lines at the front of `bytes`. Returns the bytes consumed, including the line in [`Next`].
+    pub(super) fn collect_lines<'a>(&mut self, bytes: &'a [u8]) -> (usize, Next<'a>) {
+        let log = &self.channel.broker.log;
+        let bytes_max = LINE_BYTES_MAX.min(log.config.max_frame_bytes);
+        let mut consumed = 0;
+        loop {
+            let (start, rest) = (consumed, &bytes[consumed..]);
+            let length = { rest }.skip_until(b'\n').expect("reading a slice cannot fail");
+            let complete = rest[..length].strip_suffix(b"\n");
+            let line = complete.unwrap_or(rest);
+            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            // The connection must end here: the rest of the line could pass for a request, or hide an HTTP version.
+            if line.len() > bytes_max {
+                let text = format!("a line is longer than {bytes_max} bytes; send larger requests as frames");
+                return (consumed, Next::BadFrame(BrokerError::new(ErrorKind::FrameTooLarge, text)));
+            }
+            if complete.is_none() {
+                return (consumed, Next::Incomplete { missing: if rest.is_empty() { 0 } else { MISSING_BYTES } });
+            }
+            consumed += length;
+            if line.is_empty() {
+                continue;
+            }
+            match Request::parse(line) {
+                Ok(Request::Put { topic, payload }) => {
+                    let end = start + line.len();
+                    self.writes.add(&log.partitions, topic, end - payload.len()..end);
+                }
+                Ok(request) => return (consumed, Next::Request(request)),
+                Err(error) => return (consumed, reject(line, &error)),
+            }
+        }
+    }
+
+    /// Sends a response that carries data as lines. Returns any other response, which has a short reply.
+    pub(super) async fn send_data_lines(&mut self, response: BrokerResponse) -> Result<Option<BrokerResponse>, Close> {
+        match response {
+            BrokerResponse::Record { payload, .. } => self.send_line("OK ", &payload).await?,
+            BrokerResponse::Json(json) => self.send_line("", &json).await?,
+            BrokerResponse::Records(read) => {
+                let head = format!("OK {} {}", read.next_offset.0, read.count);
+                let list = read.buffers().fold(Vec::with_capacity(read.bytes()), |mut list, chunk| {
+                    list.extend_from_slice(chunk);
+                    list
+                });
+                drop(read);
+                self.send_line(&head, b"").await?;
+                for record in Records::parse(&list).map_err(|_| Close::Io)? {
+                    self.send_line("", record).await?;
+                }
+            }
+            other => return Ok(Some(other)),
+        }
+        Ok(None)
+    }
+
+    /// Writes one line. Escaping can quadruple `data`, so the output is sent whenever it is full.
+    async fn send_line(&mut self, head: &str, mut data: &[u8]) -> Result<(), Close> {
+        self.channel.output.small.extend_from_slice(head.as_bytes());
+        loop {
+            data = put_escaped(&mut self.channel.output.small, data, ESCAPE_STEP_BYTES);
+            if self.channel.output.is_full() {
+                self.channel.drain_and_send().await?;
+            }
+            if data.is_empty() {
+                self.channel.output.small.push(b'\n');
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Decides whether the connection survives a line that is not a request.
+///
+/// Any web page can make a browser send an HTTP request to this port, with requests of ours as its body. The request
+/// line comes first and never parses, because a topic cannot begin with `/`, so closing here keeps the body from
+/// running.
+fn reject(line: &[u8], error: &RequestError) -> Next<'static> {
+    let bad_request = |text: &str| BrokerError::new(ErrorKind::BadRequest, text.to_owned());
+    let is_request_line = line.rsplit(|&byte| byte == b' ').next().is_some_and(|word| word.starts_with(b"HTTP/"));
+    if is_request_line || line.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"host:")) {
+        Next::BadFrame(bad_request("this port does not speak HTTP; the console is on the admin port"))
+    } else if line.starts_with(b"APPEND ") {
+        Next::BadRequest(bad_request("APPEND cannot be sent as a line; use PUT"))
+    } else {
+        Next::BadRequest(bad_request(&error.to_string()))
+    }
+}
+
+/// Rewrites the reply frames in `out[start..]` as lines.
+pub(in crate::server) fn frames_to_lines(out: &mut Vec<u8>, start: usize) {
+    let frames = out.split_off(start);
+    for body in Frames::new(&frames, usize::MAX) {
+        put_escaped(out, body.expect("a reply is never empty"), usize::MAX);
+        out.push(b'\n');
+    }
+}
+
+/// Writes about `step` bytes of `data`, and returns the rest. Control characters other than the tab, and bytes that are
+/// not UTF-8, are escaped, so that a record can neither end the line nor control the terminal.
+fn put_escaped<'a>(out: &mut Vec<u8>, data: &'a [u8], step: usize) -> &'a [u8] {
+    // Do not split a character, which has at most three continuation bytes.
+    let step = step.min(data.len());
+    let continuation = data[step..].iter().take(3).take_while(|&&byte| byte & 0xc0 == 0x80).count();
+    let (now, rest) = data.split_at(step + continuation);
+    for chunk in now.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            let mut buffer = [0; 4];
+            let bytes = letter.encode_utf8(&mut buffer).as_bytes();
+            if letter.is_control() && letter != '\t' {
+                out.extend(bytes.escape_ascii());
+            } else {
+                out.extend_from_slice(bytes);
+            }
+        }
+        out.extend(chunk.invalid().escape_ascii());
+    }
+    rest
+}
