@@ -84,7 +84,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  test-upgrade sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
+  test-examples test-upgrade sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
   power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
@@ -137,6 +137,16 @@ test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade i
 	mkdir -p $(PREVIOUS) && git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS)
 	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus
 	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
+
+EXAMPLES := $(TARGET)/examples
+test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus
+test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (needs Python, Go, Java and Maven)
+	$(PLAIN) build --bin walrus
+	python3 -m venv $(EXAMPLES)/python
+	$(EXAMPLES)/python/bin/pip install -q -r examples/pytest/requirements.txt
+	$(EXAMPLES)/python/bin/pytest -q -p no:cacheprovider examples/pytest
+	cd examples/go && go test -count=1 ./...
+	cd examples/junit && mvn -q -B test
 
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++)

@@ -4,6 +4,7 @@
 mod support;
 
 mod admin;
+mod config;
 mod kafka;
 mod layers;
 mod lifecycle;

@@ -3,7 +3,7 @@
 
 mod admin;
 mod bad_requests;
-mod client;
+pub mod client;
 mod cluster;
 mod compression;
 mod fetch;

@@ -5,5 +5,6 @@ mod bad_requests;
 mod cursors;
 mod fetch;
 mod groups;
+mod lines;
 mod partitions;
 mod pipelining;

@@ -1,0 +1,6 @@
+//! How the process is configured and started: files and variables, `--dev`, the default admin port and systemd.
+
+mod dev;
+mod reference;
+mod sources;
+mod start;

@@ -1,0 +1,46 @@
+//! `docs/configuration.md` and `--help` describe every setting.
+
+use walrus_engine::config;
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
+const MARKER: &str = "<!-- The rest is generated: UPDATE_DOCS=1 cargo test --test broker reference -->\n";
+
+fn tables() -> String {
+    let (mut text, command) = (String::new(), config::command());
+    let mut section = None;
+    for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
+        let Some(heading) = flag.get_help_heading() else { continue };
+        if section.replace(heading) != Some(heading) {
+            text += &format!("\n### {heading}\n\n| Flag | Default | Description |\n|---|---|---|\n");
+        }
+        let value = flag.get_value_names().filter(|_| !flag.is_require_equals_set());
+        let value = value.map(|names| format!(" {}", names[0])).unwrap_or_default();
+        let default = flag.get_default_values().first().map(|it| format!("`{}` ", it.display())).unwrap_or_default();
+        let aliases = flag.get_visible_aliases().unwrap_or_default();
+        let aliases: String = aliases.iter().map(|alias| format!(" Alias: `--{alias}`.")).collect();
+        let (name, help) = (flag.get_long().expect("a long flag"), flag.get_help().expect("a description"));
+        text += &format!("| `--{name}{value}` | {default}| {}.{aliases} |\n", help.to_string().trim_end_matches('.'));
+    }
+    text
+}
+
+#[test]
+fn the_configuration_reference_matches_the_code() {
+    let page = std::fs::read_to_string(PAGE).expect("the page exists");
+    let (introduction, generated) = page.split_once(MARKER).expect("the page has the marker");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(PAGE, [introduction, MARKER, &tables()].concat()).expect("the page is written");
+    } else {
+        assert_eq!(generated, tables(), "run UPDATE_DOCS=1 cargo test --test broker reference");
+    }
+}
+
+#[test]
+fn the_help_has_sections_and_prints_each_default_once() {
+    let mut command = config::command().term_width(0);
+    let help = command.render_help().to_string();
+    let with_default = command.get_arguments().filter(|flag| flag.get_help_heading().is_some() && !flag.is_hide_set());
+    let with_default = with_default.filter(|flag| !flag.get_default_values().is_empty()).count();
+    assert_eq!(help.matches("[default: ").count(), with_default);
+    assert!(help.contains("\nAdmin port:\n") && help.contains("[default: 128MiB]"), "{help}");
+}

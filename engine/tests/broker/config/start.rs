@@ -1,0 +1,85 @@
+//! What the binary does at start-up: `--check-config`, the default admin port, and the messages to systemd.
+
+use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
+use std::process::Command;
+
+use walrus_engine::config::Config;
+use walrus_engine::node::Node;
+use walrus_testkit::WAIT_TIMEOUT;
+use walrus_testkit::process::{Process, binary};
+
+use crate::support::config;
+
+#[test]
+fn check_config_touches_neither_the_disk_nor_the_ports() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = taken.local_addr().expect("is bound").port();
+    let check = |file: String| {
+        std::fs::write(dir.path().join("walrus.toml"), file).expect("the file is written");
+        let mut command = Command::new(binary());
+        command.args(["--config", "walrus.toml", "--check-config"]).current_dir(&dir).output().expect("walrus runs")
+    };
+    let valid = check(format!("client-port = {port}"));
+    assert!(valid.status.success(), "{valid:?}");
+    assert!(String::from_utf8_lossy(&valid.stdout).contains(&format!("client-port = {port} ")));
+    assert!(!dir.path().join("data").exists());
+    let invalid = check("node-id = 0".into());
+    assert_eq!((invalid.status.code(), invalid.stdout.len()), (Some(2), 0));
+    assert!(String::from_utf8_lossy(&invalid.stderr).contains("walrus: walrus.toml:1: node-id"));
+}
+
+#[test]
+fn a_taken_admin_port_is_an_error_only_if_it_was_asked_for() {
+    // An address of its own keeps this test away from the ports of other programs. Only Linux has many.
+    let host = if cfg!(target_os = "linux") { "127.80.91.1" } else { "127.0.0.1" };
+    let (_taken, port) = (8500..9000)
+        .filter(|port| TcpListener::bind((host, port + 1000)).is_ok())
+        .find_map(|port| Some((TcpListener::bind((host, port)).ok()?, port)))
+        .expect("a free pair of ports");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let config =
+        Config { client_host: host.into(), admin_host: host.into(), client_port: port + 1000, ..config(dir.path()) };
+    assert_eq!(config.default_admin_port(), port);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+
+    let explicit = runtime.block_on(Node::start(Config { admin_port: Some(port), client_port: 0, ..config.clone() }));
+    assert!(explicit.is_err_and(|error| error.to_string().contains("--admin-port")));
+    let node = runtime.block_on(Node::start(config)).expect("a free port replaces the default");
+    assert_ne!(node.admin_address().expect("an admin port").port(), port);
+    runtime.block_on(node.stop());
+}
+
+/// Starts a broker as systemd would. Returns it with a function that waits for its next message.
+fn start_as_service(dir: &std::path::Path, flags: &[&str]) -> (Process, impl Fn() -> String + use<>) {
+    let socket = UnixDatagram::bind(dir.join("notify")).expect("a socket");
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+    let mut command = Command::new(binary());
+    command.args(["--client-port", "0", "--raft-port", "0", "--log", "off"]).args(flags);
+    let process = Process::spawn(command.current_dir(dir).env("NOTIFY_SOCKET", dir.join("notify")));
+    let receive = move || {
+        let mut message = [0; 256];
+        let bytes = socket.recv(&mut message).expect("a message");
+        String::from_utf8_lossy(&message[..bytes]).into_owned()
+    };
+    (process, receive)
+}
+
+#[test]
+fn systemd_learns_when_a_node_serves_and_when_it_stops() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (mut process, receive) = start_as_service(dir.path(), &[]);
+    assert!(receive().starts_with("READY=1\n"));
+    assert!(dir.path().join("data/metadata/cluster.json").exists(), "the node has founded its cluster");
+    process.signal(libc::SIGTERM);
+    while !receive().starts_with("STOPPING=1\n") {}
+    assert!(process.wait().success());
+}
+
+#[test]
+fn the_first_node_of_a_cluster_does_not_keep_systemd_waiting() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (_process, receive) = start_as_service(dir.path(), &["--seeds", "127.0.0.1:1,127.0.0.1:2"]);
+    assert!(receive().starts_with("READY=1\nSTATUS=waiting for the other nodes"));
+}

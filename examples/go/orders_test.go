@@ -1,0 +1,49 @@
+package orders
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"example.com/orders/walrustest"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+func connect(t *testing.T, broker string, options ...kgo.Opt) *kgo.Client {
+	t.Helper()
+	client, err := kgo.NewClient(append(options, kgo.SeedBrokers(broker))...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(client.Close)
+	return client
+}
+
+// The subtests use the same topic and group at the same time, each on its own broker.
+func TestAGroupReadsAnOrderAndCommitsIt(t *testing.T) {
+	for _, order := range []string{"herring", "clam", "squid"} {
+		t.Run(order, func(t *testing.T) {
+			t.Parallel()
+			broker := walrustest.Start(t)
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			defer cancel()
+
+			producer := connect(t, broker, kgo.AllowAutoTopicCreation())
+			if err := producer.ProduceSync(ctx, &kgo.Record{Topic: "orders", Value: []byte(order)}).FirstErr(); err != nil {
+				t.Fatal(err)
+			}
+
+			consumer := connect(t, broker, kgo.ConsumerGroup("billing"), kgo.ConsumeTopics("orders"))
+			fetches := consumer.PollFetches(ctx)
+			if err := fetches.Err(); err != nil {
+				t.Fatal(err)
+			}
+			if records := fetches.Records(); len(records) != 1 || string(records[0].Value) != order {
+				t.Fatalf("got %v, want one record with %q", records, order)
+			}
+			if err := consumer.CommitUncommittedOffsets(ctx); err != nil {
+				t.Fatal(err)
+			}
+		})
+	}
+}
