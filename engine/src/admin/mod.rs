@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `/` | A live status page for the cluster |
 //! | `/status.json` | The data behind that page |
-//! | `/metrics` | Counters and gauges in the Prometheus text format |
+//! | `/metrics` | Metrics in the Prometheus text format |
 //! | `/healthz` | 200 while the process is running |
 //! | `/readyz` | 200 if the node serves requests and its replicas have caught up, otherwise 503 and the reason |
 //!
@@ -153,11 +153,9 @@ impl Admin {
                 .json()
                 .await
                 .map_or_else(no_metrics, |json| reply(StatusCode::OK, "application/json", json)),
-            "/metrics" => {
-                let Some(node) = status::spawn_node(&self.broker).await else { return no_metrics() };
-                let replication = status::replication_metrics(&self.broker).await;
-                reply(StatusCode::OK, prometheus::CONTENT_TYPE, prometheus::render(&node, &replication).into())
-            }
+            "/metrics" => prometheus::scrape(&self.broker)
+                .await
+                .map_or_else(no_metrics, |text| reply(StatusCode::OK, prometheus::CONTENT_TYPE, text.into())),
             "/healthz" => text(StatusCode::OK, "ok\n"),
             "/readyz" => match status::readiness_problem(&self.broker).await {
                 None => text(StatusCode::OK, "ready\n"),

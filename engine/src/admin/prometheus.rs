@@ -1,18 +1,26 @@
-//! Renders a node's metrics in the Prometheus text format.
+//! Renders a node's metrics in the Prometheus text format. `docs/metrics.md` is generated from the help texts.
 
-use std::sync::atomic::AtomicU64;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use prometheus_client::encoding::prometheus_text::encode;
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
+use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
+use walrus_common::histogram::{Histogram, HistogramSnapshot};
+use walrus_common::platform::exec;
 use walrus_common::types::NodeId;
-use walrus_metadata::node_of;
+use walrus_metadata::{RaftMetrics, node_of};
 
-use crate::broker::status::{BalanceMetrics, GroupLag, NodeStatus, ReplicationMetrics};
+use crate::broker::Broker;
+use crate::broker::status::{self, BalanceMetrics, BrokerMetrics, GroupLag, ReplicationMetrics, TopicMetrics};
+use crate::log::Log;
+use crate::metrics::{Counters, ProtocolCounters};
 
 /// Renamed metrics, as (current name, old name). The old names are still exported, so that dashboards keep working.
 const DEPRECATED_NAMES: &[(&str, &str)] = &[
@@ -27,7 +35,43 @@ const DEPRECATED_NAMES: &[(&str, &str)] = &[
     ("walrus_lease_remaining_seconds", "walrus_lease_left_seconds"),
 ];
 
-/// The metrics of one scrape. A metric without a value, such as the lease time of a single node, is omitted.
+type Labels = Vec<(&'static str, String)>;
+
+/// The series of one metric, with values that were read before the scrape is encoded.
+#[derive(Debug)]
+struct Series<M>(Vec<(Labels, M)>);
+
+impl<M: EncodeMetric + TypedMetric> EncodeMetric for Series<M> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|(labels, value)| value.encode(encoder.encode_family(labels)?))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        M::TYPE
+    }
+}
+
+/// The library's histogram takes a lock for each observation and cannot be built from counts, so we encode our own.
+#[derive(Debug)]
+struct ConstHistogram(HistogramSnapshot);
+
+impl TypedMetric for ConstHistogram {
+    const TYPE: MetricType = MetricType::Histogram;
+}
+
+impl EncodeMetric for ConstHistogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        // The encoder adds the unbounded bucket, from the total count.
+        let buckets: Vec<_> = HistogramSnapshot::BOUNDS_SECONDS.into_iter().zip(self.0.counts).collect();
+        encoder.encode_histogram::<NoLabelSet>(self.0.sum_micros as f64 / 1e6, self.0.count(), &buckets, None)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        Self::TYPE
+    }
+}
+
+/// The metrics of one scrape. A metric without a value, such as the lease time of a single node, has only its header.
 ///
 /// The registry ends each help text with a full stop.
 #[derive(Default)]
@@ -39,15 +83,27 @@ impl Scrape {
     }
 
     fn gauge(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
-        if let Some(value) = value.into() {
-            self.add(name, help, || ConstGauge::new(value));
-        }
+        let value = value.into();
+        self.series(name, help, value.iter().map(|value| (Labels::new(), ConstGauge::new(*value))));
     }
 
     fn seconds(&mut self, name: &str, help: &str, value_ms: impl Into<Option<u64>>) {
-        if let Some(value_ms) = value_ms.into() {
-            self.add(name, help, || ConstGauge::new(value_ms as f64 / 1000.0));
-        }
+        let value_ms = value_ms.into();
+        self.series(name, help, value_ms.iter().map(|ms| (Labels::new(), ConstGauge::new(*ms as f64 / 1000.0))));
+    }
+
+    fn histograms<const N: usize>(&mut self, name: &str, help: &str, rows: [(Labels, &Histogram); N]) {
+        let rows = rows.map(|(labels, histogram)| (labels, histogram.snapshot()));
+        self.series(name, help, rows.into_iter().map(|(labels, snapshot)| (labels, ConstHistogram(snapshot))));
+    }
+
+    fn series<M: Metric + TypedMetric>(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: impl Iterator<Item = (Labels, M)> + Clone,
+    ) {
+        self.add(name, help, move || Series(rows.clone().collect()));
     }
 
     /// Registers a metric under its name and its deprecated name. The encoder restores the `_total` of a counter.
@@ -59,13 +115,69 @@ impl Scrape {
     }
 }
 
-/// Renders the body of `/metrics`.
-pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &ReplicationMetrics) -> String {
-    let mut out = Scrape::default();
+/// Returns the body of `/metrics`, or `None` if the task that renders it fails.
+pub(super) async fn scrape(broker: &Arc<Broker>) -> Option<String> {
+    let replication = status::replication_metrics(broker).await;
+    let broker = Arc::clone(broker);
+    // Rendering is slow with thousands of groups and partitions.
+    exec::spawn_blocking(move || render(&broker, &replication)).await.ok()
+}
+
+fn render(broker: &Broker, replication: &ReplicationMetrics) -> String {
+    let (mut out, status) = (Scrape::default(), status::node(broker));
+    node(&mut out, &status.broker);
+    requests(&mut out, &broker.counters);
+    connections(&mut out, &status.broker);
+    topics(&mut out, &broker.log);
+    lags(&mut out, &status.broker.consumers);
+    partitions(&mut out, &status.broker, replication);
+    storage(&mut out, &status.broker, &broker.log);
+    raft(&mut out, &status.raft);
+    balance(&mut out, node_of(status.raft.id), &status.broker.balance);
+    memory(&mut out, &status.broker);
+    process(&mut out);
+    let mut text = String::new();
+    // Writing to a `String` cannot fail.
+    let _ = encode(&mut text, &out.0);
+    text
+}
+
+fn node(out: &mut Scrape, broker: &BrokerMetrics) {
     out.seconds("walrus_uptime_seconds", "Time since the node started", broker.uptime_ms);
+    let build = Info::new([("version", broker.version.clone()), ("backend", broker.backend.clone())]);
+    // The encoder appends `_info`.
+    out.0.register("walrus_build", "Always 1; the labels give the version and the I/O backend", build);
     out.gauge("walrus_ready", "1 if the node is ready to serve requests", u64::from(broker.ready));
     out.gauge("walrus_feature_level", "The cluster's feature level", broker.feature_level);
     out.gauge("walrus_feature_level_max", "Highest feature level that this node supports", broker.feature_level_max);
+    out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", broker.lease_remaining_ms);
+    out.gauge("walrus_timeout_factor", "Factor by which overload has extended the timeouts", broker.timeout_factor);
+}
+
+fn requests(out: &mut Scrape, counters: &Counters) {
+    let (mut answered, mut errors) = (Vec::new(), Vec::new());
+    for (protocol, counters) in counters.protocols() {
+        for (api, counters) in counters.apis.used() {
+            let labels = vec![("protocol", protocol.to_owned()), ("api", api.to_owned())];
+            for (code, count) in counters.errors.used() {
+                errors.push(([&labels[..], &[("code", code.to_owned())]].concat(), count.load(Ordering::Relaxed)));
+            }
+            answered.push((labels, counters.requests.load(Ordering::Relaxed)));
+        }
+    }
+    let counter = |(labels, count)| (labels, ConstCounter::new(count));
+    out.series("walrus_requests_total", "Client requests answered", answered.into_iter().map(counter));
+    out.series("walrus_request_errors_total", "Replies that contained an error code", errors.into_iter().map(counter));
+    let mut by_protocol = |name, help, histogram: fn(&ProtocolCounters) -> &Histogram| {
+        let row = |(name, counters): (&str, _)| (vec![("protocol", name.to_owned())], histogram(counters));
+        out.histograms(name, help, counters.protocols().map(row));
+    };
+    by_protocol("walrus_produce_duration_seconds", "Time to append and commit a request's records", |of| &of.produce);
+    by_protocol("walrus_fetch_duration_seconds", "Time to serve a fetch, without its long-poll wait", |of| &of.fetch);
+    by_protocol("walrus_fetch_wait_seconds", "Time for which a fetch waited for new records", |of| &of.fetch_wait);
+}
+
+fn connections(out: &mut Scrape, broker: &BrokerMetrics) {
     out.counter("walrus_records_in_total", "Records accepted as partition leader", broker.records_in);
     out.counter("walrus_bytes_in_total", "Bytes read from clients", broker.bytes_in);
     out.counter("walrus_bytes_out_total", "Bytes written to clients", broker.bytes_out);
@@ -73,33 +185,49 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
     out.gauge("walrus_connections_max", "Maximum number of client connections", broker.connections_max);
     out.counter("walrus_connections_refused_total", "Connections rejected at the limit", broker.connections_refused);
     out.counter("walrus_connection_timeouts_total", "Client connections that timed out", broker.connection_timeouts);
-    out.gauge("walrus_connection_buffer_bytes", "Memory for requests and replies", broker.connection_buffer_bytes);
-    out.gauge("walrus_read_ahead_bytes", "Memory for records that cursors have read ahead", broker.read_ahead_bytes);
-    out.gauge("walrus_producer_state_bytes", "Memory for idempotent producer state", broker.producer_state_bytes);
-    out.counter("walrus_producers_evicted_total", "Recently active producers evicted", broker.producers_evicted);
-    out.gauge("walrus_group_state_bytes", "Memory for Kafka groups and committed offsets", broker.group_state_bytes);
-    out.gauge("walrus_group_member_bytes", "Memory for members of Kafka groups", broker.group_member_bytes);
-    out.gauge("walrus_disk_free_bytes", "Free space on the data directory's device", broker.free_bytes);
-    out.gauge(
-        "walrus_writeback_backlog_bytes",
-        "Page-cache records not yet written to the device",
-        broker.writeback_backlog_bytes,
-    );
-    out.gauge(
-        "walrus_disk_write_blocked",
-        "1 if this node's disk rejects writes",
-        u64::from(broker.disk_write_blocked),
-    );
+}
+
+fn topics(out: &mut Scrape, log: &Log) {
+    let (topics, omitted) = status::topic_metrics(log);
+    let rows = topics.iter().map(|(name, topic)| (vec![("topic", name.clone())], topic));
+    let mut counter = |name, help, value: fn(&TopicMetrics) -> u64| {
+        out.series(name, help, rows.clone().map(|(labels, topic)| (labels, ConstCounter::new(value(topic)))));
+    };
+    counter("walrus_topic_records_in_total", "Records appended as partition leader", |topic| topic.records_in);
+    counter("walrus_topic_bytes_in_total", "Bytes of records appended as partition leader", |topic| topic.bytes_in);
+    counter("walrus_topic_records_out_total", "Records delivered to consumers", |topic| topic.records_out);
+    counter("walrus_topic_bytes_out_total", "Bytes of records delivered to consumers", |topic| topic.bytes_out);
+    let sizes = rows.map(|(labels, topic)| (labels, ConstGauge::new(topic.size_bytes)));
+    out.series("walrus_topic_size_bytes", "Size of one replica of the partitions that this node leads", sizes);
+    out.gauge("walrus_topics_omitted", "Topics left out of the metrics by topic, because of the limit", omitted);
+}
+
+/// Adds the lag and size of the Kafka consumer groups that this node coordinates.
+fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
+    let mut gauge = |name, help, value: fn(&GroupLag) -> u64| {
+        let labels = |row: &GroupLag| vec![("group", row.group.clone()), ("topic", row.topic.clone())];
+        out.series(name, help, consumers.iter().map(|row| (labels(row), ConstGauge::new(value(row)))));
+    };
+    gauge("walrus_group_lag", "Records that a group has not read yet", |row| row.lag);
+    gauge("walrus_group_members", "Members of a group", |row| row.members);
+}
+
+fn partitions(out: &mut Scrape, broker: &BrokerMetrics, replication: &ReplicationMetrics) {
     out.gauge("walrus_topics", "Topics in the cluster", broker.topics);
     out.gauge("walrus_partitions", "Partitions in the cluster", broker.partitions);
     out.gauge("walrus_segments", "Segments in the cluster", broker.segments);
     out.gauge("walrus_leader_partitions", "Partitions that this node leads", broker.leader_partitions);
-    out.gauge("walrus_under_replicated_segments", "Segments with too few replicas", broker.under_replicated_segments);
+    out.gauge(
+        "walrus_leaderless_partitions",
+        "Partitions that are in recovery or whose leader is unreachable",
+        replication.leaderless_partitions,
+    );
     out.gauge(
         "walrus_under_replicated_partitions",
         "Partitions with fewer in-sync replicas than they should have",
         replication.under_replicated_partitions,
     );
+    out.gauge("walrus_under_replicated_segments", "Segments with too few replicas", broker.under_replicated_segments);
     out.gauge(
         "walrus_lagging_partitions",
         "Partitions in which this node lacks records",
@@ -107,31 +235,54 @@ pub(super) fn render(NodeStatus { raft, broker }: &NodeStatus, replication: &Rep
     );
     out.gauge("walrus_unreachable_nodes", "Cluster members that this node cannot reach", replication.unreachable_nodes);
     out.gauge(
-        "walrus_unreadable_replicas",
-        "Replicas of open segments that this node cannot read",
-        broker.unreadable_replicas,
-    );
-    out.gauge(
         "walrus_data_loss_events",
         "Events in which acknowledged records were or may have been lost",
         broker.data_loss_events,
     );
-    out.seconds("walrus_lease_remaining_seconds", "Time until this node's lease expires", broker.lease_remaining_ms);
-    out.gauge("walrus_timeout_factor", "Factor by which overload has extended the timeouts", broker.timeout_factor);
+}
+
+fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
+    out.gauge("walrus_disk_size_bytes", "Size of the data directory's device", log.store.total_bytes());
+    out.gauge("walrus_disk_free_bytes", "Free space on the data directory's device", broker.free_bytes);
+    out.gauge(
+        "walrus_disk_write_blocked",
+        "1 if this node's disk rejects writes",
+        u64::from(broker.disk_write_blocked),
+    );
+    out.gauge(
+        "walrus_writeback_backlog_bytes",
+        "Page-cache records not yet written to the device",
+        broker.writeback_backlog_bytes,
+    );
+    out.gauge(
+        "walrus_unreadable_replicas",
+        "Replicas of open segments that this node cannot read",
+        broker.unreadable_replicas,
+    );
+    let (health, kind) = (log.store.health(), |kind: &str| vec![("kind", kind.to_owned())]);
+    let fsyncs = [(kind("write"), &health.synced_writes), (kind("background"), &health.background_fsyncs)];
+    out.histograms("walrus_fsync_duration_seconds", "Time to make records durable", fsyncs);
+    out.histograms(
+        "walrus_rollover_duration_seconds",
+        "Time from closing a segment until the next one has a leader",
+        [(Labels::new(), &log.rollovers)],
+    );
+}
+
+fn raft(out: &mut Scrape, raft: &RaftMetrics) {
     out.gauge("walrus_raft_term", "Raft term", raft.current_term);
     out.gauge("walrus_raft_last_log_index", "Last index of the Raft log", raft.last_log_index);
     out.gauge("walrus_raft_last_applied_index", "Last applied Raft log index", raft.last_applied.map(|id| id.index));
     out.gauge("walrus_raft_is_leader", "1 on the Raft leader", u64::from(raft.current_leader == Some(raft.id)));
-    balance(&mut out, node_of(raft.id), &broker.balance);
-    lags(&mut out, &broker.consumers);
-    let build = Info::new([("version", broker.version.clone()), ("backend", broker.backend.clone())]);
-    // The encoder appends `_info`.
-    out.0.register("walrus_build", "Always 1; the labels give the version and the I/O backend", build);
-    process(&mut out);
-    let mut text = String::new();
-    // Writing to a `String` cannot fail.
-    let _ = encode(&mut text, &out.0);
-    text
+}
+
+fn memory(out: &mut Scrape, broker: &BrokerMetrics) {
+    out.gauge("walrus_connection_buffer_bytes", "Memory for requests and replies", broker.connection_buffer_bytes);
+    out.gauge("walrus_read_ahead_bytes", "Memory for records that cursors have read ahead", broker.read_ahead_bytes);
+    out.gauge("walrus_producer_state_bytes", "Memory for idempotent producer state", broker.producer_state_bytes);
+    out.counter("walrus_producers_evicted_total", "Recently active producers evicted", broker.producers_evicted);
+    out.gauge("walrus_group_state_bytes", "Memory for Kafka groups and committed offsets", broker.group_state_bytes);
+    out.gauge("walrus_group_member_bytes", "Memory for members of Kafka groups", broker.group_member_bytes);
 }
 
 /// Adds the progress of balancing.
@@ -146,19 +297,6 @@ fn balance(out: &mut Scrape, me: NodeId, balance: &BalanceMetrics) {
         "Segments with a write quorum in one rack",
         balance.rack_exposed_segments,
     );
-}
-
-/// Adds the lag and size of the Kafka consumer groups that this node coordinates.
-fn lags(out: &mut Scrape, consumers: &[GroupLag]) {
-    type ByGroupAndTopic = Family<[(&'static str, String); 2], Gauge<u64, AtomicU64>>;
-    let (lag, members) = (ByGroupAndTopic::default(), ByGroupAndTopic::default());
-    for row in consumers {
-        let labels = [("group", row.group.clone()), ("topic", row.topic.clone())];
-        lag.get_or_create(&labels).set(row.lag);
-        members.get_or_create(&labels).set(row.members);
-    }
-    out.0.register("walrus_group_lag", "Records that a group has not read yet", lag);
-    out.0.register("walrus_group_members", "Members of a group", members);
 }
 
 /// Adds the standard process metrics, if `/proc` is available.
@@ -187,60 +325,40 @@ fn cpu_seconds() -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-    use walrus_metadata::RaftMetrics;
-
     use super::*;
-    use crate::broker::status::BrokerMetrics;
 
-    /// Renders the metrics of a Raft leader, given the `walrus` object of its `METRICS` response.
-    fn rendered(broker: serde_json::Value) -> String {
-        let broker: BrokerMetrics = serde_json::from_value(broker).expect("valid metrics");
-        let applied = json!({ "leader_id": { "term": 3, "node_id": 1 }, "index": 17 });
-        let last_applied = serde_json::from_value(applied).expect("a log id");
-        let raft = RaftMetrics { current_leader: Some(1), last_applied, ..RaftMetrics::new_initial(1) };
-        render(&NodeStatus { raft, broker }, &ReplicationMetrics { unreachable_nodes: 1, ..Default::default() })
+    fn rendered(add: impl FnOnce(&mut Scrape)) -> String {
+        let (mut out, mut text) = (Scrape::default(), String::new());
+        add(&mut out);
+        encode(&mut text, &out.0).expect("is encoded");
+        text
     }
 
     #[test]
-    fn values_have_help_type_and_base_units() {
-        let text = rendered(json!({
-            "records_in": 5, "ready": true, "lease_left_ms": 750, "version": "0.1.0", "backend": "threads",
-        }));
-        assert!(text.contains("# TYPE walrus_records_in_total counter\nwalrus_records_in_total 5\n"), "{text}");
-        assert!(text.contains("walrus_ready 1\n") && text.contains("walrus_lease_remaining_seconds 0.75\n"), "{text}");
-        assert!(text.contains("walrus_raft_last_applied_index 17\n") && text.contains("walrus_raft_is_leader 1\n"));
-        assert!(text.contains("walrus_build_info{version=\"0.1.0\",backend=\"threads\"} 1\n"), "{text}");
-        assert!(!text.contains("walrus_raft_last_log_index"), "metrics without a value are omitted");
-        for line in text.lines().filter(|line| !line.starts_with('#')) {
-            let (name, value) = line.rsplit_once(' ').expect("name and value");
-            let name = name.split('{').next().expect("a name");
-            assert!(text.contains(&format!("# TYPE {name} ")), "{name} has no type");
-            assert!(value.parse::<f64>().is_ok(), "{line}");
-        }
+    fn values_have_base_units_and_missing_ones_have_no_sample() {
+        let text = rendered(|out| node(out, &BrokerMetrics { uptime_ms: 750, ..BrokerMetrics::default() }));
+        assert!(text.contains("# TYPE walrus_uptime_seconds gauge\nwalrus_uptime_seconds 0.75\n"), "{text}");
+        assert!(!text.contains("\nwalrus_lease_remaining_seconds"), "{text}");
     }
 
     #[test]
     fn group_names_are_escaped() {
-        assert!(!rendered(json!({})).contains("walrus_group_lag"), "there are no groups");
-        let row = json!({ "group": "a\"b\\c\n", "topic": "t", "members": 2, "lag": 7 });
-        let text = rendered(json!({ "consumers": [row] }));
+        let row = GroupLag { group: "a\"b\\c\n".to_owned(), topic: "t".to_owned(), members: 2, lag: 7 };
+        let text = rendered(|out| lags(out, &[row]));
         assert!(text.contains(r#"walrus_group_lag{group="a\"b\\c\n",topic="t"} 7"#), "{text}");
         assert!(text.contains(r#"walrus_group_members{group="a\"b\\c\n",topic="t"} 2"#), "{text}");
     }
 
     #[test]
     fn renamed_metrics_are_also_exported_under_their_old_names() {
-        let text = rendered(json!({
-            "deadlines_missed": 1, "free_bytes": 1, "disk_refuses": true, "topics_led": 1, "under_replicated": 1,
-            "unreadable_copies": 1, "possible_losses": 1, "lease_left_ms": 1000,
-        }));
         assert_eq!(DEPRECATED_NAMES.len(), 9, "each old name is a public interface");
         for (name, old_name) in DEPRECATED_NAMES {
-            let one = if name.ends_with("_seconds") { "1.0" } else { "1" };
-            assert!(text.contains(&format!("\n{name} {one}\n")), "{name}: {text}");
-            assert!(text.contains(&format!("\n{old_name} {one}\n")), "{old_name}: {text}");
-            assert!(text.contains(&format!("# HELP {old_name} Deprecated: use {name}.\n")), "{old_name}: {text}");
+            let add = |out: &mut Scrape| {
+                if name.ends_with("_total") { out.counter(name, "Help", 1) } else { out.gauge(name, "Help", 1) }
+            };
+            let text = rendered(add);
+            assert!(text.contains(&format!("\n{name} 1\n")) && text.contains(&format!("\n{old_name} 1\n")), "{text}");
+            assert!(text.contains(&format!("# HELP {old_name} Deprecated: use {name}.\n")), "{text}");
         }
     }
 }

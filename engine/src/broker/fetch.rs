@@ -15,13 +15,23 @@ use crate::log::partition::reader::{Limits, Read, ReadError};
 use crate::log::partition::{Partition, Route, reader};
 use crate::log::read::read_elsewhere;
 
+/// What the metrics need to know about a fetch. The connection records them, because it may repeat or discard a read.
+#[derive(Default)]
+pub struct FetchReport {
+    /// The partition that was read, if it exists.
+    pub partition: Option<Arc<Partition>>,
+    /// The time spent waiting for new records.
+    pub waited: Duration,
+}
+
 impl Broker {
-    /// Handles a [`BrokerRequest::Fetch`].
+    /// Handles a [`BrokerRequest::Fetch`], and adds the time spent waiting for new records to `waited`.
     pub(super) async fn fetch(
         self: &Arc<Self>,
         request: &BrokerRequest<'_>,
         partition: &Arc<Partition>,
         context: RequestContext,
+        waited: &mut Duration,
     ) -> Result<BrokerResponse, BrokerError> {
         let BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, form, .. } = *request else {
             return Ok(BrokerResponse::Done);
@@ -53,7 +63,10 @@ impl Broker {
                     if read.count > 0 || max_records == 0 || Instant::now() >= deadline {
                         return Ok(fetched(read, context));
                     }
-                    self.wait_for_data(partition, read.next_offset, deadline).await?;
+                    let since = Instant::now();
+                    let woken = self.wait_for_data(partition, read.next_offset, deadline).await;
+                    *waited += since.elapsed();
+                    woken?;
                 }
                 Err(ReadError::PastTail(rejection) | ReadError::Rejected(rejection)) => return Err(rejection),
                 Err(ReadError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
@@ -76,11 +89,14 @@ impl Broker {
                     let wait_ms = wait_ms.map(|_| wait.as_millis() as u64);
                     let request =
                         BrokerRequest::Fetch { topic: &partition.name, offset, max_records, max_bytes, wait_ms, form };
-                    if let Route::Node(node_id) = route
-                        && let ForwardOutcome::Answered(response) =
-                            self.forward_to_leader(&request, partition, node_id, reply_bytes_max, wait).await?
-                    {
-                        return Ok(response);
+                    if let Route::Node(node_id) = route {
+                        let since = Instant::now();
+                        let outcome = self.forward_to_leader(&request, partition, node_id, reply_bytes_max, wait).await;
+                        // The leader does not say how long it waited, so assume that it used all the time that it had.
+                        *waited += since.elapsed().min(wait);
+                        if let ForwardOutcome::Answered(response) = outcome? {
+                            return Ok(response);
+                        }
                     }
                     if timed_out() {
                         // Report corruption as such, because a retry would not help.

@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{NodeId, Offset, split_partition};
 
+pub use self::fetch::FetchReport;
 use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
@@ -184,6 +185,16 @@ impl Broker {
         request: BrokerRequest<'_>,
         context: RequestContext,
     ) -> Result<BrokerResponse, BrokerError> {
+        self.handle_with_report(request, context, &mut FetchReport::default()).await
+    }
+
+    /// Like [`Broker::handle`], and fills in `report` if the request is a fetch.
+    pub async fn handle_with_report(
+        self: &Arc<Self>,
+        request: BrokerRequest<'_>,
+        context: RequestContext,
+        report: &mut FetchReport,
+    ) -> Result<BrokerResponse, BrokerError> {
         let is_client = context.origin == Origin::Client;
         if is_client && let BrokerRequest::Groups { topic } = request {
             return Box::pin(self.groups_of(topic, context)).await;
@@ -209,13 +220,13 @@ impl Broker {
             | BrokerRequest::Positions { topic, .. }
             | BrokerRequest::SetPosition { topic, .. } => self.handle_on_leader(&request, topic, context).await,
             BrokerRequest::Fetch { topic, wait_ms, .. } => {
-                let partition = self.log.partition(topic).await?;
+                let partition = report.partition.insert(self.log.partition(topic).await?);
                 if wait_ms.is_none() {
-                    return self.fetch(&request, &partition, context).await;
+                    return self.fetch(&request, partition, context, &mut report.waited).await;
                 }
                 tokio::select! {
                     biased;
-                    response = self.fetch(&request, &partition, context) => response,
+                    response = self.fetch(&request, partition, context, &mut report.waited) => response,
                     () = self.log.shutdown.stopping() => {
                         // A forwarding node retries at the next leader.
                         if is_client { Err(BrokerError::stopping()) } else { Ok(BrokerResponse::NotLeader) }

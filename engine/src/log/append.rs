@@ -39,6 +39,19 @@ pub enum Payload<'a> {
     Batch { batch: RecordBatch<'a>, is_behind: bool, acks_all: bool },
 }
 
+impl Payload<'_> {
+    /// Returns the size of the `accepted` leading records. Lists and batches are accepted whole.
+    fn bytes(&self, accepted: u64) -> usize {
+        match self {
+            Payload::Records(records, _) | Payload::Forwarded { records, .. } => {
+                records[..accepted as usize].iter().map(|record| record.len()).sum()
+            }
+            Payload::List(list) => list.payload_bytes() as usize,
+            Payload::Batch { batch, .. } => batch.total_bytes(),
+        }
+    }
+}
+
 /// Records that have been assigned offsets. They may be acknowledged once they are committed.
 pub struct Accepted {
     /// The segment that holds the records.
@@ -292,6 +305,7 @@ fn append_to(
     };
     match appended {
         Ok(appended) => {
+            partition.produced.add(appended.count, payload.bytes(appended.count));
             if appended.full {
                 rollover::start(log, partition, segment, None);
             } else if appended.overruns {

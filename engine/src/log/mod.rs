@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use walrus_common::histogram::Histogram;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::types::NodeId;
@@ -97,6 +98,8 @@ pub struct Log {
     /// Segments that this node has yet to catch up with.
     pub backlog: Backlog,
     pub balance: Balance,
+    /// Durations of the rollovers that this node began.
+    pub rollovers: Histogram,
     pub shutdown: Shutdown,
 }
 
@@ -127,6 +130,7 @@ impl Log {
             cleaned: AtomicBool::new(false),
             backlog: Backlog::default(),
             balance: Balance::default(),
+            rollovers: Histogram::default(),
             shutdown: Shutdown::default(),
         }
     }

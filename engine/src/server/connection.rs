@@ -21,7 +21,6 @@ use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
-use crate::log::Log;
 use crate::log::append::Blocked;
 use crate::log::lifecycle::producer_replay::load;
 use crate::log::partition::Partition;
@@ -79,7 +78,7 @@ pub(super) trait PendingResponses: Default {
     /// Returns true if the connection must stop reading requests until the queue shrinks.
     fn is_full(&self) -> bool;
     /// Writes the replies of the completed requests at the front of the queue to `out`. Ready when the queue is empty.
-    fn poll_responses(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()>;
+    fn poll_responses(&mut self, cx: &mut Context<'_>, broker: &Broker, out: &mut Vec<u8>) -> Poll<()>;
     /// Frees spare capacity while the connection is idle.
     fn release_memory(&mut self);
 }
@@ -230,7 +229,7 @@ impl<O: PendingResponses> Channel<O> {
     /// Encodes the replies of completed requests, sends as much as the socket accepts and checks the timeouts.
     fn poll_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         // The result is irrelevant: either way, all possible replies are written and the task will be woken.
-        let _ = self.pending_responses.poll_responses(cx, &self.broker.log, &mut self.output.small);
+        let _ = self.pending_responses.poll_responses(cx, &self.broker, &mut self.output.small);
         if let Poll::Ready(sent) = self.output.poll_send(&self.stream, cx, &self.broker.replies) {
             sent?;
         }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 /// The inclusive upper bound of each bucket but the last, which has none. The bounds are a public interface.
 const BOUNDS_MICROS: [u64; 17] = [
@@ -23,6 +24,14 @@ impl Histogram {
     /// Records one duration.
     pub fn observe(&self, duration: Duration) {
         self.observe_many(duration, 1);
+    }
+
+    /// Runs `work` and records how long it took. The clock is Tokio's, which the simulation controls.
+    pub fn time<R>(&self, work: impl FnOnce() -> R) -> R {
+        let started = Instant::now();
+        let result = work();
+        self.observe(started.elapsed());
+        result
     }
 
     /// Records the same duration `count` times, at the cost of recording it once.

@@ -1,5 +1,6 @@
 //! Builds the responses to `STATE`, `METRICS` and `TOPICS`, and decides whether the node is ready.
 
+mod topic_metrics;
 mod types;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
+pub use self::topic_metrics::{TopicMetrics, topic_metrics};
 pub use self::types::{
     BalanceMetrics, BrokerMetrics, GroupLag, NodeShare, NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics,
 };
@@ -224,10 +226,16 @@ pub fn under_replicated_partitions(state: &State, states: &ReplicaStates) -> usi
 
 /// Asks the other nodes for the state of their replicas.
 pub async fn replication_metrics(broker: &Broker) -> ReplicationMetrics {
-    let unreachable_nodes = broker.unreachable.check(&broker.log).await.len() as u64;
+    let unreachable = broker.unreachable.check(&broker.log).await;
+    let is_leaderless = |info: &&PartitionInfo| {
+        let last = info.last();
+        last.phase != Phase::Open || last.leader == NodeId::NONE || unreachable.contains(&last.leader)
+    };
     let states = broker.replica_states().await;
+    let has_lease = broker.log.lease.is_valid();
     broker.log.metadata.view(|state| ReplicationMetrics {
-        unreachable_nodes,
+        unreachable_nodes: unreachable.len() as u64,
+        leaderless_partitions: has_lease.then(|| state.partitions.values().filter(is_leaderless).count() as u64),
         lagging_partitions: states.lagging_partitions(state, broker.log.config.node_id).len() as u64,
         under_replicated_partitions: under_replicated_partitions(state, &states) as u64,
     })
@@ -301,8 +309,8 @@ fn broker_metrics(broker: &Broker, totals: &Totals) -> BrokerMetrics {
         records_in: count(&counters.records_in),
         bytes_in: count(&counters.bytes_in),
         bytes_out: count(&counters.bytes_out),
-        produce_latency: counters.produce_latency.snapshot(),
-        fetch_latency: counters.fetch_latency.snapshot(),
+        produce_latency: counters.protocols().iter().map(|(_, protocol)| protocol.produce.snapshot()).sum(),
+        fetch_latency: counters.protocols().iter().map(|(_, protocol)| protocol.fetch.snapshot()).sum(),
         balance: balance_metrics(broker),
     }
 }

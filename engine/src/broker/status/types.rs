@@ -171,6 +171,8 @@ pub struct GroupLag {
 #[derive(Debug, Default)]
 pub struct ReplicationMetrics {
     pub unreachable_nodes: u64,
+    /// `None` without a lease, because the node's metadata may then be out of date.
+    pub leaderless_partitions: Option<u64>,
     pub lagging_partitions: u64,
     pub under_replicated_partitions: u64,
 }

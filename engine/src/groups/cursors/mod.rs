@@ -63,6 +63,7 @@ pub fn try_next(groups: &Groups, partition: &Arc<Partition>, group: &str, bytes_
     }
     let record = (position.ahead.next_bytes() <= bytes_max).then(|| position.take_ahead())??;
     groups.committer.record_move(partition, &mut position);
+    partition.consumed.add(1, record.len());
     Some(record)
 }
 
@@ -95,7 +96,10 @@ pub async fn next(
         let mut committed = std::pin::pin!(groups.committer.committed.notified());
         committed.as_mut().enable();
         match take_turn(groups, partition, &cursors, &cursor, reply_bytes_max, deadline).await? {
-            Turn::Record(offset, record) => return Ok(Some((offset, record))),
+            Turn::Record(offset, record) => {
+                partition.consumed.add(1, record.len());
+                return Ok(Some((offset, record)));
+            }
             Turn::Nothing { may_be_new } => {
                 drop(cursor);
                 if may_be_new {

@@ -190,6 +190,7 @@ fn follow_last(log: &Arc<Log>, partition: &Arc<Partition>, info: PartitionInfo, 
         Phase::Open => {
             work.replicas.extend(replica_to_open(log, partition, last));
             set_writing(partition, AppendState::Elsewhere(last.leader));
+            partition.change(|chain| rollover::record_end(log, chain));
         }
         Phase::Sealing { recoverer, recoverer_incarnation } => {
             stop_leading(partition);
@@ -353,6 +354,7 @@ fn lead(log: &Log, chain: &mut Chain, segment: Segment, info: &SegmentInfo) {
     chain.replicas = info.replicas.len() as u32;
     chain.cursors_here = true;
     chain.writing = AppendState::Open;
+    rollover::record_end(log, chain);
     disk_full::reject_if_disk_blocked(log, chain);
 }
 

@@ -21,7 +21,7 @@ use walrus_store::{Segment, StoreError};
 use super::{disk_full, watchdog};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
-use crate::log::partition::{AppendState, Partition};
+use crate::log::partition::{AppendState, Chain, Partition};
 
 /// Timeout for the records in flight to commit. After it, the leader requests a recovery.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -122,6 +122,7 @@ fn stop_assigning(log: &Log, partition: &Partition, segment: &Segment, failure: 
         if mine {
             chain.writing = AppendState::RollingOver;
             chain.waits_for_disk = false;
+            chain.rollover_since.get_or_insert_with(Instant::now);
             // Disk space may never become available, so reject appends instead of making them wait.
             if failure.is_some_and(StoreError::is_shortage) {
                 disk_full::reject_if_disk_blocked(log, chain);
@@ -129,6 +130,13 @@ fn stop_assigning(log: &Log, partition: &Partition, segment: &Segment, failure: 
         }
         mine
     })
+}
+
+/// Records the duration of the rollover that this node began, if any. Called when the next segment has a leader.
+pub(super) fn record_end(log: &Log, chain: &mut Chain) {
+    if let Some(since) = chain.rollover_since.take() {
+        log.rollovers.observe(since.elapsed());
+    }
 }
 
 /// Drains the segment, freezes the cursors and returns the seal to propose. Fails if only a recovery can determine the

@@ -6,6 +6,7 @@ pub mod producer_state;
 pub mod read_ahead;
 pub mod reader;
 pub mod registry;
+pub mod traffic;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
+use tokio::time::Instant;
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig};
@@ -20,6 +22,7 @@ use walrus_store::{Segment, Summary};
 
 use self::cursors::Cursors;
 use self::producer_state::{Opened, Producers};
+use self::traffic::Traffic;
 use crate::error::BrokerError;
 
 /// One segment of the chain.
@@ -88,6 +91,8 @@ pub struct Chain {
     pub rules: AppendRules,
     /// Size of the last segment's replica set. Valid while this node leads.
     pub replicas: u32,
+    /// When this node began a rollover, until the next segment has a leader.
+    pub rollover_since: Option<Instant>,
 }
 
 impl Chain {
@@ -183,6 +188,10 @@ pub struct Partition {
     producers: Mutex<Producers>,
     /// Held while `producers` is rebuilt from the log.
     pub loading_producers: AsyncMutex<()>,
+    /// The records that this node has appended as the leader.
+    pub produced: Traffic,
+    /// The records that this node has delivered to consumers.
+    pub consumed: Traffic,
     chain: RwLock<Chain>,
     changed: Notify,
 }
@@ -206,6 +215,8 @@ impl Partition {
             cursors: RwLock::new(Arc::new(Cursors::new(&info.cursors))),
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
+            produced: Traffic::default(),
+            consumed: Traffic::default(),
             chain: RwLock::new(Chain {
                 segments: VecDeque::from([entry]),
                 first_offset: info.first_offset(),
@@ -214,6 +225,7 @@ impl Partition {
                 waits_for_disk: false,
                 rules: config.effective_rules(),
                 replicas: 0,
+                rollover_since: None,
             }),
             changed: Notify::new(),
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use walrus_common::records::PREFIX_BYTES;
 
+use super::errors::Code;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
 use super::produce::order::{LeaderDeadline, PendingRetries};
@@ -15,6 +16,7 @@ use super::versions::Api;
 use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
 use super::{frame_bytes, frame_bytes_max};
 use crate::error::{BrokerError, ErrorKind};
+use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event};
 use crate::server::gate;
 use crate::server::input::Input;
@@ -33,9 +35,14 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// Appends a response with its length prefix and header. Returns the gaps for its records: see
-    /// [`Writer::into_gaps`].
-    pub(super) fn put_response(self, out: &mut Vec<u8>, response: &dyn Encode) -> Vec<(usize, usize)> {
+    /// Appends a response with its length prefix and header, and counts the request. Returns the gaps for its records:
+    /// see [`Writer::into_gaps`].
+    pub(super) fn put_response(
+        self,
+        counters: &Counters,
+        out: &mut Vec<u8>,
+        response: &dyn Encode,
+    ) -> Vec<(usize, usize)> {
         let start = out.len();
         out.extend_from_slice(&[0; PREFIX_BYTES]);
         let mut writer = Writer::new(out, self.version, self.encoding);
@@ -45,10 +52,24 @@ impl Header {
             writer.end(&[]);
         }
         response.encode(&mut writer);
+        self.count(counters, writer.errors.iter().copied());
         let gaps = writer.into_gaps();
         let length = out.len() - start - PREFIX_BYTES + gaps.iter().map(|(_, bytes)| bytes).sum::<usize>();
         out[start..start + PREFIX_BYTES].copy_from_slice(&(length as i32).to_be_bytes());
         gaps
+    }
+
+    /// Counts the request as answered. Each error code counts once, however many partitions of the response have it.
+    pub(super) fn count(self, counters: &Counters, codes: impl Iterator<Item = Code>) {
+        let api = counters.kafka.apis.get(self.api);
+        api.add_requests(1);
+        let mut counted = Vec::new();
+        for code in codes {
+            if code != Code::None && !counted.contains(&code) {
+                counted.push(code);
+                api.add_errors(code, 1);
+            }
+        }
     }
 }
 
@@ -143,7 +164,7 @@ impl Connection {
 
     /// Queues a response without records.
     pub(super) fn respond(&mut self, header: Header, response: &dyn Encode) {
-        let gaps = header.put_response(&mut self.channel.output.small, response);
+        let gaps = header.put_response(&self.channel.broker.counters, &mut self.channel.output.small, response);
         assert!(gaps.is_empty(), "records are sent with `send_parts`");
     }
 

@@ -5,6 +5,7 @@ use walrus_common::records::kafka::BadBatch;
 use super::wire::{Encode, Writer};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::GroupError;
+use crate::metrics::Label;
 
 /// A Kafka error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -67,7 +68,33 @@ pub(super) enum Code {
 
 impl Encode for Code {
     fn encode(&self, writer: &mut Writer<'_>) {
+        if *self != Code::None {
+            writer.errors.push(*self);
+        }
         (*self as i16).encode(writer);
+    }
+}
+
+impl Label for Code {
+    fn index(self) -> u8 {
+        self as u8
+    }
+
+    /// Returns the name in Kafka's protocol guide.
+    fn text(self) -> String {
+        let name = match self {
+            Code::InvalidTopic => "InvalidTopicException".to_owned(),
+            Code::StorageError => "KafkaStorageError".to_owned(),
+            _ => format!("{self:?}"),
+        };
+        let mut text = String::new();
+        for letter in name.chars() {
+            if letter.is_ascii_uppercase() && !text.is_empty() {
+                text.push('_');
+            }
+            text.push(letter.to_ascii_uppercase());
+        }
+        text
     }
 }
 

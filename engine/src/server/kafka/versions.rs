@@ -10,6 +10,7 @@ use super::errors::Code;
 use super::features;
 use super::messages::cluster::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::wire::{Encoding, broker_id};
+use crate::metrics::Label;
 use crate::server::connection::Close;
 
 /// An API with its supported versions.
@@ -79,6 +80,16 @@ impl Api {
     pub(super) fn find(key: i16, version: i16) -> Option<(Self, Encoding)> {
         let served = SERVED.iter().find(|served| served.api as i16 == key && served.versions.contains(&version))?;
         Some((served.api, if version >= served.first_flexible { Encoding::Compact } else { Encoding::Plain }))
+    }
+}
+
+impl Label for Api {
+    fn index(self) -> u8 {
+        self as u8
+    }
+
+    fn text(self) -> String {
+        if self == Api::Versions { "ApiVersions".to_owned() } else { format!("{self:?}") }
     }
 }
 

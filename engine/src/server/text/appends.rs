@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use walrus_client::protocol::Verb;
 use walrus_common::records::Records;
 use walrus_store::SplitPolicy;
 
 use super::connection::Connection;
-use super::pending_acks::Batch;
+use super::pending_acks::{Batch, Started};
 use crate::broker::route_appends::AppendRouter;
 use crate::broker::topics::find_or_create;
 use crate::error::ErrorKind;
@@ -107,12 +108,13 @@ impl Connection {
     /// Handles `APPEND`, which stores its records atomically as one batch.
     pub(super) async fn append(&mut self, name: &str, records: Records<'_>) -> Result<(), Close> {
         self.gathered.appends += 1;
+        let started = Started::now(Some(Verb::Append));
         loop {
             let Some(partition) = self.writes.pick(&self.channel.broker.log.partitions, name) else {
                 match find_or_create(&self.channel.broker, name).await {
                     Ok(()) => continue,
                     Err(rejection) => {
-                        self.channel.pending_responses.push_rejection(rejection);
+                        self.channel.pending_responses.push_rejection(started, rejection);
                         return Ok(());
                     }
                 }
@@ -120,13 +122,15 @@ impl Connection {
             match self.channel.broker.log.append(&partition, Payload::List(records)) {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
-                    self.channel.pending_responses.push_append(&partition, accepted);
+                    self.channel.pending_responses.push_append(started, &partition, accepted);
                     return Ok(());
                 }
-                Err(Blocked::Elsewhere(_)) => return Box::pin(self.append_elsewhere(&partition, records)).await,
+                Err(Blocked::Elsewhere(_)) => {
+                    return Box::pin(self.append_elsewhere(started, &partition, records)).await;
+                }
                 Err(blocked) => {
                     if let Err(rejection) = self.channel.unblock(&partition, blocked).await? {
-                        self.channel.pending_responses.push_rejection(rejection);
+                        self.channel.pending_responses.push_rejection(started, rejection);
                         return Ok(());
                     }
                 }
@@ -135,14 +139,19 @@ impl Connection {
     }
 
     /// Forwards an `APPEND` to the partition's leader.
-    async fn append_elsewhere(&mut self, partition: &Arc<Partition>, records: Records<'_>) -> Result<(), Close> {
+    async fn append_elsewhere(
+        &mut self,
+        started: Started,
+        partition: &Arc<Partition>,
+        records: Records<'_>,
+    ) -> Result<(), Close> {
         let slices: Vec<&[u8]> = records.iter().collect();
         let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.request_timeout_ms));
         router.add_atomic(partition, &slices);
         let broker = Arc::clone(&self.channel.broker);
         self.channel.send_while(Box::pin(router.store(&broker))).await?;
         self.channel.broker.counters.add_records(router.stored_here());
-        self.channel.pending_responses.push_routed_append(router.into_parts().next());
+        self.channel.pending_responses.push_routed_append(started, router.into_parts().next());
         Ok(())
     }
 }

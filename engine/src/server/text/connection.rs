@@ -3,9 +3,10 @@
 //! `PUT`, `APPEND` and `PING` are pipelined: they do not wait for one another. Any other request is a barrier. It runs
 //! after all earlier requests have completed, and no later request starts before it has its reply.
 
-use walrus_client::protocol::{FrameError, Frames, Request, reply};
+use walrus_client::protocol::{FrameError, Frames, Request, Verb, reply};
 
-use super::pending_acks::PendingAcks;
+use super::metrics::count_requests;
+use super::pending_acks::{PendingAcks, Started};
 use super::put_batch::{Gathered, PutBatch};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
@@ -52,7 +53,7 @@ impl Connection {
         match self.serve().await {
             Ok(end) => self.channel.end(end).await,
             Err(Close::Rejected(rejection)) => {
-                self.channel.pending_responses.push_rejection(rejection);
+                self.channel.pending_responses.push_rejection(Started::now(None), rejection);
                 Box::pin(self.channel.close_after_error()).await
             }
             Err(close) => Err(close),
@@ -120,6 +121,7 @@ impl Connection {
                             self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
                     {
                         reply::put_payload(&mut self.channel.output.small, &record);
+                        count_requests(&self.channel.broker.counters, Some(Verb::Get), 1);
                     } else {
                         let body = request.to_string();
                         input.consume(consumed);
@@ -128,7 +130,9 @@ impl Connection {
                     }
                 }
                 Next::Request(request) => self.handle_request(request).await?,
-                Next::BadRequest(rejection) => self.channel.pending_responses.push_rejection(rejection),
+                Next::BadRequest(rejection) => {
+                    self.channel.pending_responses.push_rejection(Started::now(None), rejection);
+                }
                 Next::BadFrame(rejection) => return Err(Close::Rejected(rejection)),
             }
             input.consume(consumed);

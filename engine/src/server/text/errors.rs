@@ -9,7 +9,8 @@ pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
     reply::put_err(out, code(rejection.kind), &rejection.text);
 }
 
-fn code(kind: ErrorKind) -> ErrorCode {
+/// Returns the code that a client sees for an error.
+pub(super) fn code(kind: ErrorKind) -> ErrorCode {
     match kind {
         // Clients take `FrameTooLarge` to mean that the connection is closed, so it does not suit `MessageTooLarge`.
         ErrorKind::BadRequest

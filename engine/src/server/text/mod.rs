@@ -10,6 +10,7 @@ mod appends;
 mod connection;
 mod errors;
 mod lines;
+mod metrics;
 mod pending_acks;
 mod put_batch;
 mod requests;

@@ -14,16 +14,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use walrus_client::protocol::reply;
+use tokio::time::Instant;
+use walrus_client::protocol::{Verb, reply};
 use walrus_common::types::Offset;
 
 use super::errors::put_error;
 use super::lines::frames_to_lines;
-use crate::broker::route_appends;
+use super::metrics::{count_errors, count_requests};
+use crate::broker::{Broker, route_appends};
 use crate::error::BrokerError;
 use crate::log::Log;
 use crate::log::append::Accepted;
 use crate::log::partition::Partition;
+use crate::metrics::Counters;
 use crate::server::connection::PendingResponses;
 
 /// Maximum number of pending batches per connection.
@@ -74,11 +77,26 @@ enum ReplyKind {
     Ping,
 }
 
+/// The verb of a batch's requests, and when the connection began to handle them.
+#[derive(Clone, Copy)]
+pub struct Started {
+    /// `None` for a request that could not be parsed.
+    verb: Option<Verb>,
+    at: Instant,
+}
+
+impl Started {
+    pub fn now(verb: Option<Verb>) -> Self {
+        Started { verb, at: Instant::now() }
+    }
+}
+
 /// The writes of one read, or a single other request, whose replies are written together.
 pub struct Batch {
     first_request: u64,
     requests: u64,
     kind: ReplyKind,
+    started: Started,
     parts: Vec<Part>,
     /// The index in `parts` for each request. Empty if there is only one part.
     order: Vec<u32>,
@@ -190,6 +208,21 @@ impl Batch {
         Poll::Ready(())
     }
 
+    /// Records the metrics of a completed batch. Call it before [`Batch::put_replies`], which uses up `acked`.
+    fn count(&self, counters: &Counters) {
+        let Started { verb, at } = self.started;
+        count_requests(counters, verb, self.requests);
+        if matches!(verb, Some(Verb::Put | Verb::Append)) {
+            counters.text.produce.observe_many(at.elapsed(), self.requests);
+        }
+        for part in &self.parts {
+            if let Some(rejection) = &part.rejection {
+                let failed = if self.kind == ReplyKind::Puts { part.count - part.acked } else { 1 };
+                count_errors(counters, verb, rejection, failed.into());
+            }
+        }
+    }
+
     fn put_replies(&mut self, out: &mut Vec<u8>) {
         match self.kind {
             ReplyKind::Ping => put_oks(out, 1),
@@ -259,45 +292,47 @@ pub struct PendingAcks {
 impl PendingAcks {
     /// Returns an empty batch for the next `requests` `PUT`s. The caller fills it and calls [`PendingAcks::push`].
     pub fn puts(&mut self, requests: u64) -> Batch {
-        self.batch(requests, ReplyKind::Puts)
+        self.batch(Started::now(Some(Verb::Put)), requests, ReplyKind::Puts)
     }
 
     /// Queues the reply to an `APPEND` that this node has accepted.
-    pub fn push_append(&mut self, partition: &Arc<Partition>, accepted: Accepted) {
+    pub fn push_append(&mut self, started: Started, partition: &Arc<Partition>, accepted: Accepted) {
         let first_offset = accepted.first_offset();
-        let mut batch = self.batch(1, ReplyKind::Append { first_offset });
+        let mut batch = self.batch(started, 1, ReplyKind::Append { first_offset });
         batch.accepted(partition, accepted);
         self.push(batch);
     }
 
     /// Queues the reply to an `APPEND` that went through an `AppendRouter`.
-    pub fn push_routed_append(&mut self, part: Option<route_appends::Part>) {
+    pub fn push_routed_append(&mut self, started: Started, part: Option<route_appends::Part>) {
         match part {
-            Some(route_appends::Part::Here(partition, accepted)) => self.push_append(&partition, accepted),
-            Some(route_appends::Part::Elsewhere { rejection: Some(rejection), .. }) => self.push_rejection(rejection),
-            Some(route_appends::Part::Elsewhere { first_offset, count, .. }) => {
-                self.push_answered_append(first_offset, u64::from(count));
+            Some(route_appends::Part::Here(partition, accepted)) => self.push_append(started, &partition, accepted),
+            Some(route_appends::Part::Elsewhere { rejection: Some(rejection), .. }) => {
+                self.push_rejection(started, rejection);
             }
-            None => self.push_rejection(BrokerError::no_leader_for_append()),
+            Some(route_appends::Part::Elsewhere { first_offset, count, .. }) => {
+                self.push_answered_append(started, first_offset, u64::from(count));
+            }
+            None => self.push_rejection(started, BrokerError::no_leader_for_append()),
         }
     }
 
-    fn push_answered_append(&mut self, first_offset: Offset, count: u64) {
-        let mut batch = self.batch(1, ReplyKind::Append { first_offset });
+    fn push_answered_append(&mut self, started: Started, first_offset: Offset, count: u64) {
+        let mut batch = self.batch(started, 1, ReplyKind::Append { first_offset });
         batch.answered(count as u32, count as u32, None);
         self.push(batch);
     }
 
     /// Queues an error reply.
-    pub fn push_rejection(&mut self, rejection: BrokerError) {
-        let mut batch = self.puts(1);
+    pub fn push_rejection(&mut self, started: Started, rejection: BrokerError) {
+        let mut batch = self.batch(started, 1, ReplyKind::Puts);
         batch.rejected(1, rejection);
         self.push(batch);
     }
 
     /// Queues an `OK` reply.
     pub fn push_ok(&mut self) {
-        let batch = self.batch(1, ReplyKind::Ping);
+        let batch = self.batch(Started::now(Some(Verb::Ping)), 1, ReplyKind::Ping);
         self.push(batch);
     }
 
@@ -309,11 +344,12 @@ impl PendingAcks {
         self.queue.push_back(batch);
     }
 
-    fn batch(&mut self, requests: u64, kind: ReplyKind) -> Batch {
+    fn batch(&mut self, started: Started, requests: u64, kind: ReplyKind) -> Batch {
         let mut batch = self.spare.pop().unwrap_or_else(|| Batch {
             first_request: 0,
             requests: 0,
             kind,
+            started,
             parts: Vec::new(),
             order: Vec::new(),
             completed: 0,
@@ -321,6 +357,7 @@ impl PendingAcks {
         batch.first_request = self.pushed;
         batch.requests = requests;
         batch.kind = kind;
+        batch.started = started;
         batch
     }
 
@@ -343,12 +380,13 @@ impl PendingResponses for PendingAcks {
         self.queue.len() >= BATCHES_MAX || self.pushed - self.answered >= REQUESTS_MAX
     }
 
-    fn poll_responses(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()> {
+    fn poll_responses(&mut self, cx: &mut Context<'_>, broker: &Broker, out: &mut Vec<u8>) -> Poll<()> {
         while let Some(batch) = self.queue.front_mut() {
-            if batch.poll_complete(cx, log).is_pending() {
+            if batch.poll_complete(cx, &broker.log).is_pending() {
                 return Poll::Pending;
             }
             assert_eq!(batch.first_request, self.answered, "replies go out in the order of the requests");
+            batch.count(&broker.counters);
             let start = out.len();
             batch.put_replies(out);
             if self.uses_lines {

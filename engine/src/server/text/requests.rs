@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use walrus_client::protocol::command::DEFAULT_FETCH_BYTES;
 use walrus_client::protocol::{Request, reply};
 use walrus_common::platform::net::CAN_SEND_FILES;
@@ -12,8 +13,9 @@ use walrus_common::types::{Offset, partition_name, split_partition};
 use super::connection::Connection;
 use super::errors::put_error;
 use super::lines::frames_to_lines;
+use super::metrics::{count_errors, count_requests};
 use crate::broker::forward::messages::BrokerRequest;
-use crate::broker::{Broker, BrokerResponse, Origin, RequestContext, status, topics};
+use crate::broker::{Broker, BrokerResponse, FetchReport, Origin, RequestContext, status, topics};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::Close;
@@ -26,16 +28,17 @@ async fn dispatch_gated(
     broker: &Arc<Broker>,
     request: Request<'_>,
     context: RequestContext,
+    report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
-        return dispatch(broker, request, context).await;
+        return dispatch(broker, request, context, report).await;
     }
     if !broker.log.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
         return Err(BrokerError::isolated());
     }
     tokio::select! {
         biased;
-        response = dispatch(broker, request, context) => response,
+        response = dispatch(broker, request, context, report) => response,
         () = broker.log.lease.isolated() => {
             let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
             Err(BrokerError::new(ErrorKind::Timeout, text))
@@ -48,6 +51,7 @@ async fn dispatch(
     broker: &Arc<Broker>,
     request: Request<'_>,
     context: RequestContext,
+    report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     let broker_request = match request {
         Request::Register { topic, settings } => {
@@ -82,7 +86,7 @@ async fn dispatch(
         // The connection handles these itself.
         Request::Put { .. } | Request::Append { .. } | Request::Ping => return Ok(BrokerResponse::Done),
     };
-    broker.handle(broker_request, context).await
+    broker.handle_with_report(broker_request, context, report).await
 }
 
 /// Returns the size limit of a `FETCH`, capped so that the reply fits in a frame. A single record always fits.
@@ -94,7 +98,20 @@ impl Connection {
     /// Executes a request and queues its reply. All earlier requests must have completed.
     pub(super) async fn execute(&mut self, request: Request<'_>) -> Result<(), Close> {
         let mut memory = ReplyMemory::default();
-        let response = self.dispatch_with_memory(request, &mut memory).await?;
+        let (started, mut report) = (Instant::now(), FetchReport::default());
+        let response = self.dispatch_with_memory(request, &mut memory, &mut report).await?;
+        let (counters, verb) = (&self.channel.broker.counters, Some(request.verb()));
+        count_requests(counters, verb, 1);
+        match (&response, &report.partition) {
+            (Ok(BrokerResponse::Records(read)), Some(partition)) => {
+                partition.consumed.add(read.count, read.bytes().saturating_sub(PREFIX_BYTES * read.count as usize));
+            }
+            (Err(rejection), _) => count_errors(counters, verb, rejection, 1),
+            _ => {}
+        }
+        if matches!(request, Request::Fetch { .. }) {
+            counters.text.observe_fetch(started.elapsed(), report.waited);
+        }
         if self.uses_lines() {
             let short = match response {
                 Ok(response) => self.send_data_lines(response).await?.map(Ok),
@@ -121,6 +138,7 @@ impl Connection {
         &mut self,
         request: Request<'_>,
         memory: &mut ReplyMemory,
+        report: &mut FetchReport,
     ) -> Result<Result<BrokerResponse, BrokerError>, Close> {
         // The size of a `GET`'s record is not known yet.
         let (announced_bytes, waits) = match request {
@@ -141,7 +159,7 @@ impl Connection {
                 leader_deadline: None,
                 zero_copy: CAN_SEND_FILES && matches!(request, Request::Fetch { .. }) && !self.uses_lines(),
             };
-            let response = self.channel.send_while(Box::pin(dispatch_gated(&broker, request, context))).await?;
+            let response = self.channel.send_while(Box::pin(dispatch_gated(&broker, request, context, report))).await?;
             let bytes = match &response {
                 Ok(BrokerResponse::TooLarge { bytes }) => announced_bytes.max(*bytes),
                 // These requests have no side effects, so the response can be dropped and read again.

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use io_uring::{IoUring, opcode, types};
 use walrus_common::platform::disk::PIECES_MAX;
@@ -56,6 +57,7 @@ struct InFlight {
     write: Write,
     pieces: Vec<libc::iovec>,
     written: usize,
+    submitted: Instant,
 }
 
 struct Writer {
@@ -117,13 +119,13 @@ impl Writer {
             .map(|piece| libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() })
             .collect();
         self.in_flight += 1;
-        self.slots[slot] = Some(InFlight { write, pieces, written: 0 });
+        self.slots[slot] = Some(InFlight { write, pieces, written: 0, submitted: Instant::now() });
         self.submit(slot);
     }
 
     /// Submits the unwritten part of the write in `slot`.
     fn submit(&mut self, slot: usize) {
-        let Some(InFlight { write, pieces, written }) = &self.slots[slot] else { return };
+        let Some(InFlight { write, pieces, written, .. }) = &self.slots[slot] else { return };
         let flags = if write.is_synced() { libc::RWF_DSYNC } else { 0 };
         // The kernel rejects more pieces. The remainder is resubmitted like a short write.
         let count = pieces.len().min(PIECES_MAX) as u32;
@@ -184,7 +186,10 @@ impl Writer {
             error if -error == libc::EINTR || -error == libc::EAGAIN => return self.submit(slot),
             error => Err(io::Error::from_raw_os_error(-error)),
         };
-        if let Some(InFlight { write, .. }) = self.slots[slot].take() {
+        if let Some(InFlight { write, submitted, .. }) = self.slots[slot].take() {
+            if write.is_synced() {
+                self.shared.health.synced_writes.observe(submitted.elapsed());
+            }
             self.in_flight -= 1;
             self.free.push(slot);
             complete(write, outcome);

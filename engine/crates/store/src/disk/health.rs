@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::histogram::Histogram;
 use walrus_common::platform::clock;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::Durability;
@@ -33,6 +34,10 @@ const BACKOFF_RESET_PAUSES: u32 = 10;
 /// The current health of a store's disk.
 #[derive(Debug, Default)]
 pub struct Health {
+    /// Durations of the writes that include an fsync, to the journal or to a segment. Producers wait for them.
+    pub synced_writes: Histogram,
+    /// Durations of the fsyncs of segments that were written through the page cache.
+    pub background_fsyncs: Histogram,
     /// Writes to the page cache.
     cached: Arc<StallDetector>,
     /// Writes that include an fsync.

@@ -75,7 +75,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     shared.disk.write(&file, data_end, &mut [IoSlice::new(&bytes)], false)?;
     // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;
-    with_sticky_failure(segment, || shared.disk.flush(&file))?;
+    with_sticky_failure(segment, || shared.health.background_fsyncs.time(|| shared.disk.flush(&file)))?;
     *segment.summarizer.lock() = Summarizer::new(&shared.summary_budget);
     let mut state = segment.state.lock();
     state.durable_position = data_end;

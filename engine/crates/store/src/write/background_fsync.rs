@@ -215,7 +215,7 @@ fn flush_and_mark(segment: &Inner) -> io::Result<()> {
         return Ok(());
     }
     let file = segment.shared.files.get(segment.spec.uid)?;
-    segment.shared.disk.flush(&file)?;
+    segment.shared.health.background_fsyncs.time(|| segment.shared.disk.flush(&file))?;
     segment.shared.backlog.release(segment, mark.position);
     record_fsync(segment, &file, mark);
     Ok(())

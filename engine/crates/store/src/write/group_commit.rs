@@ -219,11 +219,15 @@ impl Write {
 
     /// Writes the batch on the calling thread, with an fsync if its durability requires one.
     pub(crate) fn run(&self) -> io::Result<()> {
-        let disk = &self.segment.shared.disk;
-        disk.write(&self.file, self.position, &mut self.batch.io_slices(), self.is_synced())
+        if !self.is_synced() {
+            return self.run_unsynced();
+        }
+        let shared = &self.segment.shared;
+        let write = || shared.disk.write(&self.file, self.position, &mut self.batch.io_slices(), true);
+        shared.health.synced_writes.time(write)
     }
 
-    /// Writes the batch without an fsync. The journal keeps it durable until the segment is fsynced.
+    /// Writes the batch without an fsync. The journal keeps a synced one durable until the segment is fsynced.
     pub(crate) fn run_unsynced(&self) -> io::Result<()> {
         let disk = &self.segment.shared.disk;
         disk.write(&self.file, self.position, &mut self.batch.io_slices(), false)

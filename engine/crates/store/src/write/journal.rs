@@ -232,7 +232,7 @@ impl Writer {
         pieces.push(IoSlice::new(padding));
         let position = self.next_position(unpadded.next_multiple_of(PAGE))?;
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        self.shared.disk.write(file, position, &mut pieces, FLUSHED)?;
+        self.shared.health.synced_writes.time(|| self.shared.disk.write(file, position, &mut pieces, FLUSHED))?;
         self.position = position + unpadded.next_multiple_of(PAGE);
         self.sequence += 1;
         Ok(())

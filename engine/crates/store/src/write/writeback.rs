@@ -257,11 +257,13 @@ impl Portion {
             // The journal or the footer may have fsynced more in the meantime.
             if self.end.position > fsynced {
                 let disk = &segment.shared.disk;
-                if later_bytes < STEP_BYTES_MAX {
-                    disk.flush(file)
-                } else {
-                    disk.flush_up_to(file, self.end.position)
-                }?;
+                segment.shared.health.background_fsyncs.time(|| {
+                    if later_bytes < STEP_BYTES_MAX {
+                        disk.flush(file)
+                    } else {
+                        disk.flush_up_to(file, self.end.position)
+                    }
+                })?;
                 background_fsync::record_fsync(segment, file, self.end);
             }
             Ok(())

@@ -28,6 +28,7 @@ use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
 use crate::error::ErrorKind;
 use crate::log::partition::reader::Read;
 use crate::log::partition::{Partition, Route};
+use crate::metrics::Counters;
 use crate::server::connection::Close;
 use crate::server::reply_memory::ReplyMemory;
 use crate::server::stored_reply::{Part, Source};
@@ -115,6 +116,12 @@ impl PartitionData {
         self.records.iter().map(RecordBytes::len).sum()
     }
 
+    fn count_as_consumed(&self) {
+        if let (Some((partition, _)), Some(source)) = (&self.next, &self.source) {
+            partition.consumed.add(source.count, self.bytes());
+        }
+    }
+
     /// Returns true if the read stopped before the high watermark, so that waiting would not enlarge the response.
     fn is_truncated(&self) -> bool {
         let next = self.next.as_ref().map_or(self.high_watermark, |(_, next)| next.0 as i64);
@@ -152,6 +159,7 @@ impl<'a> Fetch<'a> {
 impl Connection {
     /// Fetch sessions are not supported: the response has session id 0, so every request lists all its partitions.
     pub(super) async fn fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let (started, mut waited) = (Instant::now(), Duration::ZERO);
         let sent: FetchRequest<'_> = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
         let by_id = if request.header.version >= TOPIC_ID_VERSION { &sent.topics[..] } else { &[] };
@@ -165,7 +173,9 @@ impl Connection {
         if min_bytes > 1
             && let Some(unread) = fetch.partitions.iter().map(|wanted| wanted.unread(&broker)).collect()
         {
+            let since = Instant::now();
             self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, min_bytes, deadline))).await?;
+            waited += since.elapsed();
         }
         loop {
             let found = self.channel.send_while(Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory))).await?;
@@ -183,10 +193,12 @@ impl Connection {
                 };
                 let unread = (missing > 1).then(|| fetch.partitions.iter().zip(&found).map(unread).collect()).flatten();
                 let next: Vec<_> = found.into_iter().filter_map(|found| found.next).collect();
+                let since = Instant::now();
                 self.channel.send_while(Box::pin(wait_for_data(&broker, &next, deadline))).await?;
                 if let Some(unread) = unread {
                     self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, missing, deadline))).await?;
                 }
+                waited += since.elapsed();
                 if bytes > 0 {
                     // No record is read a third time, even if a rollover ended the wait early.
                     min_bytes = 1;
@@ -201,7 +213,9 @@ impl Connection {
                 }
                 continue;
             }
-            let parts = encode(request.header, &sent.topics, found);
+            found.iter().for_each(PartitionData::count_as_consumed);
+            let parts = encode(&broker.counters, request.header, &sent.topics, found);
+            broker.counters.kafka.observe_fetch(started.elapsed(), waited);
             return self.channel.send_parts(parts, memory).await;
         }
     }
@@ -220,7 +234,7 @@ async fn names_of(broker: &Broker, topics: &[FetchTopic<'_>]) -> Vec<Result<Arc<
 }
 
 /// Returns the parts of the response. The records are not copied, so the fields between them are separate parts.
-fn encode(header: Header, topics: &[FetchTopic<'_>], found: Vec<PartitionData>) -> Vec<Part> {
+fn encode(counters: &Counters, header: Header, topics: &[FetchTopic<'_>], found: Vec<PartitionData>) -> Vec<Part> {
     let mut unused = found.iter();
     let responses = topics.iter().map(|topic| {
         let partitions =
@@ -239,7 +253,7 @@ fn encode(header: Header, topics: &[FetchTopic<'_>], found: Vec<PartitionData>) 
     let response = FetchResponse { responses: responses.collect(), ..Default::default() };
     // Usually enough for the fields, so that the buffer is allocated once.
     let mut fields = Vec::with_capacity(64 * (1 + found.len()));
-    let gaps = header.put_response(&mut fields, &response);
+    let gaps = header.put_response(counters, &mut fields, &response);
     let fields = Bytes::from(fields);
     let (mut parts, mut start) = (Vec::with_capacity(2 * gaps.len() + 1), 0);
     for ((position, _), found) in gaps.into_iter().zip(found.into_iter().filter(|found| found.bytes() > 0)) {

@@ -20,12 +20,13 @@ use super::internal_name;
 use super::leader_wait::ProducedPartitions;
 use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
 use super::wire::Malformed;
-use crate::broker::RETRY_INTERVAL;
+use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
 use crate::log::Log;
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
+use crate::metrics::Counters;
 use crate::server::connection::{Close, PendingResponses};
 
 /// Maximum number of pending requests per connection.
@@ -46,6 +47,7 @@ pub(in crate::server) struct PendingProduces {
 
 struct Reply {
     header: Header,
+    started: Instant,
     /// True for `acks=0`. The client expects no response, and would match one to the wrong request.
     is_acks_zero: bool,
     /// The topic names in request order, each with its number of entries in `partitions`.
@@ -108,12 +110,14 @@ impl Connection {
             }
         }
         if acks == 0 && partitions.iter().any(|partition| partition.code != Code::None) {
+            request.header.count(&self.channel.broker.counters, partitions.iter().map(|partition| partition.code));
             // With `acks=0`, closing the connection is the only way to make the client refresh its metadata.
             return Err(Malformed.into());
         }
         let topics = topic_data.iter().map(|topic| (topic.name.into(), topic.partition_data.len())).collect();
         self.channel.pending_responses.push(Reply {
             header: request.header,
+            started: now,
             is_acks_zero: acks == 0,
             topics,
             partitions,
@@ -282,11 +286,11 @@ impl PendingResponses for PendingProduces {
         self.queue.len() >= REQUESTS_MAX
     }
 
-    fn poll_responses(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, out: &mut Vec<u8>) -> Poll<()> {
+    fn poll_responses(&mut self, cx: &mut Context<'_>, broker: &Broker, out: &mut Vec<u8>) -> Poll<()> {
         while let Some(reply) = self.queue.front_mut() {
             while let Some(partition) = reply.partitions.get_mut(reply.completed) {
                 let was_accepted = partition.accepted.is_some();
-                if partition.poll_complete(cx, log).is_pending() {
+                if partition.poll_complete(cx, &broker.log).is_pending() {
                     return Poll::Pending;
                 }
                 if was_accepted && partition.code != Code::None {
@@ -294,9 +298,12 @@ impl PendingResponses for PendingProduces {
                 }
                 reply.completed += 1;
             }
-            if !reply.is_acks_zero {
-                reply.put(out);
+            if reply.is_acks_zero {
+                reply.header.count(&broker.counters, reply.partitions.iter().map(|partition| partition.code));
+            } else {
+                reply.put(&broker.counters, out);
             }
+            broker.counters.kafka.produce.observe(reply.started.elapsed());
             self.queue.pop_front();
         }
         Poll::Ready(())
@@ -319,7 +326,7 @@ impl Drop for PartitionAppend {
 }
 
 impl Reply {
-    fn put(&self, out: &mut Vec<u8>) {
+    fn put(&self, counters: &Counters, out: &mut Vec<u8>) {
         let mut partitions = self.partitions.iter().map(|partition| PartitionProduceResponse {
             index: partition.index,
             error_code: partition.code,
@@ -331,6 +338,7 @@ impl Reply {
             name,
             partition_responses: partitions.by_ref().take(*count).collect(),
         });
-        self.header.put_response(out, &ProduceResponse { responses: responses.collect(), ..Default::default() });
+        let response = ProduceResponse { responses: responses.collect(), ..Default::default() };
+        self.header.put_response(counters, out, &response);
     }
 }

@@ -12,6 +12,7 @@ use bytes::BufMut;
 use walrus_common::types::NodeId;
 
 pub(super) use self::message::message;
+use super::errors::Code;
 
 /// Maximum length of a string in bytes. The compact encoding could express more, but a string from one client, such as
 /// a group name, may be sent to another in the plain encoding.
@@ -117,13 +118,15 @@ pub(super) struct Writer<'a> {
     out: &'a mut Vec<u8>,
     /// The position in `out` and the size of each non-empty [`Records`] field.
     gaps: Vec<(usize, usize)>,
+    /// The error codes that were written, for the metrics.
+    pub(super) errors: Vec<Code>,
     pub(super) version: i16,
     encoding: Encoding,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(out: &'a mut Vec<u8>, version: i16, encoding: Encoding) -> Self {
-        Writer { out, gaps: Vec::new(), version, encoding }
+        Writer { out, gaps: Vec::new(), errors: Vec::new(), version, encoding }
     }
 
     /// Returns the positions in the buffer at which the caller must insert records, each with their size.
