@@ -9,6 +9,7 @@ mod kafka;
 mod layers;
 mod lifecycle;
 mod limits;
+mod metrics;
 mod status;
 mod storage;
 mod text;

@@ -1,0 +1,160 @@
+# Prometheus alert rules for Walrus. Each `runbook` is a path in the Walrus repository. See docs/metrics.md.
+groups:
+  - name: walrus-availability
+    rules:
+      - alert: WalrusNodeDown
+        expr: up{job=~"walrus.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook: docs/runbooks.md#a-node-is-down
+
+      - alert: WalrusNodeUnreachable
+        expr: max by (job) (walrus_unreachable_nodes) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} node(s) do not respond to the other nodes."
+          runbook: docs/runbooks.md#a-node-is-down
+
+      - alert: WalrusNodeNotReady
+        expr: walrus_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is running but rejects clients."
+          runbook: docs/runbooks.md#writes-fail-with-notready
+
+      - alert: WalrusLeaderlessPartitions
+        expr: max by (job) (walrus_leaderless_partitions) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partition(s) have no leader and accept no writes."
+          runbook: docs/runbooks.md#writes-fail-with-notready
+
+      - alert: WalrusRequestsFailing
+        expr: |
+          sum by (job, instance) (rate(walrus_request_errors_total{
+            code=~"NotReady|Timeout|DiskFull|Corrupt|Overloaded|Internal|.*TIMED_OUT|.*STORAGE_ERROR|NOT_ENOUGH.*"
+          }[5m])) / sum by (job, instance) (rate(walrus_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its requests."
+          runbook: docs/runbooks.md#requests-fail
+
+      - alert: WalrusOverloaded
+        expr: walrus_timeout_factor > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has extended its timeouts, so failover is slower."
+          runbook: docs/runbooks.md#a-node-is-overloaded
+
+      - alert: WalrusMetadataLagging
+        expr: |
+          max by (job) (walrus_raft_last_applied_index) - on (job) group_right walrus_raft_last_applied_index > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value }} entries behind the cluster's metadata."
+          runbook: docs/runbooks.md#a-node-does-not-become-ready
+
+  - name: walrus-durability
+    rules:
+      - alert: WalrusDataLoss
+        expr: max by (job) (walrus_data_loss_events) > min_over_time(max by (job) (walrus_data_loss_events)[1h:])
+        labels: {severity: critical}
+        annotations:
+          summary: "Acknowledged records were or may have been lost in the last hour."
+          runbook: docs/runbooks.md#records-are-reported-lost
+
+      - alert: WalrusUnderReplicatedPartitions
+        expr: max by (job) (walrus_under_replicated_partitions) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} partition(s) have too few in-sync replicas."
+          runbook: docs/runbooks.md#a-node-does-not-become-ready
+
+      - alert: WalrusRepairStuck
+        expr: |
+          max by (job) (walrus_under_replicated_segments > 0 and delta(walrus_under_replicated_segments[30m]) >= 0)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} segment(s) have too few replicas, and the number does not fall."
+          runbook: docs/runbooks.md#a-node-does-not-become-ready
+
+      - alert: WalrusRackExposed
+        expr: max by (job) (walrus_rack_exposed_segments) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Losing one rack could lose records of {{ $value }} segment(s)."
+          runbook: docs/operating.md#racks
+
+  - name: walrus-disks
+    rules:
+      - alert: WalrusDiskFilling
+        expr: |
+          walrus_disk_free_bytes / walrus_disk_size_bytes < 0.25
+          and predict_linear(walrus_disk_free_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "At the current rate, the disk of {{ $labels.instance }} is full within four hours."
+          runbook: docs/runbooks.md#a-disk-is-full
+
+      - alert: WalrusDiskAlmostFull
+        expr: walrus_disk_free_bytes / walrus_disk_size_bytes < 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
+          runbook: docs/runbooks.md#a-disk-is-full
+
+      - alert: WalrusDiskWriteBlocked
+        expr: walrus_disk_write_blocked == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} rejects writes."
+          runbook: docs/runbooks.md#a-disk-is-full
+
+      - alert: WalrusUnreadableReplicas
+        expr: walrus_unreadable_replicas > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read {{ $value }} replica(s)."
+          runbook: docs/runbooks.md#a-disk-stalls-or-returns-errors
+
+      - alert: WalrusSlowFsync
+        expr: |
+          rate(walrus_fsync_duration_seconds_sum{kind="write"}[5m])
+            / rate(walrus_fsync_duration_seconds_count[5m]) > 0.1
+          or rate(walrus_fsync_duration_seconds_sum[5m]) / rate(walrus_fsync_duration_seconds_count[5m]) > 2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "An fsync on {{ $labels.instance }} takes {{ $value | humanizeDuration }} on average."
+          runbook: docs/runbooks.md#a-node-is-overloaded
+
+  - name: walrus-clients
+    rules:
+      - alert: WalrusGroupLagGrowing
+        expr: walrus_group_lag > 1000 and deriv(walrus_group_lag[15m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }}, and rising."
+          runbook: docs/runbooks.md#a-group-falls-behind
+
+      - alert: WalrusProducersEvicted
+        expr: increase(walrus_producers_evicted_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} forgets active producers; raise --producer-state-bytes."
+          runbook: docs/operating.md#resource-limits
