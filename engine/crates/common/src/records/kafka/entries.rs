@@ -39,7 +39,7 @@ pub fn from_entries(entries: impl ExactSizeIterator<Item = Entry>, time_ms: u64)
     batch
 }
 
-fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
+pub(super) fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
     put_varint(out, field.map_or(-1, |bytes| bytes.len() as i64));
     out.put_slice(field.unwrap_or_default());
 }
@@ -63,7 +63,8 @@ fn read_entry(record: &[u8]) -> std::io::Result<Entry> {
 }
 
 /// Reads a length and that many bytes. A negative length stands for null.
-fn read_field<'a>(rest: &mut &'a [u8]) -> std::io::Result<Option<&'a [u8]>> {
+#[inline]
+pub(super) fn read_field<'a>(rest: &mut &'a [u8]) -> std::io::Result<Option<&'a [u8]>> {
     let Ok(length) = usize::try_from(read_varint(rest)?) else { return Ok(None) };
     rest.split_off(..length).map(Some).ok_or_else(|| std::io::ErrorKind::UnexpectedEof.into())
 }
