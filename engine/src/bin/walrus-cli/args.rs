@@ -10,6 +10,7 @@ use walrus_client::ClientConfig;
 use crate::admin::cluster::ClusterCommand;
 use crate::admin::topic::TopicCommand;
 use crate::failure::Failure;
+use crate::records::{ConsumeArgs, ProduceArgs};
 use crate::session::Session;
 use crate::verbs::VerbCommand;
 
@@ -99,6 +100,10 @@ pub(crate) enum Command {
     /// Manage topics
     #[command(subcommand)]
     Topic(TopicCommand),
+    /// Write records with keys and headers, one per line of stdin
+    Produce(ProduceArgs),
+    /// Print the records of all partitions of a topic
+    Consume(ConsumeArgs),
     /// Check the cluster's health, and manage its nodes
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -116,6 +121,8 @@ impl Command {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
         match self {
             Command::Topic(command) => command.run(session),
+            Command::Produce(args) => args.run(session),
+            Command::Consume(args) => args.run(session),
             Command::Cluster(command) => command.run(session),
             Command::Completions { shell } => {
                 // The generator panics if a write fails, so it does not get stdout.

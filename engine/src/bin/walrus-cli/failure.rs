@@ -24,6 +24,9 @@ pub(crate) enum Failure {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
+    /// Records, input or a backup are not what the command needs. The text gives the cause and the remedy.
+    #[error("{0}")]
+    Data(String),
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,

@@ -7,6 +7,7 @@ mod args;
 mod failure;
 mod kafka;
 mod output;
+mod records;
 mod session;
 mod shell;
 mod units;

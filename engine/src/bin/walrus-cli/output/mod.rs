@@ -54,6 +54,10 @@ impl Output {
         self.style == Style::Json
     }
 
+    pub(crate) fn is_raw(&self) -> bool {
+        self.style == Style::Raw
+    }
+
     pub(crate) fn color_stdout(&self) -> bool {
         self.color_stdout
     }

@@ -152,6 +152,9 @@ fn run_command(session: &mut Session, command: &Command) -> Result<(), Failure> 
             session.put(topic, payload.join(" ").as_bytes())
         }
         Command::Verb(VerbCommand::Append { topic, records, .. }) => session.append(topic, records),
+        Command::Produce(args) if args.reads_stdin() => {
+            Err(Failure::Usage("the shell's input holds commands; give the record as in `produce orders hello`".into()))
+        }
         other => other.run(session),
     }
 }

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::failure::Failure;
+use crate::records::{BackupArgs, RestoreArgs};
 use crate::session::Session;
 
 /// A subcommand of `topic`.
@@ -14,11 +15,17 @@ pub(crate) enum TopicCommand {
         /// Name of the topic
         topic: String,
     },
+    /// Copy topics, with their settings and their groups' offsets, to a directory
+    Backup(BackupArgs),
+    /// Create topics from a backup, or resume an interrupted restore
+    Restore(RestoreArgs),
 }
 
 impl TopicCommand {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
         match self {
+            TopicCommand::Backup(args) => args.run(session),
+            TopicCommand::Restore(args) => args.run(session),
             TopicCommand::Delete { topic } => delete(session, topic),
         }
     }

@@ -1,0 +1,283 @@
+//! `walrus-cli topic backup`. The doc comments on the clap type are the `--help` text.
+//!
+//! The first run fixes what to copy in `incomplete.json`. The files themselves record how far the copy has come, so a
+//! later run cuts off a torn frame and continues after the last valid one.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use kafka_protocol::messages::ListGroupsRequest;
+use serde::Deserialize;
+use serde_json::json;
+use walrus_client::protocol::TopicSettings;
+use walrus_common::platform::atomic_file::sync_dir;
+use walrus_metadata::state::TopicConfig;
+
+use super::files::{self, Summary};
+use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
+use super::{Progress, at};
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, check};
+use crate::records::offsets::{self, Offsets};
+use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader, all_partitions, stored_ranges};
+use crate::records::{counted, settings};
+use crate::session::Session;
+use crate::units::{now_ms, show_size, show_time};
+
+/// The smallest `segment.bytes` that the Kafka API accepts. `REGISTER` accepts less.
+const KAFKA_SEGMENT_BYTES_MIN: u64 = 1 << 20;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct BackupArgs {
+    /// The topics to back up; by default, all but the internal ones
+    #[arg(value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// A new or empty directory, or that of an interrupted backup, which is then resumed
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+}
+
+impl BackupArgs {
+    pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
+        let dir = &self.to;
+        let mut cluster = Cluster::connect(&session.config)?;
+        let _lock = lock(dir)?;
+        let mut manifest = self.begin(session, &mut cluster)?;
+        let incomplete =
+            |failure| Failure::Data(format!("{failure}. The backup is incomplete; run the same command to resume it"));
+        let offsets = manifest.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| &partition.offsets);
+        let progress = Progress::new(session, "Backing up", offsets.map(width).sum());
+        let mut deleted = 0;
+        for topic in &mut manifest.topics {
+            let Some(ranges) = resume(&mut cluster, dir, topic, &progress).map_err(incomplete)? else {
+                let (name, dir) = (&topic.name, dir.display());
+                return Err(Failure::Data(format!(
+                    "topic `{name}` was deleted during the backup; remove {dir} and start a new backup"
+                )));
+            };
+            deleted += copy(&mut cluster, dir, topic, ranges, &progress).map_err(incomplete)?;
+        }
+        drop(progress);
+        manifest.save(dir, COMPLETE).map_err(incomplete)?;
+        fs::remove_file(dir.join(INCOMPLETE)).map_err(at(dir))?;
+
+        let records: u64 = manifest.topics.iter().map(Topic::records).sum();
+        let bytes: u64 = manifest.topics.iter().flat_map(|topic| &topic.partitions).map(|it| it.file.bytes).sum();
+        let topics = manifest.topics.len() as u64;
+        let message = format!(
+            "backed up {} ({}) of {} to {}",
+            counted(records, "record"),
+            show_size(bytes),
+            counted(topics, "topic"),
+            dir.display()
+        );
+        let fields = json!({ "topics": topics, "records": records, "bytes": bytes, "deleted_meanwhile": deleted });
+        Ok(session.output.done(fields, &message)?)
+    }
+
+    /// Returns the manifest of the interrupted backup in the directory, or else saves a new one.
+    fn begin(&self, session: &mut Session, cluster: &mut Cluster) -> Result<Manifest, Failure> {
+        let dir = &self.to;
+        let taken = |what: &str| Failure::Data(format!("{} {what}; choose another directory", dir.display()));
+        if dir.join(COMPLETE).exists() {
+            return Err(taken("already holds a complete backup"));
+        }
+        let mut selection = self.topics.clone();
+        selection.sort();
+        selection.dedup();
+        let cluster_id = cluster.metadata(Some(&[]))?.cluster_id.unwrap_or_default().to_string();
+        if let Some(manifest) = Manifest::load(dir, INCOMPLETE)? {
+            if manifest.cluster_id != cluster_id || manifest.selection != selection {
+                return Err(taken("holds an incomplete backup of another cluster or of other topics"));
+            }
+            session.output.note(&format!("resuming the backup that started at {}", show_time(manifest.started_ms)));
+            return Ok(manifest);
+        }
+        for entry in fs::read_dir(dir).map_err(at(dir))? {
+            let name = entry.map_err(at(dir))?.file_name();
+            if name != TEMPORARY && name != "lost+found" {
+                return Err(taken("is not empty"));
+            }
+        }
+        let started_ms = now_ms();
+        let mut names = selection.clone();
+        if names.is_empty() {
+            let topics = cluster.metadata(None)?.topics.into_iter().filter(|topic| !topic.is_internal);
+            names.extend(topics.filter_map(|topic| Some(topic.name?.to_string())));
+            names.sort();
+        }
+        // The groups are read first, so that none of them is ahead of the records in the backup.
+        let mut groups = groups_by_topic(cluster)?;
+        let topics = names.iter().map(|name| describe(session, cluster, name, groups.remove(name).unwrap_or_default()));
+        let manifest = Manifest { cluster_id, started_ms, selection, topics: topics.collect::<Result<_, _>>()? };
+        manifest.save(dir, INCOMPLETE)?;
+        Ok(manifest)
+    }
+}
+
+/// Creates the directory, which only its owner may read, and locks it until the returned file is closed.
+fn lock(dir: &Path) -> Result<File, Failure> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at(dir))?;
+    sync_dir(&dir.join("..")).map_err(at(dir))?;
+    let file = File::open(dir).map_err(at(dir))?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            Err(Failure::Data(format!("another backup is writing to {}; wait until it ends", dir.display())))
+        }
+        // Some network file systems cannot lock a directory, and they are common places for backups.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
+    }
+}
+
+/// Returns the committed offsets of all Kafka groups, by topic and group.
+fn groups_by_topic(cluster: &mut Cluster) -> Result<BTreeMap<String, BTreeMap<String, Offsets>>, KafkaError> {
+    let groups = cluster.retry(|cluster| {
+        let metadata = cluster.metadata(None)?;
+        // Each node lists the groups that it coordinates, so the list is complete only if no coordinator is missing.
+        for topic in metadata.topics.iter().filter(|topic| topic.is_internal) {
+            crate::kafka::by_leader(topic, all_partitions(topic))?;
+        }
+        let mut groups = Vec::new();
+        for node in &metadata.brokers {
+            let response = cluster.call(To::Node(node.node_id.0), &ListGroupsRequest::default())?;
+            check(response.error_code, Some("failed to list the consumer groups"))?;
+            groups.extend(response.groups.iter().map(|group| group.group_id.to_string()));
+        }
+        Ok(groups)
+    })?;
+    let mut topics = BTreeMap::<String, BTreeMap<String, Offsets>>::new();
+    for group in groups {
+        for (topic, offsets) in offsets::fetch(cluster, &group)? {
+            topics.entry(topic).or_default().insert(group.clone(), offsets);
+        }
+    }
+    Ok(topics)
+}
+
+fn describe(
+    session: &mut Session,
+    cluster: &mut Cluster,
+    name: &str,
+    mut groups: BTreeMap<String, Offsets>,
+) -> Result<Topic, Failure> {
+    #[derive(Deserialize)]
+    struct State {
+        settings: TopicConfig,
+    }
+
+    let topic = cluster.topic(name)?;
+    if topic.is_internal {
+        return Err(Failure::Usage(format!(
+            "`{name}` is internal; the backup of a topic includes its groups' offsets"
+        )));
+    }
+    if groups.contains_key(&format!("{}{name}", super::UNFINISHED_RESTORE)) {
+        session.output.note(&format!("warning: the restore of `{name}` is unfinished, so its backup will be partial"));
+    }
+    let State { settings: config } = serde_json::from_str(session.client()?.state(name)?).map_err(|error| {
+        Failure::Data(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
+    })?;
+    let mut settings = settings::overrides(cluster, name)?;
+    let segment_bytes = settings.get("segment.bytes").and_then(|bytes| bytes.parse().ok());
+    let segment_bytes = segment_bytes.filter(|&bytes| bytes < KAFKA_SEGMENT_BYTES_MIN);
+    if segment_bytes.is_some() {
+        settings.remove("segment.bytes");
+    }
+    let register = TopicSettings {
+        rotation: Some(config.rotation),
+        replicas: Some(config.replicas),
+        durability: Some(config.durability),
+        acks: Some(config.acks),
+        segment_entries: Some(config.segment_entries),
+        segment_bytes,
+        ..TopicSettings::default()
+    };
+    let ranges = stored_ranges(cluster, name, &all_partitions(&topic))?;
+    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| ranges.contains_key(partition)));
+    Ok(Topic {
+        name: name.into(),
+        id: topic.topic_id.to_string(),
+        register: register.to_string().trim().into(),
+        settings,
+        groups,
+        partitions: ranges.into_values().map(|offsets| Partition { offsets, file: Summary::default() }).collect(),
+    })
+}
+
+/// Summarizes the files of earlier runs, and returns the offsets that are still missing. Returns `None` if some are
+/// missing and the topic is gone.
+fn resume(
+    cluster: &mut Cluster,
+    dir: &Path,
+    topic: &mut Topic,
+    progress: &Progress<'_>,
+) -> Result<Option<Ranges>, Failure> {
+    let mut ranges = Ranges::new();
+    for index in 0..topic.partitions.len() {
+        let path = topic.file(dir, index);
+        let partition = &mut topic.partitions[index];
+        partition.file = files::scan(&path, index, |chunk, _| progress.advance(width(&chunk.offsets)))?;
+        files::truncate_and_sync(&path, partition.file.bytes)?;
+        ranges.insert(index as i32, partition.file.next_offset.max(partition.offsets.start)..partition.offsets.end);
+    }
+    ranges.retain(|_, range| !range.is_empty());
+    if ranges.is_empty() {
+        return Ok(Some(ranges));
+    }
+    match cluster.topic(&topic.name) {
+        Err(KafkaError::NoTopic(_)) => Ok(None),
+        current => Ok((current?.topic_id.to_string() == topic.id).then_some(ranges)),
+    }
+}
+
+fn width(offsets: &std::ops::Range<i64>) -> u64 {
+    offsets.end.abs_diff(offsets.start)
+}
+
+/// Copies `ranges` into the topic's files and fsyncs them. Returns how many offsets were deleted too early.
+fn copy(
+    cluster: &mut Cluster,
+    dir: &Path,
+    topic: &mut Topic,
+    ranges: Ranges,
+    progress: &Progress<'_>,
+) -> Result<u64, Failure> {
+    let topic_dir = topic.dir(dir);
+    fs::create_dir_all(&topic_dir).map_err(at(&topic_dir))?;
+    let (mut decoder, mut deleted) = (ChunkDecoder::new(), BTreeMap::new());
+    if !ranges.is_empty() {
+        let reader = Reader::start(&progress.session.config, &cluster.topic(&topic.name)?, ranges, false);
+        while let Some(event) = reader.next_event()? {
+            progress.advance(0)?;
+            match event {
+                Event::Chunks(chunks) => {
+                    for chunk in &chunks {
+                        let index = chunk.partition as usize;
+                        files::append(&topic.file(dir, index), &mut topic.partitions[index].file, chunk, &mut decoder)?;
+                        progress.advance(width(&chunk.offsets))?;
+                    }
+                }
+                // The older records are gone from the topic too. Keeping them would leave a hole in the backup.
+                Event::Deleted { partition, offsets } => {
+                    files::truncate_and_sync(&topic.file(dir, partition as usize), 0)?;
+                    topic.partitions[partition as usize].file = Summary::default();
+                    progress.advance(width(&offsets))?;
+                    deleted.insert(partition as usize, offsets.end);
+                }
+                Event::Outage(_) => {}
+            }
+        }
+    }
+    for (index, partition) in topic.partitions.iter().enumerate() {
+        files::truncate_and_sync(&topic.file(dir, index), partition.file.bytes)?;
+    }
+    [&*topic_dir, &dir.join("topics"), dir].into_iter().try_for_each(sync_dir).map_err(at(dir))?;
+    let count = deleted.iter().map(|(&index, &start)| width(&(topic.partitions[index].offsets.start..start))).sum();
+    if count > 0 {
+        let (name, records) = (&topic.name, counted(count, "record"));
+        progress.note(&format!("warning: `{name}` deleted its oldest {records} during the backup, which omits them"));
+    }
+    Ok(count)
+}

@@ -1,0 +1,188 @@
+//! `walrus-cli topic restore`. The doc comments on the clap types are the `--help` text.
+//!
+//! A restore keeps no state of its own. It first compares what each partition holds with the beginning of its backup,
+//! which both finds the place to resume and detects foreign records. Nothing is written until all topics have passed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+use walrus_common::records::kafka::batches;
+
+use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Topic};
+use super::target::{Digest, Target};
+use super::{Progress, corrupt, files};
+use crate::failure::Failure;
+use crate::kafka::Cluster;
+use crate::records::counted;
+use crate::records::reader::{Chunk, ChunkDecoder};
+use crate::session::Session;
+use crate::units::{now_ms, show_time};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RestoreArgs {
+    /// The topics to restore; by default, all in the backup
+    #[arg(value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// The directory of a complete backup
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+    /// Restore a single topic under this name
+    #[arg(long = "as", value_name = "NAME")]
+    rename: Option<String>,
+    /// Required if a topic's retention would delete restored records at once
+    #[arg(long, value_enum)]
+    retention: Option<Retention>,
+    /// Do not restore the offsets of consumer groups
+    #[arg(long)]
+    no_groups: bool,
+    /// Only check that the backup is complete and intact; needs no cluster
+    #[arg(long, conflicts_with_all = ["rename", "retention", "no_groups"])]
+    check: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Retention {
+    /// Restore the retention settings, even if they delete records.
+    Original,
+    /// Restore the topics without retention limits.
+    Unlimited,
+}
+
+impl RestoreArgs {
+    pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
+        let manifest = self.load()?;
+        let topics = self.select(&manifest)?;
+        let records: u64 = topics.iter().map(|topic| topic.records()).sum();
+        let contents = format!("{} of {}", counted(records, "record"), counted(topics.len() as u64, "topic"));
+        let mut fields = json!({ "topics": topics.len(), "records": records, "started_ms": manifest.started_ms });
+        if self.check {
+            let progress = Progress::new(session, "Checking", records);
+            for topic in topics {
+                for index in 0..topic.partitions.len() {
+                    read_partition(&self.from, topic, index, |_, records| progress.advance(records))?;
+                }
+            }
+            drop(progress);
+            let message = format!("the backup from {} is intact: {contents}", show_time(manifest.started_ms));
+            return Ok(session.output.done(fields, &message)?);
+        }
+
+        let mut cluster = Cluster::connect(&session.config)?;
+        let progress = Progress::new(session, "Checking", records);
+        let targets = topics.iter().map(|topic| self.prepare(&mut cluster, topic, &progress));
+        let targets = targets.collect::<Result<Vec<_>, _>>()?;
+        drop(progress);
+        let present: u64 = targets.iter().flat_map(|target| &target.present).map(|digest| digest.records).sum();
+        if present > 0 {
+            session.output.note(&format!("resuming after {}", counted(present, "restored record")));
+        }
+        let unfinished =
+            |failure| Failure::Data(format!("{failure}. The restore is incomplete; run the same command to resume it"));
+        for target in &targets {
+            target.begin(session, &mut cluster).map_err(unfinished)?;
+        }
+        let progress = Progress::new(session, "Restoring", records);
+        for target in &targets {
+            target.restore(&mut cluster, &self.from, &progress).map_err(unfinished)?;
+        }
+        drop(progress);
+        fields["already_restored"] = present.into();
+        Ok(session.output.done(fields, &format!("restored {contents}"))?)
+    }
+
+    fn load(&self) -> Result<Manifest, Failure> {
+        Manifest::load(&self.from, COMPLETE)?.ok_or_else(|| {
+            let dir = self.from.display();
+            Failure::Data(if self.from.join(INCOMPLETE).exists() {
+                format!("the backup in {dir} is incomplete; run its `topic backup` command again to finish it")
+            } else {
+                format!("{dir} has no {COMPLETE}; give --from the directory that `topic backup` wrote")
+            })
+        })
+    }
+
+    fn select<'a>(&self, manifest: &'a Manifest) -> Result<Vec<&'a Topic>, Failure> {
+        if let Some(name) = self.topics.iter().find(|name| manifest.topics.iter().all(|topic| topic.name != **name)) {
+            let listing = self.from.join("topics");
+            return Err(Failure::Usage(format!(
+                "the backup has no topic `{name}`; {} lists its topics",
+                listing.display()
+            )));
+        }
+        let is_selected = |topic: &&Topic| self.topics.is_empty() || self.topics.contains(&topic.name);
+        let topics: Vec<_> = manifest.topics.iter().filter(is_selected).collect();
+        if self.rename.is_some() && topics.len() != 1 {
+            return Err(Failure::Usage("--as applies to a single topic; name the topic to restore".into()));
+        }
+        Ok(topics)
+    }
+
+    /// Checks the topic's files, and that the cluster can take them.
+    fn prepare<'a>(
+        &'a self,
+        cluster: &mut Cluster,
+        topic: &'a Topic,
+        progress: &Progress<'_>,
+    ) -> Result<Target<'a>, Failure> {
+        let name = self.rename.as_ref().unwrap_or(&topic.name);
+        let mut settings: BTreeMap<_, _> = topic.settings.iter().map(|(name, value)| (&**name, &**value)).collect();
+        if self.retention == Some(Retention::Unlimited) {
+            settings.retain(|name, _| !matches!(*name, "retention.ms" | "retention.bytes"));
+        }
+        let target = Target::inspect(cluster, name, topic, settings, !self.no_groups, progress)?;
+        let (mut decoder, mut oldest_ms) = (ChunkDecoder::new(), i64::MAX);
+        for (index, present) in target.present.iter().enumerate() {
+            let mut expected = Digest::default();
+            read_partition(&self.from, topic, index, |chunk, records| {
+                let times = batches(&chunk.batches).map(|(header, _)| header.times.about_ms());
+                oldest_ms = times.filter(|&time_ms| time_ms >= 0).fold(oldest_ms, i64::min);
+                expected.add(&mut decoder, chunk, present.records)?;
+                progress.advance(records)
+            })?;
+            if expected != *present {
+                return Err(target.foreign_records(index));
+            }
+        }
+        if let Some(limit) = exceeded_retention(topic, oldest_ms).filter(|_| self.retention.is_none()) {
+            return Err(Failure::Data(format!(
+                "`{}` has {limit}={}, which would delete restored records at once; add `--retention unlimited` to keep \
+                 them, or `--retention original` to let them expire",
+                topic.name, topic.settings[limit]
+            )));
+        }
+        Ok(target)
+    }
+}
+
+/// Calls `visit` with each chunk of a partition and its number of records. Fails unless they match the manifest.
+pub(super) fn read_partition(
+    dir: &Path,
+    topic: &Topic,
+    index: usize,
+    visit: impl FnMut(&Chunk, u64) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (path, expected) = (topic.file(dir, index), topic.partitions[index].file);
+    let found = files::scan(&path, index, visit)?;
+    match path.metadata().map(|metadata| metadata.len()) {
+        Ok(bytes) if bytes != expected.bytes => {
+            Err(corrupt(&path, &format!("has {bytes} bytes instead of {}", expected.bytes)))
+        }
+        _ if found == expected => Ok(()),
+        Ok(_) => Err(corrupt(&path, "has a checksum mismatch")),
+        Err(_) => Err(corrupt(&path, "is missing")),
+    }
+}
+
+/// Returns the name of a retention setting that the topic's records exceed.
+fn exceeded_retention(topic: &Topic, oldest_ms: i64) -> Option<&'static str> {
+    if topic.settings.get("cleanup.policy").is_some_and(|policy| !policy.contains("delete")) {
+        return None;
+    }
+    let largest_bytes = topic.partitions.iter().map(|partition| partition.file.bytes as i64).max().unwrap_or(0);
+    let uses = [("retention.ms", now_ms().saturating_sub(oldest_ms)), ("retention.bytes", largest_bytes)];
+    uses.into_iter().find_map(|(name, used)| {
+        let limit: i64 = topic.settings.get(name)?.parse().ok()?;
+        (0..used).contains(&limit).then_some(name)
+    })
+}

@@ -1,0 +1,78 @@
+//! Reads and commits the offsets of a Kafka consumer group without joining it.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use kafka_protocol::messages::{DescribeGroupsRequest, OffsetCommitRequest, OffsetFetchRequest};
+use serde::{Deserialize, Serialize};
+
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
+
+/// A committed offset.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Committed {
+    pub(super) offset: i64,
+    /// The text that the consumer stored with the offset.
+    pub(super) metadata: String,
+}
+
+/// A group's offsets in one topic, by partition.
+pub(super) type Offsets = BTreeMap<i32, Committed>;
+
+/// Returns the group's offsets by topic. A group that does not exist has none.
+pub(super) fn fetch(cluster: &mut Cluster, group: &str) -> Result<BTreeMap<String, Offsets>, KafkaError> {
+    let request = OffsetFetchRequest::default().with_group_id(text(group).into()).with_topics(None);
+    let response = cluster.call(To::Coordinator(group), &request)?;
+    let message = format!("failed to read the offsets of group `{group}`");
+    check(response.error_code, Some(&message))?;
+    let mut topics = BTreeMap::<String, Offsets>::new();
+    for topic in response.topics {
+        for partition in topic.partitions {
+            check(partition.error_code, Some(&message))?;
+            if partition.committed_offset >= 0 {
+                let metadata = partition.metadata.unwrap_or_default().to_string();
+                let committed = Committed { offset: partition.committed_offset, metadata };
+                topics.entry(topic.name.to_string()).or_default().insert(partition.partition_index, committed);
+            }
+        }
+    }
+    Ok(topics)
+}
+
+/// Commits offsets. Fails if the group has members.
+pub(super) fn commit(cluster: &mut Cluster, group: &str, topic: &str, offsets: &Offsets) -> Result<(), Failure> {
+    if offsets.is_empty() {
+        return Ok(());
+    }
+    let partitions = offsets.iter().map(|(&partition, committed)| {
+        OffsetCommitRequestPartition::default()
+            .with_partition_index(partition)
+            .with_committed_offset(committed.offset)
+            .with_committed_metadata(Some(text(&committed.metadata)))
+    });
+    let topic = OffsetCommitRequestTopic::default().with_name(topic_name(topic)).with_partitions(partitions.collect());
+    let request = OffsetCommitRequest::default().with_group_id(text(group).into()).with_topics(vec![topic]);
+    let message = format!("failed to commit the offsets of group `{group}`");
+    let result = cluster.retry(|cluster| {
+        let response = cluster.call(To::Coordinator(group), &request)?;
+        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+        partitions.try_for_each(|partition| check(partition.error_code, Some(&message)))
+    });
+    result.map_err(|error| match error.code() {
+        Some(ResponseError::UnknownMemberId) => has_members(group),
+        _ => error.into(),
+    })
+}
+
+/// Fails if the group has members, because [`commit`] would then fail.
+pub(super) fn require_idle(cluster: &mut Cluster, group: &str) -> Result<(), Failure> {
+    let request = DescribeGroupsRequest::default().with_groups(vec![text(group).into()]);
+    let response = cluster.call(To::Coordinator(group), &request)?;
+    if response.groups.iter().all(|group| group.members.is_empty()) { Ok(()) } else { Err(has_members(group)) }
+}
+
+fn has_members(group: &str) -> Failure {
+    Failure::Data(format!("group `{group}` has active members; stop its consumers, then run the command again"))
+}

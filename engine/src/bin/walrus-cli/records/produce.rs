@@ -1,0 +1,305 @@
+//! `walrus-cli produce`. The doc comments on the clap types are the `--help` text.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
+
+use kafka_protocol::messages::InitProducerIdRequest;
+use serde_json::json;
+use walrus_common::records::kafka::{BatchBuilder, HEADER_BYTES, Headers, RecordView};
+
+use super::input::{Input, Lines, parse_json};
+use super::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
+use super::{counted, settings};
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, check};
+use crate::session::Session;
+use crate::units::{now_ms, show_size};
+
+/// How long a record waits for more input before it is sent.
+const LINGER: Duration = Duration::from_millis(5);
+/// Upper bound for the bytes that a partition adds to a request besides its records.
+const PARTITION_OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
+/// JSON needs up to six characters for one byte.
+const JSON_EXPANSION: usize = 6;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProduceArgs {
+    /// Name of the topic
+    topic: String,
+    /// The value of one record; without it, the records are read from stdin
+    #[arg(allow_negative_numbers = true, conflicts_with_all = ["input", "key_separator", "tombstone"])]
+    value: Option<OsString>,
+    /// Key of every record; it selects the partition as in Kafka's Java client
+    #[arg(long, short, group = "keyed")]
+    key: Option<OsString>,
+    /// Split each line into key and value at the first occurrence of this text; `\t` is a tab
+    #[arg(long, short = 'K', value_name = "TEXT", value_parser = separator, group = "keyed", conflicts_with = "input")]
+    key_separator: Option<String>,
+    /// Add a header to every record; can be repeated
+    #[arg(long, short = 'H', value_name = "NAME=VALUE", value_parser = header)]
+    header: Vec<(String, String)>,
+    /// Send every record to this partition
+    #[arg(long, short, value_name = "N")]
+    partition: Option<i32>,
+    /// Send a null value for --key, or for each line that ends after --key-separator
+    #[arg(long, requires = "keyed", conflicts_with = "input")]
+    tombstone: bool,
+    /// Format of stdin
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t = Format::Lines)]
+    input: Format,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Format {
+    /// Each line is the value of a record.
+    Lines,
+    /// Each line is a record as `consume --json` prints it.
+    Json,
+    /// The entire input is the value of one record.
+    Whole,
+}
+
+fn separator(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("expected a separator such as `:`") } else { Ok(text.replace("\\t", "\t")) }
+}
+
+fn header(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("expected NAME=VALUE")
+}
+
+impl ProduceArgs {
+    /// Returns true unless the arguments hold the record.
+    pub(crate) fn reads_stdin(&self) -> bool {
+        self.value.is_none() && !(self.tombstone && self.key.is_some())
+    }
+
+    pub(crate) fn run(&self, session: &Session) -> Result<(), Failure> {
+        let mut cluster = Cluster::connect(&session.config)?;
+        let mut producer = Producer::new(&mut cluster, &self.topic)?;
+        if let Some(partition) = self.partition {
+            producer.check_partition(partition)?;
+        }
+        let mut buffer = Vec::new();
+        let template = RecordView {
+            time_ms: now_ms(),
+            key: self.key.as_deref().map(std::ffi::OsStr::as_encoded_bytes),
+            value: self.value.as_deref().map(std::ffi::OsStr::as_encoded_bytes),
+            headers: Headers::encode(self.headers(), &mut buffer),
+        };
+        if self.reads_stdin() && io::stdin().is_terminal() {
+            session.output.note("reading records from the terminal; Ctrl-D ends the input");
+        }
+        let result = if self.reads_stdin() {
+            self.push_stdin(&mut producer, &template)
+        } else {
+            producer.push(self.partition, &template)
+        };
+        // The records before an invalid line are sent, so that the user can continue from that line.
+        let result = producer.flush().map_err(Failure::from).and(result);
+        let records = counted(producer.acknowledged, "record");
+        if let Err(failure) = result {
+            let outcome = if producer.has_failed { "acknowledged, and more may be stored" } else { "produced" };
+            return Err(if self.reads_stdin() {
+                Failure::Data(format!("{failure} ({records} {outcome})"))
+            } else {
+                failure
+            });
+        }
+        let mut fields = json!({ "topic": self.topic, "records": producer.acknowledged });
+        let mut message = format!("produced {records}");
+        if let (1, (partition, offset @ 0..)) = (producer.acknowledged, producer.last_batch) {
+            (fields["partition"], fields["offset"]) = (partition.into(), offset.into());
+            message += &format!(" to partition {partition} at offset {offset}");
+        }
+        Ok(session.output.done(fields, &message)?)
+    }
+
+    fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        self.header.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())))
+    }
+
+    fn push_stdin(&self, producer: &mut Producer<'_>, template: &RecordView<'_>) -> Result<(), Failure> {
+        let bytes_max = producer.batch_bytes_max * if self.input == Format::Json { JSON_EXPANSION } else { 1 };
+        let mut lines = Lines::new((self.input != Format::Whole).then_some(b'\n'), bytes_max.max(64 << 10));
+        let mut number = 1_u64;
+        loop {
+            let pushed = match lines.next(producer.deadline) {
+                Err(error) => return Err(Failure::File { path: "stdin".into(), error }),
+                Ok(Input::End) => return Ok(()),
+                Ok(Input::Pause) => {
+                    producer.flush()?;
+                    continue;
+                }
+                Ok(Input::TooLong) => Err(producer.too_large()),
+                Ok(Input::Line(line)) => self.push_line(producer, RecordView { time_ms: now_ms(), ..*template }, line),
+            };
+            pushed.map_err(|failure| match failure {
+                failure if producer.has_failed => failure,
+                failure => Failure::Data(format!("line {number}: {failure}")),
+            })?;
+            number += 1;
+        }
+    }
+
+    fn push_line(&self, producer: &mut Producer<'_>, template: RecordView<'_>, line: &[u8]) -> Result<(), Failure> {
+        if self.input == Format::Json {
+            if line.trim_ascii().is_empty() {
+                return Ok(());
+            }
+            let (parsed, mut buffer) = (parse_json(line).map_err(Failure::Data)?, Vec::new());
+            let headers = parsed.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
+            let record = RecordView {
+                time_ms: parsed.time_ms.unwrap_or(template.time_ms),
+                key: template.key.or(parsed.key.as_deref()),
+                value: parsed.value.as_deref(),
+                headers: Headers::encode(headers.chain(self.headers()), &mut buffer),
+            };
+            // The old partition does not belong to a new key.
+            return producer.push(self.partition.or(parsed.partition.filter(|_| self.key.is_none())), &record);
+        }
+        let Some(separator) = &self.key_separator else {
+            return producer.push(self.partition, &RecordView { value: Some(line), ..template });
+        };
+        let at = line.windows(separator.len()).position(|window| window == separator.as_bytes()).ok_or_else(|| {
+            Failure::Data(format!("the key separator `{}` is missing; every line needs one", separator.escape_debug()))
+        })?;
+        let value = Some(&line[at + separator.len()..]).filter(|value| !(self.tombstone && value.is_empty()));
+        producer.push(self.partition, &RecordView { key: Some(&line[..at]), value, ..template })
+    }
+}
+
+/// Collects records in one batch per partition, and sends them when they fill a request.
+struct Producer<'a> {
+    writer: Writer<'a>,
+    topic: &'a str,
+    id: i64,
+    epoch: i16,
+    batch_bytes_max: usize,
+    /// The number of records that each partition has acknowledged.
+    sequences: Vec<u64>,
+    pending: BTreeMap<i32, BatchBuilder>,
+    pending_bytes: usize,
+    /// When the pending records must be sent, if there are any.
+    deadline: Option<Instant>,
+    /// Selects the partition of records without a key. It changes with each request.
+    turn: usize,
+    acknowledged: u64,
+    /// Partition and base offset of the latest acknowledged batch.
+    last_batch: (i32, i64),
+    /// Whether sending has failed, as opposed to the input being invalid.
+    has_failed: bool,
+}
+
+impl<'a> Producer<'a> {
+    fn new(cluster: &'a mut Cluster, topic: &'a str) -> Result<Self, KafkaError> {
+        let partitions = cluster.topic(topic)?.partitions.len();
+        let batch_bytes_max = settings::batch_bytes_max(cluster, topic)?;
+        let identity = cluster.retry(|cluster| {
+            let response = cluster.call(To::Any, &InitProducerIdRequest::default().with_transactional_id(None))?;
+            check(response.error_code, Some("failed to get a producer id")).map(|()| response)
+        })?;
+        Ok(Producer {
+            writer: Writer::new(cluster, topic),
+            topic,
+            id: identity.producer_id.0,
+            epoch: identity.producer_epoch,
+            batch_bytes_max,
+            sequences: vec![0; partitions],
+            pending: BTreeMap::new(),
+            pending_bytes: 0,
+            deadline: None,
+            // Each invocation has another id, so that single records are spread over the partitions too.
+            turn: identity.producer_id.0 as usize,
+            acknowledged: 0,
+            last_batch: (0, -1),
+            has_failed: false,
+        })
+    }
+
+    fn check_partition(&self, partition: i32) -> Result<i32, KafkaError> {
+        let count = self.sequences.len();
+        if (0..count as i32).contains(&partition) {
+            return Ok(partition);
+        }
+        Err(KafkaError::NoPartition { topic: self.topic.into(), partition, count })
+    }
+
+    fn too_large(&self) -> Failure {
+        let (topic, limit) = (self.topic, show_size(self.batch_bytes_max as u64));
+        Failure::Data(format!(
+            "the record exceeds the limit of `{topic}`, {limit}; split it, or raise max.message.bytes"
+        ))
+    }
+
+    fn push(&mut self, partition: Option<i32>, record: &RecordView<'_>) -> Result<(), Failure> {
+        let partition = partition.map(|partition| self.check_partition(partition)).transpose()?;
+        if HEADER_BYTES + record.bytes_max() > self.batch_bytes_max {
+            return Err(self.too_large());
+        }
+        // The broker's limit for a request is at least its limit for a batch.
+        let request_bytes = self.batch_bytes_max.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES);
+        if self.pending_bytes + PARTITION_OVERHEAD_BYTES + record.bytes_max() > request_bytes {
+            self.flush()?;
+        }
+        let partition = partition.unwrap_or_else(|| {
+            let hash = record.key.map_or(self.turn, |key| (murmur2(key) & 0x7fff_ffff) as usize);
+            (hash % self.sequences.len()) as i32
+        });
+        let batch = self.pending.entry(partition).or_insert_with(|| {
+            self.pending_bytes += PARTITION_OVERHEAD_BYTES;
+            BatchBuilder::default()
+        });
+        let before = batch.records().len();
+        batch.push(record);
+        self.pending_bytes += batch.records().len() - before;
+        self.deadline.get_or_insert_with(|| Instant::now() + LINGER);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), KafkaError> {
+        let pending = std::mem::take(&mut self.pending);
+        if pending.is_empty() {
+            return Ok(());
+        }
+        (self.pending_bytes, self.deadline, self.turn) = (0, None, self.turn.wrapping_add(1));
+        let batches = pending.iter().map(|(&partition, batch)| {
+            (partition, batch.finish(self.id, self.epoch, self.sequences[partition as usize], None).into())
+        });
+        let result = self.writer.send(batches.collect(), |partition, offset| {
+            let count = pending[&partition].count();
+            self.sequences[partition as usize] += count;
+            (self.acknowledged, self.last_batch) = (self.acknowledged + count, (partition, offset));
+        });
+        self.has_failed = result.is_err();
+        result
+    }
+}
+
+/// Hashes a key like the default partitioner of Kafka's Java client.
+fn murmur2(key: &[u8]) -> u32 {
+    const SEED: u32 = 0x9747_b28c;
+    const M: u32 = 0x5bd1_e995;
+    let (words, tail) = key.as_chunks::<4>();
+    let mut hash = SEED ^ key.len() as u32;
+    for word in words {
+        let mixed = u32::from_le_bytes(*word).wrapping_mul(M);
+        hash = hash.wrapping_mul(M) ^ (mixed ^ (mixed >> 24)).wrapping_mul(M);
+    }
+    if !tail.is_empty() {
+        hash = (hash ^ tail.iter().rev().fold(0, |word, &byte| (word << 8) | u32::from(byte))).wrapping_mul(M);
+    }
+    hash = (hash ^ (hash >> 13)).wrapping_mul(M);
+    hash ^ (hash >> 15)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn keys_hash_as_in_the_java_client() {
+        let hashes =
+            ["21", "foobar", "a-little-bit-long-string", "abc"].map(|key| super::murmur2(key.as_bytes()) as i32);
+        assert_eq!(hashes, [-973_932_308, -790_332_482, -985_981_536, 479_470_107]);
+    }
+}

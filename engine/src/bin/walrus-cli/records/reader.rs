@@ -1,0 +1,337 @@
+//! Reads the partitions of a topic on a background thread, so that fetching overlaps with the caller's work.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::FetchRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use walrus_client::ClientConfig;
+use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
+
+use crate::failure::Failure;
+use crate::kafka::{Backoff, Cluster, EARLIEST, KafkaError, LATEST, To, check, topic_name};
+
+/// The end of a range that has none.
+pub(super) const ENDLESS: i64 = i64::MAX;
+/// Maximum size of a response, apart from its first batch.
+const FETCH_BYTES: i32 = 4 << 20;
+/// Maximum number of responses that wait for the caller.
+const QUEUE_LENGTH: usize = 2;
+/// How long one round over all leaders waits for new records. This is also the longest delay of a new record.
+const ROUND_WAIT: Duration = Duration::from_millis(100);
+/// Interval at which the reader looks for new partitions.
+const METADATA_INTERVAL: Duration = Duration::from_secs(2);
+/// Shorter outages, such as a change of leader, are not reported.
+const QUIET_OUTAGE: Duration = Duration::from_secs(3);
+
+/// The offsets to read, by partition.
+pub(super) type Ranges = BTreeMap<i32, Range<i64>>;
+
+/// Complete batches of one partition. The first and the last one may have records outside `offsets`.
+#[derive(Debug)]
+pub(super) struct Chunk {
+    pub(super) partition: i32,
+    pub(super) offsets: Range<i64>,
+    pub(super) batches: Bytes,
+}
+
+/// Decodes chunks, and reuses its buffers from one to the next.
+pub(super) struct ChunkDecoder {
+    decoder: Decoder,
+    buffer: Vec<u8>,
+}
+
+impl ChunkDecoder {
+    pub(super) fn new() -> Self {
+        // The broker accepts no batch that needs more.
+        let limits = DecoderLimits { block_bytes: 64 << 20, window_bytes: 16 << 20, output_bytes: 1 << 30 };
+        ChunkDecoder { decoder: Decoder::new(limits), buffer: Vec::new() }
+    }
+
+    /// Calls `visit` with each record of the chunk, its offset and the header of its batch.
+    pub(super) fn for_each(
+        &mut self,
+        chunk: &Chunk,
+        mut visit: impl FnMut(i64, &RecordView<'_>, &Header) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        for (header, batch) in batches(&chunk.batches) {
+            let undecodable = |error| bad_batch(chunk.partition, &header, &format!("cannot be decoded: {error}"));
+            for record in views(header, batch, &mut self.decoder, &mut self.buffer).map_err(undecodable)? {
+                let (offset, record) = record.map_err(undecodable)?;
+                if chunk.offsets.contains(&offset) {
+                    visit(offset, &record, &header)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of records in the chunk. Decodes them only if some are outside its offsets.
+    pub(super) fn count(&mut self, chunk: &Chunk) -> Result<u64, Failure> {
+        let headers = || batches(&chunk.batches).map(|(header, _)| header);
+        if headers().all(|header| header.base_offset >= chunk.offsets.start && end_of(&header) <= chunk.offsets.end) {
+            return Ok(headers().map(|header| header.visible_count()).sum());
+        }
+        let mut count = 0;
+        self.for_each(chunk, |_, _, _| {
+            count += 1;
+            Ok(())
+        })?;
+        Ok(count)
+    }
+}
+
+fn end_of(header: &Header) -> i64 {
+    header.base_offset.saturating_add(header.span() as i64)
+}
+
+fn bad_batch(partition: i32, header: &Header, problem: &str) -> Failure {
+    Failure::Data(format!(
+        "the batch at offset {} of partition {partition} {problem}; `consume --partition {partition} --offset {}` \
+         continues after it",
+        header.base_offset,
+        end_of(header)
+    ))
+}
+
+/// What the [`Reader`] has found.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// The records of one response. The list is empty while the reader waits, so that the caller can decide to stop.
+    Chunks(Vec<Chunk>),
+    /// These offsets were deleted before they were read.
+    Deleted { partition: i32, offsets: Range<i64> },
+    /// An endless read has been failing for a while, and is being retried.
+    Outage(String),
+}
+
+/// Yields the records of each partition in order, through changes of leader. Ends when all ranges have been read.
+#[derive(Debug)]
+pub(super) struct Reader(Receiver<Result<Option<Event>, Failure>>);
+
+impl Reader {
+    /// Starts to read. With `new_partitions`, partitions that are added to the topic are read too, without an end.
+    pub(super) fn start(
+        config: &ClientConfig,
+        topic: &MetadataResponseTopic,
+        ranges: Ranges,
+        new_partitions: bool,
+    ) -> Self {
+        let (events, receiver) = sync_channel(QUEUE_LENGTH);
+        let (config, topic) = (config.clone(), topic.clone());
+        // The thread ends at its next event after the reader is dropped.
+        std::thread::spawn(move || {
+            let result = Cluster::connect(&config).map_err(Failure::from).and_then(|cluster| {
+                let name = topic.name.as_ref().map(|name| name.to_string()).unwrap_or_default();
+                Fetcher {
+                    cluster,
+                    name,
+                    topic,
+                    ranges,
+                    new_partitions,
+                    events: &events,
+                    rounds: 0,
+                    is_abandoned: false,
+                }
+                .run(config.request_timeout)
+            });
+            let _ = events.send(result.map(|()| None));
+        });
+        Reader(receiver)
+    }
+
+    /// Returns the next event, or `None` at the end.
+    pub(super) fn next_event(&self) -> Result<Option<Event>, Failure> {
+        match self.0.recv_timeout(2 * ROUND_WAIT) {
+            Ok(event) => event,
+            Err(RecvTimeoutError::Timeout) => Ok(Some(Event::Chunks(Vec::new()))),
+            Err(RecvTimeoutError::Disconnected) => panic!("the fetching thread ended without a result"),
+        }
+    }
+}
+
+struct Fetcher<'a> {
+    cluster: Cluster,
+    name: String,
+    topic: MetadataResponseTopic,
+    /// The offsets that have yet to be read.
+    ranges: Ranges,
+    new_partitions: bool,
+    events: &'a SyncSender<Result<Option<Event>, Failure>>,
+    rounds: usize,
+    is_abandoned: bool,
+}
+
+/// The outcome of one fetch from each leader.
+#[derive(Default)]
+struct Round {
+    has_records: bool,
+    /// A temporary error, which does not hold up the other partitions.
+    error: Option<KafkaError>,
+}
+
+impl Fetcher<'_> {
+    fn run(mut self, timeout: Duration) -> Result<(), Failure> {
+        let is_endless = self.ranges.values().any(|range| range.end == ENDLESS);
+        let timeout = if is_endless { Duration::MAX } else { timeout };
+        let (mut backoff, mut refreshed, mut healthy) = (Backoff::new(timeout), Instant::now(), Some(Instant::now()));
+        let (mut is_busy, mut has_failed) = (true, false);
+        loop {
+            self.ranges.retain(|_, range| !range.is_empty());
+            if self.is_abandoned {
+                return Ok(());
+            }
+            let mut round = Round::default();
+            // The last refresh confirms that all records came from the same topic.
+            if has_failed || self.ranges.is_empty() || refreshed.elapsed() >= METADATA_INTERVAL {
+                round.tolerate(self.refresh())?;
+                refreshed = Instant::now();
+            }
+            if round.error.is_none() {
+                if self.ranges.is_empty() {
+                    return Ok(());
+                }
+                self.fetch_all(if is_busy { Duration::ZERO } else { ROUND_WAIT }, &mut round)?;
+            }
+            (is_busy, has_failed) = (round.has_records, round.error.is_some());
+            if let Some(error) = round.error.filter(|_| !is_busy) {
+                let is_news = is_endless && healthy.take_if(|since| since.elapsed() > QUIET_OUTAGE).is_some();
+                self.send(if is_news { Event::Outage(error.to_string()) } else { Event::Chunks(Vec::new()) });
+                backoff.wait(error)?;
+            } else {
+                (backoff, healthy) = (Backoff::new(timeout), Some(Instant::now()));
+            }
+        }
+    }
+
+    fn send(&mut self, event: Event) {
+        self.is_abandoned |= self.events.send(Ok(Some(event))).is_err();
+    }
+
+    fn refresh(&mut self) -> Result<(), Failure> {
+        let mut topic = self.cluster.try_topic(&self.name)?;
+        if topic.topic_id != self.topic.topic_id {
+            return Err(Failure::Data(format!("topic `{}` was deleted and created again; start over", self.name)));
+        }
+        // A node with older metadata may not know the newest partitions.
+        topic.partitions.extend(self.topic.partitions.iter().skip(topic.partitions.len()).cloned());
+        if self.new_partitions {
+            let added = self.topic.partitions.len()..topic.partitions.len();
+            self.ranges.extend(added.map(|partition| (partition as i32, 0..ENDLESS)));
+        }
+        self.topic = topic;
+        Ok(())
+    }
+
+    fn fetch_all(&mut self, wait: Duration, round: &mut Round) -> Result<(), Failure> {
+        let mut by_leader = BTreeMap::<i32, Vec<FetchPartition>>::new();
+        for (&partition, range) in &self.ranges {
+            let leader = self.topic.partitions[partition as usize].leader_id.0;
+            if leader < 0 {
+                round.error = Some(KafkaError::NoLeader { topic: self.name.clone(), partition });
+                continue;
+            }
+            let wanted = FetchPartition::default().with_partition(partition).with_fetch_offset(range.start);
+            by_leader.entry(leader).or_default().push(wanted.with_partition_max_bytes(FETCH_BYTES));
+        }
+        let wait_ms = wait.as_millis().div_ceil(by_leader.len().max(1) as u128) as i32;
+        self.rounds += 1;
+        for (leader, mut partitions) in by_leader {
+            // The first partitions can fill the response, so each one gets its turn at the front.
+            let first = self.rounds % partitions.len();
+            partitions.rotate_left(first);
+            let request = FetchRequest::default()
+                .with_max_wait_ms(wait_ms)
+                .with_min_bytes(1)
+                .with_max_bytes(FETCH_BYTES)
+                .with_topics(vec![
+                    FetchTopic::default().with_topic(topic_name(&self.name)).with_partitions(partitions),
+                ]);
+            let fetched = self.fetch(leader, &request, round);
+            round.tolerate(fetched)?;
+        }
+        Ok(())
+    }
+
+    fn fetch(&mut self, leader: i32, request: &FetchRequest, round: &mut Round) -> Result<(), Failure> {
+        let response = self.cluster.call(To::Node(leader), request)?;
+        check(response.error_code, None)?;
+        let mut chunks = Vec::new();
+        let mut partitions = response.responses.into_iter().flat_map(|topic| topic.partitions);
+        let result = partitions.try_for_each(|data| round.tolerate(self.advance(data, &mut chunks)));
+        round.has_records |= !chunks.is_empty();
+        self.send(Event::Chunks(chunks));
+        result
+    }
+
+    /// Moves a partition's position past the records in `data`, and adds them to `chunks`.
+    fn advance(&mut self, data: PartitionData, chunks: &mut Vec<Chunk>) -> Result<(), Failure> {
+        let partition = data.partition_index;
+        let Some(range) = self.ranges.get_mut(&partition) else { return Ok(()) };
+        if data.error_code == ResponseError::OffsetOutOfRange.code() {
+            let first = self.cluster.offsets(&self.name, &[partition], EARLIEST)?[0];
+            if first > range.start {
+                let offsets = range.start..first.min(range.end);
+                range.start = offsets.end;
+                self.send(Event::Deleted { partition, offsets });
+                return Ok(());
+            }
+        }
+        if data.error_code != 0 {
+            let message = format!("failed to read offset {} of partition {partition} of `{}`", range.start, self.name);
+            check(data.error_code, Some(&message))?;
+        }
+        let records = data.records.unwrap_or_default();
+        let (mut bytes, mut next) = (0, range.start);
+        for (header, batch) in batches(&records) {
+            if next >= range.end {
+                break;
+            }
+            if !has_checksum(batch) {
+                if bytes > 0 {
+                    // The next fetch starts at this batch and reports it.
+                    break;
+                }
+                return Err(bad_batch(partition, &header, "has a checksum mismatch"));
+            }
+            (bytes, next) = (bytes + batch.len(), end_of(&header).clamp(next, range.end));
+        }
+        if next > range.start {
+            chunks.push(Chunk { partition, offsets: range.start..next, batches: records.slice(..bytes) });
+            range.start = next;
+        } else if range.end != ENDLESS && data.high_watermark <= range.start {
+            // The end moves back if the cluster loses records. They would never arrive.
+            range.end = range.end.min(self.cluster.offsets(&self.name, &[partition], LATEST)?[0]);
+        }
+        Ok(())
+    }
+}
+
+impl Round {
+    /// Records a temporary error, and returns any other.
+    fn tolerate(&mut self, result: Result<(), Failure>) -> Result<(), Failure> {
+        match result {
+            Err(Failure::Kafka(error)) if error.is_retriable() => self.error = Some(error),
+            result => result?,
+        }
+        Ok(())
+    }
+}
+
+/// Returns the offsets that each of `partitions` holds now.
+pub(super) fn stored_ranges(cluster: &mut Cluster, topic: &str, partitions: &[i32]) -> Result<Ranges, KafkaError> {
+    let starts = cluster.offsets(topic, partitions, EARLIEST)?;
+    let ends = cluster.offsets(topic, partitions, LATEST)?;
+    Ok(partitions.iter().copied().zip(starts.into_iter().zip(ends).map(|(start, end)| start..end)).collect())
+}
+
+/// Returns the numbers of a topic's partitions.
+pub(super) fn all_partitions(topic: &MetadataResponseTopic) -> Vec<i32> {
+    (0..topic.partitions.len() as i32).collect()
+}
