@@ -84,7 +84,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  test-examples test-upgrade sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
+  dist test-deploy test-examples test-upgrade sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
   power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
@@ -97,6 +97,9 @@ setup: ## Install what the benchmark needs besides Rust, or print the command th
 
 build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
+
+dist: build ## Build a tarball and a Debian package in target/dist (needs Linux)
+	scripts/deploy/dist.sh $(TARGET)/release $(TARGET)/dist
 
 test: ## Run the quick unit tests and single-node tests (needs only Rust)
 	$(ENGINE_TESTS)
@@ -148,6 +151,12 @@ test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (ne
 	cd examples/go && go test -count=1 ./...
 	cd examples/junit && mvn -q -B test
 
+# The last part deploys to a Kubernetes cluster, so it runs only if one is named: KUBE_CONTEXT=kind-kind IMAGE=walrus
+test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
+	scripts/deploy/test.sh package $(TARGET)/dist/walrus_*.deb
+	scripts/deploy/test.sh compose
+	$(if $(KUBE_CONTEXT),scripts/deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus),@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
+
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++)
 	python3 -m venv $(KAFKA_CLIENTS)/python
@@ -186,7 +195,7 @@ soak: needs-root build ## Inject faults into a loaded cluster for MINUTES=20 (SE
 	MINUTES=$(MINUTES) SEED=$(SEED) TIER=$(DURABILITY) $(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
 
 needs-root:
-	@[ "$$(id -u)" = 0 ] || { echo 'This target creates loop devices and network namespaces, which needs root. Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
+	@[ "$$(id -u)" = 0 ] || { echo 'This target creates loop devices or namespaces, which needs root. Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS)'; exit 1; }
 
 cluster-idle: build ## Measure the CPU and memory of an idle cluster with 1,000 topics
 	$(PLAIN) test --release -p walrus-engine --test cluster -- --ignored --nocapture a_thousand_idle_topics

@@ -1,0 +1,21 @@
+# The broker and its command-line client. Build from the top of the repository, with BuildKit:
+#   docker build -f scripts/deploy/Dockerfile -t walrus .
+FROM docker.io/library/rust:1.95-slim-bookworm AS build
+WORKDIR /walrus
+COPY . .
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/walrus/target \
+    cargo build --locked --release -p walrus-engine && \
+    scripts/deploy/stage.sh target/release /staged
+
+FROM docker.io/library/debian:bookworm-slim
+COPY --from=build /staged /usr/local
+RUN groupadd --gid 10001 walrus && \
+    useradd --uid 10001 --gid walrus --home-dir /var/lib/walrus --shell /usr/sbin/nologin walrus && \
+    install -d -m 750 -o walrus -g walrus /var/lib/walrus
+# Kubernetes can enforce `runAsNonRoot` only for a numeric user.
+USER 10001:10001
+ENV WALRUS_DATA_DIR=/var/lib/walrus
+VOLUME /var/lib/walrus
+EXPOSE 6000 8091 9091
+ENTRYPOINT ["walrus"]
+CMD ["--client-host", "0.0.0.0", "--admin-host", "0.0.0.0"]
