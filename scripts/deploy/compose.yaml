@@ -18,8 +18,6 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  ulimits:
-    nofile: 65536
   healthcheck:
     test: [CMD, walrus-cli, cluster, status]
     interval: 5s
