@@ -32,8 +32,7 @@ build_deb() {
     install -D -m 644 -t "$root/etc/walrus" $here/walrus.toml
     rm -r "$doc/LICENSE" "$doc/examples"
     install -m 644 $here/debian/copyright "$doc"
-    mv "$doc/CHANGELOG.md" "$doc/NEWS"
-    printf 'walrus (%s) unstable; urgency=medium\n\n  * See NEWS.\n\n -- %s  %s\n' "${version/-/\~}" \
+    printf 'walrus (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "${version/-/\~}" \
         "$(sed -n 's/^Maintainer: //p' $here/debian/control)" "$(date -uRd "@$SOURCE_DATE_EPOCH")" |
         gzip -9n > "$doc/changelog.gz"
 

@@ -19,7 +19,7 @@ test_package() {
     chmod 755 "$root"
     debootstrap --variant=minbase --include=systemd,dbus,kcat bookworm "$root" > /dev/null
     cp "$1" "$root/walrus.deb"
-    systemd-nspawn --quiet --boot --register=no --keep-unit --private-network --console=passive -D "$root" &
+    systemd-nspawn --quiet --boot --register=no --keep-unit --private-network -D "$root" > /dev/null &
     nspawn=$!
     inside() { nsenter --all --target "$(pgrep -P $nspawn -x systemd)" "$@"; }
     eventually inside systemctl is-active multi-user.target
