@@ -8,6 +8,7 @@ use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartiti
 use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, OffsetCommitRequest};
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::Compression;
+use walrus_store::format::DATA_START;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name, produce_request};
 use walrus_testkit::text::{append_body, frame};
@@ -130,7 +131,8 @@ fn fsyncs_and_rollovers_are_timed() {
     client.call("REGISTER r segment_entries=2");
     (0..5).for_each(|_| assert_eq!(client.call("PUT r x"), "OK"));
     assert_values(&broker, &[("rollover_duration_seconds_count", 2)]);
-    let size = client.json("STATE r")["bytes"].as_u64().expect("a size");
+    // `STATE` includes the headers of the three files.
+    let size = client.json("STATE r")["bytes"].as_u64().expect("a size") - 3 * DATA_START;
     assert_values(&broker, &[("topic_size_bytes{topic=r}", size as usize)]);
     eventually("a sealed segment is fsynced", || {
         value(&scrape(&broker), "fsync_duration_seconds_count{kind=background}") > Some(0.0)

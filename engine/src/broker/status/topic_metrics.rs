@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_store::Segment;
 
 use crate::log::Log;
@@ -17,7 +18,7 @@ pub struct TopicMetrics {
     pub bytes_in: u64,
     pub records_out: u64,
     pub bytes_out: u64,
-    /// The size of one replica of each partition that this node leads.
+    /// The size of one replica of each partition that this node leads, as retention measures it.
     pub size_bytes: u64,
 }
 
@@ -34,9 +35,10 @@ pub fn topic_metrics(log: &Log) -> (Vec<(String, TopicMetrics)>, u64) {
             topic.records_out += partition.consumed.records();
             topic.bytes_out += partition.consumed.bytes();
             if info.last().leader == log.config.node_id {
-                // Look the segment up by its number: the chain may still end with one that the metadata shows as sealed.
+                // Look the segment up by number, because the chain may still end with one that is now sealed.
                 let open = partition.segment(info.last().number);
-                topic.size_bytes += info.segments.sealed_bytes() + open.as_ref().map_or(0, Segment::size_bytes);
+                topic.size_bytes +=
+                    info.segments.sealed_bytes() + record_bytes(open.as_ref().map_or(0, Segment::size_bytes));
             }
         }
         let mut topics = Vec::from_iter(topics);

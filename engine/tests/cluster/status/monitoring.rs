@@ -12,6 +12,7 @@ use kafka_protocol::records::Compression;
 use serde_json::Value;
 use tempfile::TempDir;
 use walrus_client::Client;
+use walrus_store::format::DATA_START;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::batch;
 use walrus_testkit::process::Process;
@@ -74,8 +75,11 @@ fn the_dashboard_has_data_and_alerts_fire_only_after_a_node_is_killed() {
         let query = format!(r#"sum(walrus_topic_records_{metric}_total{{topic="clicks"}}) == {expected}"#);
         eventually(&query, || !prometheus.query(&query).is_empty());
     }
-    let size = &cluster.state(1, "clicks")["bytes"];
-    let query = format!(r#"sum(walrus_topic_size_bytes{{topic="clicks"}}) == {size}"#);
+    // `STATE` includes the file headers. The open segment may not have one yet.
+    let state = cluster.state(1, "clicks");
+    let sealed = state["sealed_segments"].as_object().expect("segments").len() as u64;
+    let most = state["bytes"].as_u64().expect("a size") - sealed * DATA_START;
+    let query = format!(r#"sum(walrus_topic_size_bytes{{topic="clicks"}}) <= {most} >= {most} - {DATA_START}"#);
     eventually(&query, || !prometheus.query(&query).is_empty());
 
     promtool(&["check", "rules"], RULES);
