@@ -207,7 +207,8 @@ def why_unhealthy(node: Node, numbers: list[int]) -> str | None:
     voters = sorted(row["node_id"] for row in status["nodes"] if row["raft_role"] == "voter")
     if voters != numbers:
         return f"counts the voters {voters}, not {numbers} yet"
-    unready = [row["node_id"] for row in status["nodes"] if not row["ready"]]
+    # At feature level 1, a node knows only whether the others are reachable.
+    unready = [row["node_id"] for row in status["nodes"] if not row["reachable"] or row["ready"] is False]
     return f"sees that node {unready[0]} is not ready" if unready else None
 
 
@@ -260,7 +261,7 @@ One healthy cluster. What next?
   make cluster-kill N=1       # then read and write on: --addr {HOST}:{last.client_port}
   make cluster-restart N=1
   make cluster-down           # the data stay in {cluster.dir}
-Status page: http://{HOST}:{nodes[0].admin_port}/""")
+Console: http://{HOST}:{nodes[0].admin_port}/""")
 
 
 def restart(cluster: Cluster, number: int) -> None:
@@ -311,7 +312,7 @@ def show_status(cluster: Cluster) -> None:
     statuses = [status for node in nodes if pids[node.number] and (status := node.status())]
     # Prefer the view of a ready node, which is more current.
     status = min(statuses, key=lambda status: status["not_ready"] is not None, default=None)
-    rows = [("node", "process", "state", "raft", "lease left", "leads", "segments", "behind", "client", "status page")]
+    rows = [("node", "process", "state", "raft", "lease left", "leads", "segments", "behind", "client", "console")]
     known = {row["node_id"]: row for row in status["nodes"]} if status else {}
     for node in nodes:
         row = known.get(node.number, {})
@@ -340,7 +341,7 @@ def state_of(pid: int | None, row: dict) -> str:
         return "down"
     if not row.get("reachable"):
         return "no answer"
-    if not row["ready"]:
+    if row["ready"] is False:
         return "not ready"
     return "catching up" if row["lagging_partitions"] else "ready"
 

@@ -2,20 +2,23 @@
 //!
 //! | Path | Response |
 //! |---|---|
-//! | `/` | A live status page for the cluster |
-//! | `/status.json` | The data behind that page |
+//! | `/` | The console, whose files are below `/console/` and whose data is below `/api/` |
+//! | `/status.json` | The cluster's health, its nodes and its first partitions |
 //! | `/metrics` | Metrics in the Prometheus text format |
 //! | `/healthz` | 200 while the process is running |
 //! | `/readyz` | 200 if the node serves requests and its replicas have caught up, otherwise 503 and the reason |
 //!
 //! The port is read-only and has no authentication. It listens on loopback unless `--admin-host` is set.
 
-mod cluster;
+mod api;
+mod assets;
+pub mod peers;
 mod prometheus;
+mod routes;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -31,7 +35,8 @@ use tokio::sync::Semaphore;
 use walrus_common::platform::net;
 use walrus_common::platform::net::{TcpListener, TcpStream};
 
-use self::cluster::ClusterView;
+use self::api::Api;
+use self::routes::{Failure, Route};
 use crate::broker::{Broker, status};
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
@@ -46,11 +51,6 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_mins(10);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-const PAGE: &str = include_str!("page.html");
-/// The content security policy: the page may use only its inline style and script, and data from this node.
-const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
-                           connect-src 'self'; img-src data:; base-uri 'none'; frame-ancestors 'none'";
 
 type Reply = Response<Full<Bytes>>;
 
@@ -84,10 +84,12 @@ pub async fn serve_while_starting(listener: &TcpListener) -> Infallible {
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
 pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
-    let admin = Arc::new(Admin { cluster: ClusterView::new(Arc::clone(&broker)), broker });
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let admin = Arc::new(Admin { api: Api::new(Arc::clone(&broker)), broker, is_loopback });
     let stopped = admin.broker.log.shutdown.stopped();
     tokio::select! {
         () = accept(listener, &admin) => {}
+        never = admin.api.watch_nodes() => match never {},
         () = stopped => {}
     }
 }
@@ -134,7 +136,9 @@ async fn serve(stream: TcpStream, admin: Arc<Admin>) {
 
 struct Admin {
     broker: Arc<Broker>,
-    cluster: ClusterView,
+    api: Api,
+    /// True if only this machine can connect.
+    is_loopback: bool,
 }
 
 impl Admin {
@@ -146,33 +150,66 @@ impl Admin {
                 "GET, HEAD",
             );
         }
-        match request.uri().path() {
-            "/" => page(),
-            "/status.json" => self
-                .cluster
-                .json()
-                .await
-                .map_or_else(no_metrics, |json| reply(StatusCode::OK, "application/json", json)),
-            "/metrics" => prometheus::scrape(&self.broker)
-                .await
-                .map_or_else(no_metrics, |text| reply(StatusCode::OK, prometheus::CONTENT_TYPE, text.into())),
-            "/healthz" => text(StatusCode::OK, "ok\n"),
-            "/readyz" => match status::readiness_problem(&self.broker).await {
+        let response = async {
+            let route = Route::parse(request.uri())?;
+            self.authorize(request, &route)?;
+            self.respond(route).await
+        };
+        response.await.unwrap_or_else(|Failure(status, reason)| text(status, reason + "\n"))
+    }
+
+    /// Checks that the sender of `request` may use `route`.
+    fn authorize(&self, request: &Request<Incoming>, route: &Route) -> Result<(), Failure> {
+        // A web page can point its own host name at 127.0.0.1 (DNS rebinding), and then read this port.
+        if self.is_loopback && route.reads_records() && !names_this_machine(request) {
+            let reason = "records are not served under this host name; open the console as localhost or by its IP \
+                          address, and make a proxy send `Host: localhost`";
+            return Err(Failure(StatusCode::FORBIDDEN, reason.to_owned()));
+        }
+        Ok(())
+    }
+
+    async fn respond(&self, route: Route) -> Result<Reply, Failure> {
+        let api = &self.api;
+        Ok(match route {
+            Route::Asset(asset) => reply(StatusCode::OK, asset.content_type(), asset.content.into()),
+            Route::Health => text(StatusCode::OK, "ok\n"),
+            Route::Ready => match status::readiness_problem(&self.broker).await {
                 None => text(StatusCode::OK, "ready\n"),
                 Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
             },
-            _ => text(StatusCode::NOT_FOUND, "not found; try /, /status.json, /metrics, /healthz or /readyz\n"),
-        }
+            Route::Metrics => prometheus::scrape(&self.broker)
+                .await
+                .map_or_else(no_metrics, |text| reply(StatusCode::OK, prometheus::CONTENT_TYPE, text.into())),
+            Route::Status => json(&api.status().await),
+            Route::Cluster => json(&api.cluster().await),
+            Route::History => json(&api.history().await),
+            Route::Topics { list, internal } => json(&api.topics(&list, internal).await),
+            Route::Topic { topic, page, unhealthy } => json(&api.topic(&topic, page, unhealthy).await?),
+            Route::Records { topic, partitions, start } => json(&api.records(&topic, partitions, &start).await?),
+            Route::Record { topic, partition, offset } => json(&api.record(&topic, partition, offset).await?),
+            Route::Groups { list } => json(&api.groups(&list).await),
+            Route::Group { group, is_cursor, page } => json(&api.group(&group, is_cursor, page).await?),
+            Route::Events => json(&api.events()),
+        })
     }
+}
+
+/// Returns true if the request's host is `localhost` or an IP address, neither of which another site can take over.
+fn names_this_machine(request: &Request<Incoming>) -> bool {
+    let authority = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    authority.is_some_and(|authority| {
+        let host = authority.host();
+        host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    })
 }
 
 fn no_metrics() -> Reply {
     text(StatusCode::INTERNAL_SERVER_ERROR, "failed to collect the node's metrics\n")
 }
 
-fn page() -> Reply {
-    let page = reply(StatusCode::OK, "text/html; charset=utf-8", Bytes::from_static(PAGE.as_bytes()));
-    with_header(page, header::CONTENT_SECURITY_POLICY, PAGE_POLICY)
+fn json(value: &serde_json::Value) -> Reply {
+    reply(StatusCode::OK, "application/json", value.to_string().into())
 }
 
 fn text(status: StatusCode, text: impl Into<Bytes>) -> Reply {
@@ -184,6 +221,7 @@ fn reply(status: StatusCode, content_type: &'static str, body: Bytes) -> Reply {
     *reply.status_mut() = status;
     let reply = with_header(reply, header::CONTENT_TYPE, content_type);
     let reply = with_header(reply, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+    let reply = with_header(reply, header::CONTENT_SECURITY_POLICY, assets::POLICY);
     with_header(reply, header::CACHE_CONTROL, "no-store")
 }
 

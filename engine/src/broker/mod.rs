@@ -41,6 +41,7 @@ use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
 use self::partition_limit::PartitionLimit;
 use self::status::PartitionStatus;
+use self::status::history::History;
 use self::unreachable::UnreachableNodes;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups;
@@ -81,6 +82,8 @@ pub struct Broker {
     /// Memory for replies. It is a separate budget, so that clients that do not read cannot block incoming requests.
     pub replies: Arc<MemoryBudget>,
     pub counters: Counters,
+    /// Recent samples of the counters.
+    pub history: History,
     /// True once the partitions have caught up with the metadata after start-up.
     pub initialized: AtomicBool,
     /// A counter that spreads writing connections over a topic's partitions.
@@ -172,6 +175,7 @@ impl Broker {
             buffers,
             replies,
             counters: Counters::default(),
+            history: History::default(),
             initialized: AtomicBool::new(false),
             write_turn: AtomicUsize::new(0),
             read_turn: AtomicUsize::new(0),

@@ -109,15 +109,27 @@ impl ReplicaStates {
 
     /// Returns the names of the partitions in which a node lacks data, by its own report or by the leader's.
     pub fn lagging_partitions(&self, state: &State, node_id: NodeId) -> Vec<String> {
-        let reported =
-            |partition: &PartitionInfo| self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&partition.id));
+        let lagging = state.partitions.values().filter(|partition| self.lags(state, partition, node_id));
+        lagging.map(PartitionInfo::name).collect()
+    }
+
+    /// Returns whether a node lacks data in a partition, by its own report or by the leader's.
+    pub fn lags(&self, state: &State, partition: &PartitionInfo, node_id: NodeId) -> bool {
+        let reported = self.nodes.get(&node_id).is_some_and(|own| own.lagging.contains(&partition.id));
         // The leader also reports the replica on a replaced disk, which this node is not expected to catch up with.
-        let is_replica = |partition: &PartitionInfo| {
-            partition.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica))
-        };
-        let lags =
-            |partition| reported(partition) || (self.lags_in_open_segment(partition, node_id) && is_replica(partition));
-        state.partitions.values().filter(|partition| lags(*partition)).map(PartitionInfo::name).collect()
+        let is_replica =
+            || partition.last().replicas.iter().any(|replica| replica.node_id == node_id && state.exists(replica));
+        reported || (self.lags_in_open_segment(partition, node_id) && is_replica())
+    }
+
+    /// Returns whether a node responded.
+    pub fn has_report(&self, node_id: NodeId) -> bool {
+        self.nodes.contains_key(&node_id)
+    }
+
+    /// Returns the average stored size of a record in a partition's open segment, or 0 if it is unknown.
+    pub fn record_bytes(&self, partition_id: PartitionId) -> u64 {
+        self.led.get(&partition_id).map_or(0, |led| led.record_bytes)
     }
 
     /// Returns a partition's high watermark as its leader reported it.

@@ -126,13 +126,14 @@ impl Node {
             tokio::spawn(repair::run(Arc::clone(&broker.log))),
             tokio::spawn(balancer::run(Arc::clone(&broker.log))),
             tokio::spawn(readiness::run(Arc::clone(&broker.log))),
+            tokio::spawn(status::history::run(Arc::clone(&broker))),
             tokio::spawn(peers::run(data_connections, Arc::clone(&broker))),
         ];
         let mut admin_address = None;
         if let Some((listener, address)) = admin {
             internal.push(tokio::spawn(admin::run(listener, Arc::clone(&broker))));
             admin_address = Some(address);
-            tracing::info!("status page: http://{address}/");
+            tracing::info!("console: http://{address}/");
         }
         // A single node becomes ready quickly, so wait for that. A cluster member may depend on other nodes: after a
         // timeout it logs the reason and serves what it can.

@@ -1,8 +1,9 @@
-//! The admin port: health checks, metrics, the status page and request limits.
+//! The admin port: health checks, metrics, the console and request limits.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
+use serde_json::Value;
 use walrus_common::types::NodeId;
 use walrus_engine::config::Config;
 use walrus_engine::node::Node;
@@ -29,7 +30,7 @@ fn http(admin: SocketAddr, request: &str) -> (u16, String, String) {
 }
 
 pub fn get(admin: SocketAddr, path: &str) -> (u16, String, String) {
-    http(admin, &format!("GET {path} HTTP/1.1\r\nhost: walrus\r\nconnection: close\r\n\r\n"))
+    http(admin, &format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"))
 }
 
 #[test]
@@ -78,7 +79,7 @@ fn the_status_shows_nodes_and_topics() {
     let (status, head, body) = get(admin, "/status.json");
     assert_eq!(status, 200);
     assert!(head.contains("content-type: application/json") && head.contains("cache-control: no-store"), "{head}");
-    let status: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    let status: Value = serde_json::from_str(&body).expect("JSON");
     assert_eq!((&status["node_id"], &status["raft"]["leader"]), (&1.into(), &1.into()));
     let node = &status["nodes"][0];
     assert_eq!(
@@ -94,26 +95,81 @@ fn the_status_shows_nodes_and_topics() {
 }
 
 #[test]
-fn the_status_page_is_self_contained() {
+fn the_console_is_embedded_and_allows_no_inline_script() {
     let (_broker, admin) = broker();
     let (status, head, page) = get(admin, "/");
     assert_eq!(status, 200);
     assert!(head.contains("content-type: text/html") && head.contains("default-src 'none'"), "{head}");
-    assert!(page.ends_with("</html>\n"), "the page is truncated");
-    assert!(
-        !page.contains("http://") && !page.contains("https://") && !page.contains(" src="),
-        "the page loads external resources"
-    );
+    assert!(!head.contains("unsafe") && page.ends_with("</html>\n"), "{head}");
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/admin/console")).expect("exists") {
+        let path = format!("/console/{}", file.expect("is readable").file_name().display());
+        assert_eq!(get(admin, &path).0, 200, "{path} is not embedded");
+    }
+}
+
+fn api(admin: SocketAddr, route: &str) -> Value {
+    let (status, _, body) = get(admin, &format!("/api/{route}"));
+    assert_eq!(status, 200, "{body}");
+    serde_json::from_str(&body).expect("JSON")
+}
+
+fn values(page: &Value) -> Vec<u64> {
+    let value = |row: &Value| row["value"]["text"].as_str().expect("text").parse().expect("a number");
+    page["rows"].as_array().expect("rows").iter().map(value).collect()
+}
+
+#[test]
+fn paging_through_records_in_either_direction_shows_each_once() {
+    let (broker, admin) = broker();
+    let mut client = broker.client();
+    client.call("REGISTER t partitions=3");
+    (0..170).for_each(|n| assert_eq!(client.call(format!("PUT t/{} {n}", n % 4 % 3)), "OK"));
+    for (start, cursor, has_more) in [("", "before", "has_older"), ("time=1", "after", "has_newer")] {
+        let mut page = api(admin, &format!("records?topic=t&{start}"));
+        let mut seen = values(&page);
+        while page[has_more] == true {
+            page = api(admin, &format!("records?topic=t&{cursor}={}", page[cursor].as_str().expect("positions")));
+            seen.extend(values(&page));
+        }
+        seen.sort_unstable();
+        assert_eq!(seen, (0..170).collect::<Vec<_>>(), "{cursor}");
+    }
+    let tail = api(admin, "records?topic=t&tail=0:0");
+    assert_eq!((values(&tail)[0], &tail["skipped"], &tail["after"]), (168, &35.into(), &"0:85".into()));
+    assert!(values(&api(admin, "records?topic=t&tail=0:85")).is_empty());
+    assert_eq!(api(admin, "record?topic=t&partition=1&offset=2")["value"]["text"], "9");
+    assert_eq!(get(admin, "/api/record?topic=t&partition=1&offset=18446744073709551615").0, 404);
+    assert_eq!(get(admin, "/api/records?topic=t&offset=-1").0, 400);
+}
+
+#[test]
+fn a_long_segment_chain_is_shortened() {
+    let broker = TestBroker::start_with(|config| (config.admin_port, config.segment_entries) = (Some(0), 1));
+    let (admin, mut client) = (broker.admin_address().expect("an admin port"), broker.client());
+    client.call("REGISTER t");
+    (0..30).for_each(|n| assert_eq!(client.call(format!("PUT t {n}")), "OK"));
+    let partition = &api(admin, "topic?topic=t")["partition_list"]["rows"][0];
+    assert_eq!(partition["segments"].as_array().map(Vec::len), Some(24));
+    assert!(partition["earlier_segments"].as_u64() >= Some(6) && partition["next_offset"] == "30", "{partition}");
+}
+
+#[test]
+fn records_are_not_served_to_a_site_that_resolves_to_loopback() {
+    let (broker, admin) = broker();
+    broker.client().call("REGISTER t");
+    let request = |host| format!("GET /api/records?topic=t HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+    let codes = ["example.com:80", "127.0.0.1:80", "[::1]:80"].map(|host| http(admin, &request(host)).0);
+    assert_eq!(codes, [403, 200, 200]);
 }
 
 #[test]
 fn unknown_paths_and_invalid_requests_are_rejected() {
     let (_broker, admin) = broker();
     assert_eq!(get(admin, "/nothing").0, 404);
-    let post = "POST /metrics HTTP/1.1\r\nhost: walrus\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    let post = "POST /metrics HTTP/1.1\r\nhost: localhost\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     assert_eq!(http(admin, post).0, 405);
     assert_eq!(http(admin, "nonsense\r\n\r\n").0, 400);
-    let endless = format!("GET / HTTP/1.1\r\nhost: walrus\r\nx: {}\r\n\r\n", "x".repeat(64 << 10));
+    let endless = format!("GET / HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "x".repeat(64 << 10));
     assert_eq!(rejection(admin, &endless), 431);
     assert_eq!(get(admin, "/healthz").0, 200, "the admin port still responds");
 }
@@ -158,7 +214,7 @@ fn a_node_that_is_shutting_down_is_healthy_but_not_ready() {
 /// Sends a request on a keep-alive connection. Returns the status line, or an empty string if the connection was
 /// closed.
 fn ask(stream: &mut TcpStream, path: &str) -> String {
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: walrus\r\n\r\n").expect("the request is sent");
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").expect("the request is sent");
     let mut answer = Vec::new();
     let mut chunk = [0; 1024];
     loop {

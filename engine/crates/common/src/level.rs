@@ -8,7 +8,7 @@
 //! | Level | Adds |
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
-//! | 2 | Not released yet |
+//! | 2 | Not released yet: the console's requests to other nodes |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -27,6 +27,8 @@ pub struct Level(pub u32);
 impl Level {
     /// The level of all data that names none.
     pub const FIRST: Level = Level(1);
+    /// The console asks other nodes for their metrics and groups over the peer port.
+    pub const CONSOLE: Level = Level(2);
 }
 
 impl Default for Level {

@@ -25,6 +25,7 @@ pub mod balance;
 mod bootstrap;
 mod controller;
 mod error;
+pub mod events;
 mod identity;
 pub mod lease;
 mod offline;
@@ -48,6 +49,7 @@ use self::balance::Leases;
 use self::bootstrap::Started;
 pub use self::bootstrap::{Setup, Timeouts};
 pub use self::error::MetadataError;
+use self::events::Events;
 use self::identity::Identity;
 use self::lease::Lease;
 pub use self::offline::StoppedMetadata;
@@ -103,6 +105,11 @@ impl Metadata {
     /// Returns the feature level that this node has applied. It may send and write what this level allows.
     pub fn level(&self) -> Level {
         self.raft_node.view.level.applied()
+    }
+
+    /// Returns the recent events of the cluster.
+    pub fn events(&self) -> &Events {
+        &self.raft_node.view.events
     }
 
     /// Returns the random id that this process drew at start-up.

@@ -125,7 +125,7 @@ impl Broker {
     }
 
     /// Returns the offset of the first record at or after `time_ms`, reading from other nodes if necessary.
-    async fn first_since(
+    pub async fn first_since(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         time_ms: u64,

@@ -1,5 +1,6 @@
 //! Builds the responses to `STATE`, `METRICS` and `TOPICS`, and decides whether the node is ready.
 
+pub mod history;
 mod topic_metrics;
 mod types;
 
@@ -170,8 +171,8 @@ impl Totals {
     }
 }
 
-/// Counts the segments of a partition for [`Totals::under_replicated`].
-fn under_replicated_segments(state: &State, info: &PartitionInfo) -> usize {
+/// Counts the segments of a partition that have too few complete replicas.
+pub fn under_replicated_segments(state: &State, info: &PartitionInfo) -> usize {
     let wanted = state.target_replicas(&state.topic_of(info).config);
     let stays = |replica: &&Replica| state.exists(replica) && !state.leaving.contains(&replica.node_id);
     let has_too_few = |segment: &SegmentInfo| {
@@ -248,7 +249,7 @@ fn leader_partitions(broker: &Broker) -> usize {
 }
 
 /// Returns the remaining lease time, or `None` if the lease does not expire, as in a single-node cluster.
-fn lease_remaining_ms(broker: &Broker) -> Option<u64> {
+pub fn lease_remaining_ms(broker: &Broker) -> Option<u64> {
     const LONGEST_MS: u64 = 24 * 3_600_000;
     Some(broker.log.metadata.lease().remaining_ms()).filter(|left| *left < LONGEST_MS)
 }

@@ -41,12 +41,16 @@ pub enum Purpose {
     Call = b'C',
     /// Client requests that another node forwards.
     Forward = b'F',
+    /// The console's requests for metrics and groups.
+    Console = b'O',
 }
 
 impl Purpose {
     /// Parses the first byte of a connection.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Purpose::Replicate, Purpose::Call, Purpose::Forward].into_iter().find(|purpose| *purpose as u8 == byte)
+        [Purpose::Replicate, Purpose::Call, Purpose::Forward, Purpose::Console]
+            .into_iter()
+            .find(|purpose| *purpose as u8 == byte)
     }
 }
 

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use walrus_common::platform::net::TcpStream;
 use walrus_peer::{DataConnection, PeerListener};
 
+use crate::admin;
 use crate::broker::Broker;
 use crate::log::replication::follower;
 use crate::log::replication::messages::Purpose;
@@ -56,6 +57,10 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
             let sender = broker.senders.get(node, connection.incarnation_id);
             forwarded_appends::serve(&broker, &sender, connection.stream).await
         }
+        Some(Purpose::Console) => tokio::select! {
+            ended = admin::peers::serve(&broker, connection.stream) => ended,
+            () = stopped => Ok(()),
+        },
         Some(purpose) => tokio::select! {
             ended = serve_log(&broker, purpose, connection.stream, number) => ended,
             () = stopped => Ok(()),

@@ -24,7 +24,7 @@ fn assert_operational(broker: &Broker, early: &mut RawClient) {
         assert_eq!(early.call(format!("REGISTER t{topic}")), "OK");
         assert_eq!(early.call(format!("PUT t{topic} x")), "OK");
     }
-    let (_, rest) = broker.startup_log.split_once("status page: http://").expect("an admin port");
+    let (_, rest) = broker.startup_log.split_once("console: http://").expect("an admin port");
     let admin = rest.split('/').next().and_then(|address| address.parse().ok()).expect("an address");
     assert_eq!(crate::admin::get(admin, "/healthz").0, 200);
 }

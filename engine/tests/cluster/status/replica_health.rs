@@ -1,4 +1,4 @@
-//! Readiness, the ISR, `TOPICS`, the status page and the metrics agree on which replicas hold their data.
+//! Readiness, the ISR, `TOPICS`, the console and the metrics agree on which replicas hold their data.
 
 use serde_json::{Value, json};
 use walrus_testkit::cluster::Cluster;
@@ -29,7 +29,7 @@ fn sorted_ids(ids: &Value) -> Vec<u64> {
     ids
 }
 
-/// Waits until Kafka's Metadata, `TOPICS` and the status page of every running node show this ISR.
+/// Waits until Kafka's Metadata, `TOPICS` and the console of every running node show this ISR.
 fn wait_in_sync(cluster: &Cluster, topic: &str, expected: &[u64]) {
     for asked in cluster.running() {
         eventually(&format!("node {asked} shows the ISR {expected:?}"), || {

@@ -295,6 +295,7 @@ impl RaftNode {
                     }
                     Event::Granted => {
                         self.was_leased.store(true, Ordering::Release);
+                        self.view.events.set_caught_up();
                         self.leased.notify_waiters();
                     }
                     Event::Rejected => rejected = true,

@@ -223,7 +223,7 @@ impl Node {
         let mut stream = TcpStream::connect(self.admin_address()).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
         stream
-            .write_all(format!("GET {path} HTTP/1.1\r\nhost: walrus\r\nconnection: close\r\n\r\n").as_bytes())
+            .write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())
             .ok()?;
         let mut response = String::new();
         stream.read_to_string(&mut response).ok()?;

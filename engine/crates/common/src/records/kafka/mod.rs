@@ -18,7 +18,10 @@ mod write;
 
 pub use self::compression::{Decoder, DecoderLimits};
 pub use self::entries::{Entry, entries, from_entries};
-pub use self::read::{Contents, EntireRecord, PayloadError, PayloadLimits, Payloads, Record, RecordReader, payloads};
+pub use self::read::{
+    ClipLimits, Clipped, ClippedRecord, Contents, EntireRecord, PayloadError, PayloadLimits, Payloads, Record,
+    RecordReader, payloads,
+};
 pub use self::view::{BatchBuilder, Headers, RecordView, views};
 pub use self::write::from_payloads;
 use crate::types::Offset;

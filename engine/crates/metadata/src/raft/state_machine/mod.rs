@@ -36,8 +36,9 @@ use walrus_common::platform::{atomic_file, exec};
 
 use super::compression::{pack_large, unpack};
 use super::log::file::{VERSION, check_version, crc, u32_at, u64_at};
-use super::types::{Batch, Entry, EntryPayload, RaftId, TypeConfig};
+use super::types::{Batch, Entry, EntryPayload, RaftId, TypeConfig, node_of};
 use crate::MetadataError;
+use crate::events::{Change, Events};
 use crate::state::{Outcome, State};
 
 const MAGIC: &[u8; 8] = b"WALRSNAP";
@@ -78,6 +79,7 @@ pub(crate) struct View {
     pub(crate) level: Arc<LevelTracker>,
     /// The applied index at which this process last saw the level rise, or 0.
     raised_index: AtomicU64,
+    pub(crate) events: Events,
 }
 
 impl View {
@@ -204,6 +206,7 @@ impl StateMachine {
             snapshot_failed: AtomicBool::new(false),
             level,
             raised_index: AtomicU64::new(0),
+            events: Events::default(),
         };
         Ok(StateMachine {
             path: path.to_owned(),
@@ -303,9 +306,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let outcomes: Result<_, UnsupportedLevel> = self
-            .view
-            .change(|applied| entries.into_iter().map(|entry| apply_entry(applied, entry, &self.view.level)).collect());
+        let outcomes: Result<_, UnsupportedLevel> = self.view.change(|applied| {
+            entries.into_iter().map(|entry| apply_entry(applied, entry, &self.view.level, &self.view.events)).collect()
+        });
         Ok(outcomes.map_err(|error| StorageIOError::write_state_machine(&error))?)
     }
 
@@ -352,10 +355,22 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     exec::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-fn apply_entry(applied: &mut Applied, entry: Entry, level: &LevelTracker) -> Result<Vec<Outcome>, UnsupportedLevel> {
+fn apply_entry(
+    applied: &mut Applied,
+    entry: Entry,
+    level: &LevelTracker,
+    events: &Events,
+) -> Result<Vec<Outcome>, UnsupportedLevel> {
     let outcomes = match entry.payload {
-        EntryPayload::Blank => Vec::new(),
-        EntryPayload::Normal(batch) => apply_batch(&mut applied.state, &batch, entry.log_id.leader_id.term, level)?,
+        // A new Raft leader starts its term with a blank entry.
+        EntryPayload::Blank => {
+            let leader = entry.log_id.leader_id;
+            events.record(Change::Elected { node: node_of(leader.node_id), term: leader.term }, None);
+            Vec::new()
+        }
+        EntryPayload::Normal(batch) => {
+            apply_batch(&mut applied.state, &batch, entry.log_id.leader_id.term, level, events)?
+        }
         EntryPayload::Membership(membership) => {
             applied.membership = StoredMembership::new(Some(entry.log_id), membership);
             Vec::new()
@@ -372,12 +387,13 @@ fn apply_batch(
     batch: &Batch,
     term: u64,
     level: &LevelTracker,
+    events: &Events,
 ) -> Result<Vec<Outcome>, UnsupportedLevel> {
     if batch.term.is_some_and(|wanted| wanted != term) {
         return Ok(vec![Outcome::Stale; batch.commands.len()]);
     }
     let apply = |command| {
-        let outcome = state.apply(command);
+        let outcome = events.apply(state, command);
         #[cfg(feature = "sim")]
         {
             crate::sim::applied(state, command, &outcome);

@@ -9,6 +9,7 @@ use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
 
 use super::{Applied, Content, Meta, apply_entry, decode_content, read_snapshot, write_snapshot};
 use crate::MetadataError;
+use crate::events::Events;
 use crate::raft::compression::pack;
 use crate::raft::types::{Entry, RaftId, raft_id};
 use crate::state::State;
@@ -38,7 +39,7 @@ impl StoredState {
     pub(crate) fn apply(&mut self, entries: Vec<Entry>) -> Result<(), UnsupportedLevel> {
         let last = self.applied.last.map(|id| id.index);
         for entry in entries.into_iter().filter(|entry| Some(entry.log_id.index) > last) {
-            apply_entry(&mut self.applied, entry, &self.level)?;
+            apply_entry(&mut self.applied, entry, &self.level, &Events::default())?;
         }
         Ok(())
     }

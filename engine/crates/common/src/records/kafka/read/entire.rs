@@ -20,6 +20,18 @@ pub struct EntireRecord {
 impl RecordReader<'_> {
     /// Reads the next record into memory. Returns `None` after the last one.
     pub fn next_entire(&mut self) -> io::Result<Option<EntireRecord>> {
+        let Some((delta, time_ms)) = self.advance_to_key()? else { return Ok(None) };
+        let input = &mut self.input;
+        let (key, value) = (read_bytes(input)?, read_bytes(input)?);
+        let mut headers = Vec::new();
+        for _ in 0..read_length(input)? {
+            headers.push((read_bytes(input)?.unwrap_or_default(), read_bytes(input)?));
+        }
+        Ok(Some(EntireRecord { delta, time_ms, key, value, headers }))
+    }
+
+    /// Advances to the key of the next record, and returns its offset delta and its timestamp.
+    pub(super) fn advance_to_key(&mut self) -> io::Result<Option<(u64, i64)>> {
         if self.left <= 0 {
             return Ok(None);
         }
@@ -31,14 +43,9 @@ impl RecordReader<'_> {
         input.set_limit(length);
         let _attributes = read_byte(input)?;
         let (time_delta, delta) = (read_varlong(input)?, read_length(input)?);
-        let (key, value) = (read_bytes(input)?, read_bytes(input)?);
-        let mut headers = Vec::new();
-        for _ in 0..read_length(input)? {
-            headers.push((read_bytes(input)?.unwrap_or_default(), read_bytes(input)?));
-        }
         let is_append_time = header.attributes & APPEND_TIME != 0;
         let time_ms = if is_append_time { header.times.max_ms } else { header.times.base_ms.wrapping_add(time_delta) };
-        Ok(Some(EntireRecord { delta, time_ms, key, value, headers }))
+        Ok(Some((delta, time_ms)))
     }
 }
 

@@ -5,10 +5,12 @@
 //! ```
 //! The attributes are one byte and all other numbers are zigzag varints. A length of −1 means null.
 
+mod clipped;
 mod entire;
 
 use std::io::{self, BufRead, Read, Take};
 
+pub use self::clipped::{ClipLimits, Clipped, ClippedRecord};
 pub use self::entire::EntireRecord;
 use super::compression::{Decoder, Stream};
 use super::{APPEND_TIME, CODEC_MASK, HEADER_BYTES, Header, Times, batches};

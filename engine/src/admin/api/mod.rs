@@ -1,0 +1,139 @@
+//! The JSON behind the console. Apart from `/status.json` it is not a public interface.
+//!
+//! Work that grows with the cluster is done on demand, cached for all viewers, and split so that the metadata lock is
+//! held only briefly. Lists are paged here. Offsets and record timestamps are strings, because JavaScript rounds
+//! numbers above 2^53.
+
+mod cluster;
+mod groups;
+mod history;
+mod records;
+mod snapshot;
+mod topics;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
+use walrus_common::types::{NodeId, PartitionId};
+use walrus_metadata::events::{Change, EVENTS_MAX};
+use walrus_metadata::state::{PartitionInfo, State};
+
+use self::groups::GroupList;
+use self::snapshot::Snapshot;
+use super::peers::Nodes;
+use crate::broker::Broker;
+
+/// Number of rows on one page of a list.
+const PAGE_ROWS: usize = 50;
+/// Maximum number of partitions that are visited while the metadata lock is held.
+const LOCKED_PARTITIONS_MAX: usize = 256;
+/// How long cluster-wide results are cached: a minimum, plus a time per partition, up to a maximum. The work per second
+/// therefore hardly grows with the cluster.
+const AGE_MIN: Duration = Duration::from_millis(250);
+const AGE_PER_PARTITION: Duration = Duration::from_micros(500);
+const AGE_MAX: Duration = Duration::from_secs(15);
+/// Time between the pings that detect lost nodes for the list of events.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) struct Api {
+    broker: Arc<Broker>,
+    nodes: Nodes,
+    snapshot: Cached<Snapshot>,
+    groups: Cached<GroupList>,
+    history: Cached<Value>,
+    /// Limits the partitions that the message browser reads at once, and with them its memory.
+    reads: Arc<Semaphore>,
+}
+
+impl Api {
+    pub(super) fn new(broker: Arc<Broker>) -> Self {
+        Api {
+            nodes: Nodes::new(Arc::clone(&broker)),
+            broker,
+            snapshot: Cached(Mutex::default()),
+            groups: Cached(Mutex::default()),
+            history: Cached(Mutex::default()),
+            reads: Arc::new(Semaphore::new(records::READS_MAX)),
+        }
+    }
+
+    pub(super) fn events(&self) -> Value {
+        json!({ "events": self.broker.log.metadata.events().list(), "events_max": EVENTS_MAX })
+    }
+
+    /// Records an event when a node stops or resumes responding, which the metadata does not show.
+    pub(super) async fn watch_nodes(&self) -> Infallible {
+        let (log, mut before) = (&self.broker.log, Arc::<BTreeSet<NodeId>>::default());
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            // Without a lease, the check reports no node.
+            let had_lease = log.lease.is_valid();
+            let now = self.broker.unreachable.check(log).await;
+            if !had_lease || !log.lease.is_valid() {
+                continue;
+            }
+            let members = self.members();
+            let lost = now.difference(&before).map(|&node| Change::NodeUnreachable { node });
+            let back = before.difference(&now).filter(|node| members.contains(node));
+            for change in lost.chain(back.map(|&node| Change::NodeReachable { node })) {
+                log.metadata.events().record(change, None);
+            }
+            before = now;
+        }
+    }
+
+    /// Returns the ids of all nodes. This node is included even while it is joining.
+    fn members(&self) -> BTreeSet<NodeId> {
+        let log = &self.broker.log;
+        log.metadata.view(|state| state.nodes.keys().copied().chain([log.config.node_id]).collect())
+    }
+
+    /// Calls `visit` for every partition, and releases the metadata lock in between.
+    fn visit_partitions(&self, mut visit: impl FnMut(&State, &PartitionInfo)) {
+        let mut next = Some(PartitionId(0));
+        while let Some(first) = next {
+            next = self.broker.log.metadata.view(|state| {
+                let mut rest = state.partitions.range(first..);
+                rest.by_ref().take(LOCKED_PARTITIONS_MAX).for_each(|(_, info)| visit(state, info));
+                rest.next().map(|(id, _)| *id)
+            });
+        }
+    }
+
+    fn max_age(&self) -> Duration {
+        let partitions = self.broker.log.metadata.view(|state| state.partitions.len());
+        (AGE_MIN + AGE_PER_PARTITION * partitions as u32).min(AGE_MAX)
+    }
+
+    async fn snapshot(&self) -> Arc<Snapshot> {
+        self.snapshot.get(self.max_age(), Snapshot::collect(self)).await
+    }
+}
+
+/// A value that is built on demand and shared by all viewers.
+struct Cached<T>(Mutex<Option<(Instant, Arc<T>)>>);
+
+impl<T> Cached<T> {
+    async fn get(&self, max_age: Duration, build: impl Future<Output = T>) -> Arc<T> {
+        // The lock is held while the value is built, so that concurrent requests share it.
+        let mut cached = self.0.lock().await;
+        if let Some((_, value)) = cached.as_ref().filter(|(built, _)| built.elapsed() < max_age) {
+            return Arc::clone(value);
+        }
+        let value = Arc::new(build.await);
+        *cached = Some((Instant::now(), Arc::clone(&value)));
+        value
+    }
+}
+
+/// Describes the rows of one page. A page past the end stands for the last one, because the list may have shrunk.
+fn page_of<T>(all: &[T], page: usize, describe: impl FnMut(&T) -> Value) -> Value {
+    let page = page.min(all.len().saturating_sub(1) / PAGE_ROWS);
+    let rows: Value = all.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(describe).collect();
+    json!({ "rows": rows, "page": page, "page_rows": PAGE_ROWS, "total": all.len() })
+}

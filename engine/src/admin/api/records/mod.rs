@@ -1,0 +1,265 @@
+//! The message browser: reads a page of records from several partitions and merges them by timestamp.
+//!
+//! A page takes consecutive records from each partition, and returns the positions at both of its ends. Paging
+//! therefore neither skips nor repeats a record, whatever the timestamps are.
+
+mod read;
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use walrus_common::records::kafka::ClipLimits;
+use walrus_common::types::Offset;
+use walrus_metadata::state::{Loss, Phase};
+
+use self::read::Message;
+use super::snapshot::Snapshot;
+use super::{Api, LOCKED_PARTITIONS_MAX, PAGE_ROWS};
+use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Failure, Positions, Start};
+use crate::broker::{Broker, status};
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::partition::Partition;
+
+/// Maximum number of partitions that are read at once, by all viewers together.
+pub(super) const READS_MAX: usize = 4;
+/// Timeout for a request. The page then lacks the partitions that have not been read, and says so.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The stored bytes that a page aims to read. With large records it therefore has fewer rows.
+const PAGE_BYTES: u64 = 16 << 20;
+/// The same for one poll of a live tail.
+const TAIL_BYTES: u64 = 1 << 20;
+/// Maximum number of partitions that one poll of a live tail reads. The others have their turn later.
+const TAIL_PARTITIONS_MAX: usize = 16;
+const PREVIEW: ClipLimits = ClipLimits { value_bytes: 256, field_bytes: 128, headers: 0 };
+const DETAIL: ClipLimits = ClipLimits { value_bytes: 1 << 20, field_bytes: 4 << 10, headers: 100 };
+
+/// One partition's part of a page.
+struct Source {
+    index: u32,
+    partition: Arc<Partition>,
+    /// From the log start offset to the high watermark.
+    stored: Range<Offset>,
+    gaps: Vec<Loss>,
+    /// Average stored size of a recent record.
+    record_bytes: u64,
+    /// The position from which the page extends, forward or backward.
+    from: Offset,
+    /// The other end of what was read.
+    to: Offset,
+    /// The records that are not on the page yet, starting with the one next to `from`.
+    messages: VecDeque<Message>,
+    error: Option<BrokerError>,
+}
+
+/// How a page is read from each of its partitions.
+#[derive(Clone, Copy)]
+struct Plan {
+    is_backward: bool,
+    /// If set, the page starts at the first record at or after this time.
+    time_ms: Option<u64>,
+    records_max: u64,
+    bytes: u64,
+    limits: ClipLimits,
+}
+
+impl Api {
+    pub(in crate::admin) async fn records(
+        &self,
+        topic: &str,
+        partitions: Option<RangeInclusive<u32>>,
+        start: &Start,
+    ) -> Result<Value, Failure> {
+        let (snapshot, count) = (self.snapshot().await, self.config_of(topic)?.partitions);
+        let range = partitions.map_or(0..count, |range| *range.start()..count.min(range.end().saturating_add(1)));
+        if range.is_empty() {
+            return Err(Failure::not_found(format!("the topic's last partition is {}", count - 1)));
+        }
+        let positions = match start {
+            Start::Before(positions) | Start::After(positions) | Start::Tail(positions) => positions.clone(),
+            Start::Offset(offset) => self.select(&snapshot, topic, range.clone(), *offset),
+            Start::Newest | Start::Time(_) => self.select(&snapshot, topic, range.clone(), Offset(u64::MAX)),
+        };
+        let mut sources: Vec<Source> =
+            positions.iter().filter_map(|(index, from)| self.source(&snapshot, topic, *index, *from)).collect();
+        let mut page = if matches!(start, Start::Tail(_)) {
+            self.tail(&mut sources).await
+        } else {
+            self.page(&mut sources, start).await
+        };
+        let error = |source: &Source| Some(json!([source.index, *source.error.as_ref()?.text]));
+        page["errors"] = sources.iter().filter_map(error).collect();
+        page["partitions_read"] = sources.len().into();
+        page["partitions_total"] = range.len().into();
+        Ok(page)
+    }
+
+    pub(in crate::admin) async fn record(&self, topic: &str, index: u32, offset: Offset) -> Result<Value, Failure> {
+        let mut sources: Vec<Source> = self.source(&*self.snapshot().await, topic, index, offset).into_iter().collect();
+        let plan = Plan { is_backward: false, time_ms: None, records_max: 1, bytes: PAGE_BYTES, limits: DETAIL };
+        self.read_all(&mut sources, plan).await;
+        if let Some(error) = sources.first().and_then(|source| source.error.as_ref()) {
+            return Err(Failure(StatusCode::SERVICE_UNAVAILABLE, error.text.to_string()));
+        }
+        let message = sources.first().and_then(|source| source.messages.front()).filter(|found| found.offset == offset);
+        let text = format!("partition {index} has no record at offset {offset}; it may have been deleted");
+        message.map(|message| message.describe(index)).ok_or_else(|| Failure::not_found(text))
+    }
+
+    /// Chooses the partitions to browse. If there are too many, those that have records come first.
+    fn select(&self, snapshot: &Snapshot, topic: &str, range: Range<u32>, from: Offset) -> Positions {
+        let (indices, mut ranked): (Vec<u32>, Vec<(bool, u32)>) = (range.collect(), Vec::new());
+        for chunk in indices.chunks(LOCKED_PARTITIONS_MAX) {
+            self.broker.log.metadata.view(|state| {
+                let found = chunk.iter().filter_map(|index| state.partition(topic, *index));
+                ranked.extend(found.map(|info| (snapshot.high_watermark(info) <= info.first_offset(), info.index)));
+            });
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().take(BROWSED_PARTITIONS_MAX).map(|(_, index)| (index, from)).collect()
+    }
+
+    fn source(&self, snapshot: &Snapshot, topic: &str, index: u32, from: Offset) -> Option<Source> {
+        let log = &self.broker.log;
+        let (id, first, gaps, sealed_average) = log.metadata.view(|state| {
+            let info = state.partition(topic, index)?;
+            let average = match info.segments.iter().nth_back(1).map(|segment| &segment.phase) {
+                Some(Phase::Sealed { count, bytes, .. }) => bytes / count.max(&1),
+                _ => 0,
+            };
+            Some((info.id, info.first_offset(), info.lost.clone(), average))
+        })?;
+        let partition = log.partitions.by_id(id)?;
+        let stored = first..status::high_watermark(&snapshot.states, &partition).max(first);
+        let record_bytes = snapshot.states.record_bytes(id).max(sealed_average).max(1);
+        let from = from.clamp(stored.start, stored.end);
+        let (messages, error) = (VecDeque::new(), None);
+        Some(Source { index, partition, stored, gaps, record_bytes, from, to: from, messages, error })
+    }
+
+    async fn page(&self, sources: &mut Vec<Source>, start: &Start) -> Value {
+        let is_backward = matches!(start, Start::Newest | Start::Before(_));
+        let time_ms = if let Start::Time(ms) = start { Some(*ms) } else { None };
+        let bytes = PAGE_BYTES / sources.iter().filter(|source| !source.stored.is_empty()).count().max(1) as u64;
+        self.read_all(sources, Plan { is_backward, time_ms, records_max: PAGE_ROWS as u64, bytes, limits: PREVIEW })
+            .await;
+        let rows = merge(sources, is_backward);
+        let ends = |source: &Source| match source.messages.front() {
+            None => (source.from.min(source.to), source.from.max(source.to)),
+            Some(next) if is_backward => (next.offset + 1, source.from),
+            Some(next) => (source.from, next.offset),
+        };
+        json!({
+            "rows": rows,
+            "before": positions(sources, |source| ends(source).0),
+            "after": positions(sources, |source| ends(source).1),
+            "has_older": sources.iter().any(|source| ends(source).0 > source.stored.start),
+            "has_newer": sources.iter().any(|source| ends(source).1 < source.stored.end),
+        })
+    }
+
+    /// Returns the newest records after the sources' positions, and how many were left out before them.
+    async fn tail(&self, sources: &mut Vec<Source>) -> Value {
+        sources.sort_by_key(|source| Reverse(source.stored.end.since(source.from)));
+        let active = sources.iter().take(TAIL_PARTITIONS_MAX).filter(|source| source.from < source.stored.end).count();
+        let waiting = sources.split_off(active);
+        let mut new = 0;
+        for source in sources.iter_mut() {
+            let lost = source.gaps.iter().map(|gap| gap.next.since(gap.from.max(source.from)));
+            new += source.stored.end.since(source.from).saturating_sub(lost.sum());
+            (source.stored.start, source.from) = (source.from, source.stored.end);
+        }
+        let (records_max, bytes) = (PAGE_ROWS as u64, TAIL_BYTES / active.max(1) as u64);
+        self.read_all(sources, Plan { is_backward: true, time_ms: None, records_max, bytes, limits: PREVIEW }).await;
+        let rows = merge(sources, true);
+        sources.extend(waiting);
+        let skipped = new.saturating_sub(rows.len() as u64);
+        json!({ "rows": rows, "skipped": skipped, "after": positions(sources, |source| source.from) })
+    }
+
+    async fn read_all(&self, sources: &mut Vec<Source>, plan: Plan) {
+        let (deadline, mut reads) = (Instant::now() + TIMEOUT, JoinSet::new());
+        for mut source in sources.drain(..) {
+            let (broker, permits) = (Arc::clone(&self.broker), Arc::clone(&self.reads));
+            reads.spawn(async move {
+                let read = async {
+                    let _permit = permits.acquire().await;
+                    source.read(&broker, plan).await
+                };
+                let timed_out = |_| Err(BrokerError::new(ErrorKind::Timeout, "the read timed out; try again"));
+                source.error = timeout_at(deadline, read).await.unwrap_or_else(timed_out).err();
+                source
+            });
+        }
+        *sources = reads.join_all().await;
+        sources.sort_by_key(|source| source.index);
+    }
+}
+
+impl Source {
+    async fn read(&mut self, broker: &Arc<Broker>, plan: Plan) -> Result<(), BrokerError> {
+        if let Some(time_ms) = plan.time_ms {
+            let found = broker.first_since(&self.partition, time_ms, self.stored.end, read::context(broker)).await?;
+            self.from = found.unwrap_or(self.stored.end);
+        }
+        self.to = self.from;
+        let count = (plan.bytes / self.record_bytes).clamp(1, plan.records_max);
+        if plan.is_backward {
+            let start = step_back(self.from, count, &self.gaps).max(self.stored.start);
+            let (messages, _) = read::read(broker, &self.partition, start..self.from, count, plan.limits).await?;
+            (self.messages, self.to) = (messages.into_iter().rev().collect(), start);
+        } else {
+            let range = self.from..self.stored.end;
+            let (messages, next) = read::read(broker, &self.partition, range, count, plan.limits).await?;
+            (self.messages, self.to) = (messages.into(), next);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the offset that is `count` records before `end`, not counting the offsets in `gaps`.
+fn step_back(mut end: Offset, mut count: u64, gaps: &[Loss]) -> Offset {
+    for gap in gaps.iter().rev() {
+        let between = end.since(gap.next);
+        if gap.from < end && between < count {
+            (end, count) = (gap.from, count - between);
+        }
+    }
+    Offset(end.0.saturating_sub(count))
+}
+
+/// Takes one page of records from the sources, newest first if `is_backward` and otherwise oldest first.
+fn merge(sources: &mut [Source], is_backward: bool) -> Vec<Value> {
+    let next = || {
+        let time = |source: &&mut Source| source.messages.front().map(Message::time_ms);
+        let left = sources.iter_mut().filter(|source| !source.messages.is_empty());
+        let source = if is_backward { left.max_by_key(time) } else { left.min_by_key(time) }?;
+        Some(source.messages.pop_front()?.describe(source.index))
+    };
+    std::iter::from_fn(next).take(PAGE_ROWS).collect()
+}
+
+fn positions(sources: &[Source], offset: impl Fn(&Source) -> Offset) -> String {
+    sources.iter().map(|source| format!("{}:{}", source.index, offset(source))).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stepping_back_skips_the_offsets_of_lost_records() {
+        let gap = |from, next| Loss { from: Offset(from), next: Offset(next), exact: false };
+        let far = 1 << 60;
+        let gaps = [gap(10, 20), gap(22, far)];
+        let back = |end, count| step_back(Offset(end), count, &gaps).0;
+        assert_eq!([back(far + 3, 3), back(far + 3, 4), back(far + 3, 6), back(far, 99)], [far, 21, 9, 0]);
+        assert_eq!([back(15, 1), back(10, 1)], [9, 9]);
+    }
+}

@@ -1,0 +1,110 @@
+// Routes the URL's hash to a page, and refreshes that page while the tab is visible.
+//
+// A page is a function that takes a view, adds its fixed parts to `view.root`, and returns a function that refreshes
+// the rest. Everything that selects what a page shows is in the hash, so that its link can be shared.
+
+import { Rejected, el, get, href, notice, pill, show } from "./dom.js";
+import { eventsPage } from "./events.js";
+import { groupPage, groupsPage } from "./groups.js";
+import { messagesPage } from "./messages.js";
+import { health, overviewPage } from "./overview.js";
+import { settingsPage, topicPage, topicsPage } from "./topics.js";
+
+const REFRESH_MS = 2000;
+const ROUTES = [
+  [/^$/, overviewPage],
+  [/^topics$/, topicsPage],
+  [/^topics\/([^/]+)$/, topicPage],
+  [/^topics\/([^/]+)\/messages$/, messagesPage],
+  [/^topics\/([^/]+)\/settings$/, settingsPage],
+  [/^groups$/, groupsPage],
+  [/^groups\/([^/]*)$/, groupPage],
+  [/^events$/, eventsPage],
+];
+const byId = (id) => document.getElementById(id);
+
+let view, timer;
+
+function missingPage({ root }) {
+  root.append(el("div.card.empty", "There is no such page. ", el("a", { href: "#/" }, "Go to the overview.")));
+  return () => {};
+}
+
+function route(path) {
+  try {
+    const [pattern, page] = ROUTES.find(([pattern]) => pattern.test(path)) ?? [/^/, missingPage];
+    return [page, decodeURIComponent(pattern.exec(path)[1] ?? "")];
+  } catch {
+    return [missingPage, ""];
+  }
+}
+
+function navigate() {
+  const [, path, query] = /^#?\/?([^?]*)\??(.*)$/s.exec(location.hash);
+  const [page, name] = route(path);
+  const opened = { path, name, query: Object.fromEntries(new URLSearchParams(query)), root: el("div") };
+  /** Changes the query without rebuilding the page, so that an input keeps its focus. */
+  opened.filter = (changes) => {
+    if (view !== opened) return;
+    opened.query = { ...opened.query, page: null, ...changes };
+    history.replaceState(null, "", href(path, opened.query));
+    refresh(opened);
+  };
+  opened.refresh = page(opened);
+  view = opened;
+  byId("page").replaceChildren(view.root);
+  document.title = [name, path.split("/")[0], "Walrus"].filter(Boolean).join(" · ");
+  for (const link of document.querySelectorAll("nav a")) {
+    link.ariaCurrent = link.hash === href(path.split("/")[0]) ? "page" : null;
+  }
+  scrollTo(0, 0);
+  refresh(view);
+}
+
+/** Refreshes a view. Its refreshes never overlap, so a slow response cannot overwrite a newer one. */
+async function refresh(shown) {
+  clearTimeout(timer);
+  shown.isDue = true;
+  if (shown.isLoading || document.hidden) return;
+  [shown.isLoading, shown.isDue] = [true, false];
+  const request = get("cluster");
+  const [cluster, page] = await Promise.allSettled([request, shown.refresh(request)]);
+  shown.isLoading = false;
+  if (shown !== view) return;
+  showFrame(cluster.value, cluster.reason ?? page.reason);
+  timer = setTimeout(refresh, shown.isDue ? 0 : REFRESH_MS, shown);
+}
+
+function showFrame(cluster, error) {
+  document.body.classList.toggle("stale", Boolean(error));
+  show(byId("health"), cluster ? pill(...health(cluster)) : pill("critical", "No connection"));
+  if (cluster) {
+    show(
+      byId("source"),
+      `Node ${cluster.node_id} · version ${cluster.version} · feature level ${cluster.feature_level}`,
+    );
+  }
+  show(
+    byId("notices"),
+    error instanceof Rejected
+      ? notice("critical", "The request failed:", error.message)
+      : error &&
+          notice(
+            "critical",
+            "This node does not respond.",
+            `Retrying; other nodes serve the same console. (${error.message})`,
+          ),
+    cluster?.needs_upgrade &&
+      notice(
+        "neutral",
+        "Partial view.",
+        "At this feature level, the console shows only this node's metrics and the Kafka groups that it coordinates. ",
+        el("code", "walrus-cli cluster upgrade"),
+        " enables the rest.",
+      ),
+  );
+}
+
+addEventListener("hashchange", navigate);
+document.addEventListener("visibilitychange", () => refresh(view));
+navigate();

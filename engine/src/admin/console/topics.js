@@ -1,0 +1,188 @@
+// The list of topics, and a topic's partitions and settings.
+
+import {
+  checkbox,
+  color,
+  el,
+  get,
+  href,
+  messagesHref,
+  nodeBadge,
+  pager,
+  pill,
+  quiet,
+  searchBox,
+  show,
+  table,
+  tiles,
+  topicLink,
+} from "./dom.js";
+import { count, counted, duration, size, time } from "./format.js";
+
+function retention({ retention_ms, retention_bytes }) {
+  const limits = [retention_ms != null && duration(retention_ms), retention_bytes != null && size(retention_bytes)];
+  return limits.filter(Boolean).join(", ") || "unlimited";
+}
+
+function topicHealth({ leaderless, under_replicated, losses }) {
+  if (leaderless) return pill("critical", `${count(leaderless)} without leader`);
+  if (losses) return pill("critical", "possible data loss");
+  return under_replicated ? pill("warning", `${count(under_replicated)} under-replicated`) : pill("good", "healthy");
+}
+
+export function topicsPage(view) {
+  const list = el("div");
+  view.root.append(
+    el("h1", "Topics"),
+    el(
+      "div.toolbar",
+      searchBox(view, "Search topics"),
+      checkbox(view, "largest", "Largest first"),
+      checkbox(view, "internal", "Show internal topics"),
+    ),
+    list,
+  );
+  return async () => {
+    const topics = await get("topics", view.query);
+    show(
+      list,
+      table(topics.rows, view.query.search ? "No topic matches the search." : "There are no topics yet.", [
+        ["Name", "wrap", (topic) => topicLink(topic.name)],
+        ["Health", "", topicHealth],
+        ["Partitions", "number", (topic) => count(topic.partitions)],
+        ["Replicas", "number", (topic) => count(topic.replicas)],
+        ["Records", "number", (topic) => count(topic.records)],
+        ["Size", "number", (topic) => size(topic.bytes)],
+        ["Retention", "", retention],
+        ["Durability", "", (topic) => topic.durability],
+      ]),
+      pager(topics, view),
+    );
+  };
+}
+
+/** Creates the title and the tabs of a topic's pages. */
+export function topicHeader({ name, path }) {
+  const tab = (label, suffix) => {
+    const target = `topics/${encodeURIComponent(name)}${suffix}`;
+    return el("a", { href: href(target), "aria-current": target === path && "page" }, label);
+  };
+  return el(
+    "div",
+    el("h1", el("a", { href: "#/topics" }, "Topics"), quiet(" / "), name),
+    el("div.tabs", tab("Partitions", ""), tab("Messages", "/messages"), tab("Settings", "/settings")),
+  );
+}
+
+function chain(topic, { index, segments, earlier_segments }) {
+  const block = (segment) => {
+    const replicas = segment.replicas.map(([node, isHealthy]) => (isHealthy ? node : `${node} (unhealthy)`));
+    const title = [
+      `Segment ${segment.number}, ${segment.phase}, led by node ${segment.leader}`,
+      `${counted(segment.records, "record")} from offset ${segment.offset}, ${size(segment.bytes)}`,
+      `Replicas: ${replicas.join(", ")}`,
+      `Opened ${time(segment.opened_at_ms).slice(0, -4)}`,
+    ].join("\n");
+    const classes = [color(segment.leader), segment.phase, segment.is_healthy ? "" : "unhealthy"].join(".");
+    const target = messagesHref(topic, { partition: index, offset: segment.offset });
+    return el(`a.segment.${classes}`, { href: target, title }, segment.leader);
+  };
+  const earlier =
+    earlier_segments > 0 &&
+    el("span.quiet", { title: counted(earlier_segments, "earlier segment") }, `+${count(earlier_segments)}`);
+  return el("div.chain", earlier, segments.map(block));
+}
+
+function replicas({ leader, segments }) {
+  return segments
+    .at(-1)
+    .replicas.toSorted(([a], [b]) => a - b)
+    .map(([node, isHealthy]) => {
+      if (!isHealthy) return el("span.node.critical", { title: `Node ${node} is unreachable or lacks records` }, node);
+      return node === leader ? nodeBadge(node) : el("span.node.follower", { title: `Follower on node ${node}` }, node);
+    });
+}
+
+function partitionHealth({ leader, losses, gaps, under_replicated }) {
+  const lost = gaps.map(
+    ([from, next, exact]) => `${exact ? "Lost" : "Possibly lost"}: offsets from ${from}, before ${next}`,
+  );
+  if (leader == null) return pill("critical", "no leader");
+  if (losses) return pill("critical", "possible data loss", lost.join("\n"));
+  return under_replicated ? pill("warning", "under-replicated") : pill("good", "healthy");
+}
+
+function legend(partitions) {
+  const leaders = new Set(partitions.flatMap((partition) => partition.segments.map((segment) => segment.leader)));
+  return [
+    "Segment led by",
+    [...leaders].sort((a, b) => a - b).map((node) => el("span", el(`i.${color(node)}`), `node ${node}`)),
+    el("span", el("i.neutral.open"), "open"),
+    el("span", el("i.critical"), "lacks a replica"),
+  ];
+}
+
+export function topicPage(view) {
+  const [totals, colors, list] = [el("div"), el("div.legend.end"), el("div")];
+  view.root.append(
+    topicHeader(view),
+    totals,
+    el("div.toolbar", checkbox(view, "unhealthy", "Only unhealthy"), colors),
+    list,
+  );
+  return async () => {
+    const topic = await get("topic", { ...view.query, topic: view.name });
+    const partitions = topic.partition_list.rows.filter(Boolean);
+    show(
+      totals,
+      tiles({
+        Records: count(topic.records),
+        Size: size(topic.bytes),
+        Partitions: count(topic.partitions),
+        Segments: count(topic.segments),
+        Replicas: count(topic.replicas),
+        Retention: retention(topic),
+        Durability: topic.durability,
+      }),
+    );
+    show(colors, partitions.length > 0 && legend(partitions));
+    show(
+      list,
+      table(partitions, "All partitions are healthy.", [
+        ["Partition", "", ({ index }) => el("a", { href: messagesHref(view.name, { partition: index }) }, index)],
+        ["Health", "", partitionHealth],
+        ["Replicas", "", replicas],
+        ["Segment chain, oldest first", "wide", (partition) => chain(view.name, partition)],
+        ["First offset", "number", (partition) => partition.first_offset],
+        ["Next offset", "number", (partition) => partition.next_offset],
+        ["Size", "number", (partition) => size(partition.bytes)],
+      ]),
+      pager(topic.partition_list, view),
+    );
+  };
+}
+
+export function settingsPage(view) {
+  const list = el("div");
+  view.root.append(topicHeader(view), list);
+  return async () => {
+    const { settings } = await get("topic", { topic: view.name });
+    show(
+      list,
+      table(
+        settings.sort((a, b) => b.is_set - a.is_set),
+        "",
+        [
+          ["Setting", "mono", (setting) => setting.name],
+          ["Value", "", (setting) => el("code", setting.value)],
+          ["Source", "", (setting) => (setting.is_set ? pill("c0", "topic") : quiet("default"))],
+          [
+            "Effect",
+            "wrap",
+            ({ help }) => quiet(help.split("`").map((part, index) => (index % 2 ? el("code", part) : part))),
+          ],
+        ],
+      ),
+    );
+  };
+}
