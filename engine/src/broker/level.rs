@@ -8,12 +8,17 @@ use super::Broker;
 use crate::error::{BrokerError, ErrorKind};
 
 impl Broker {
-    /// Returns the cluster's level, and the levels that each node supported when it last started.
+    /// Returns the cluster's level, the levels that each node supported when it last started, and which are leaving.
     pub async fn level_status(&self) -> Result<Value, BrokerError> {
         self.log.metadata.catch_up().await?;
         Ok(self.log.metadata.view(|state| {
             let nodes = state.nodes.iter().map(|(node_id, node)| {
-                json!({ "node_id": node_id, "min_level": node.levels.min, "max_level": node.levels.max })
+                json!({
+                    "node_id": node_id,
+                    "min_level": node.levels.min,
+                    "max_level": node.levels.max,
+                    "leaving": state.leaving.contains(node_id),
+                })
             });
             json!({ "level": state.level, "nodes": nodes.collect::<Value>() })
         }))

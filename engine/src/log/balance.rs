@@ -18,6 +18,8 @@ pub struct Balance {
     receiver: AsyncMutex<mpsc::Receiver<Request>>,
     /// Number of open segments that this node has rolled over on request.
     pub handovers: AtomicU64,
+    /// Number of plans that had nothing to do. `walrus-cli cluster rebalance` waits for the next one.
+    pub balanced_checks: AtomicU64,
     /// Size of the sealed segments that have moved to this node.
     pub moved_bytes: AtomicU64,
     /// The disks of all nodes, as of this node's last plan.
@@ -27,8 +29,8 @@ pub struct Balance {
 impl Default for Balance {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(1);
-        let (handovers, moved_bytes, disks) = Default::default();
-        Balance { sender, receiver: AsyncMutex::new(receiver), handovers, moved_bytes, disks }
+        let (handovers, balanced_checks, moved_bytes, disks) = Default::default();
+        Balance { sender, receiver: AsyncMutex::new(receiver), handovers, balanced_checks, moved_bytes, disks }
     }
 }
 

@@ -8,6 +8,7 @@ use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 use walrus_client::ClientConfig;
 
 use crate::admin::cluster::ClusterCommand;
+use crate::admin::group::GroupCommand;
 use crate::admin::topic::TopicCommand;
 use crate::failure::Failure;
 use crate::records::{ConsumeArgs, ProduceArgs};
@@ -16,13 +17,17 @@ use crate::verbs::VerbCommand;
 
 const AFTER_HELP: &str = "\
 Examples:
-  walrus-cli register logs
-  walrus-cli put logs \"hello world\"
-  walrus-cli get logs
-  journalctl -f | walrus-cli put logs -
-  walrus-cli fetch logs --follow --json
+  walrus-cli topic create orders --partitions 12 --retention 7d
+  walrus-cli topic list
+  echo hello | walrus-cli produce orders
+  walrus-cli consume orders --last 10
+  walrus-cli group describe billing
+  walrus-cli cluster status
 
-Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` found no record.";
+The commands from `register` on mirror the verbs of the text protocol.
+
+Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` found no record,
+4 the cluster is degraded, 5 it is unavailable.";
 
 /// Command-line client for Walrus. Without a command, it opens an interactive shell.
 #[derive(Debug, Parser)]
@@ -40,7 +45,7 @@ pub(crate) struct Args {
     /// Print records verbatim, without separators.
     #[arg(long, global = true, conflicts_with = "json")]
     pub(crate) raw: bool,
-    /// Do not ask for confirmation before `delete`, `delete-group`, `leave` or `cluster upgrade`.
+    /// Do not ask for confirmation before a change that cannot be undone.
     #[arg(long, short, global = true)]
     pub(crate) yes: bool,
     /// When to use colours.
@@ -51,7 +56,7 @@ pub(crate) struct Args {
 }
 
 /// The commands that destroy data. They are never suggested as the correction of a typo.
-const DESTRUCTIVE: [&str; 3] = ["delete", "delete-group", "leave"];
+const DESTRUCTIVE: [&str; 5] = ["decommission", "delete", "delete-group", "leave", "trim"];
 
 impl Args {
     /// Parses the arguments of this process, or prints the usage error and exits.
@@ -90,6 +95,12 @@ pub(crate) enum ColorChoice {
 #[derive(Debug, Parser)]
 #[command(name = "", no_binary_name = true, disable_help_subcommand = true, disable_version_flag = true)]
 pub(crate) struct ShellLine {
+    /// Print JSON, one value per line.
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    /// Do not ask for confirmation before a change that cannot be undone.
+    #[arg(long, short, global = true)]
+    pub(crate) yes: bool,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -104,6 +115,9 @@ pub(crate) enum Command {
     Produce(ProduceArgs),
     /// Print the records of all partitions of a topic
     Consume(ConsumeArgs),
+    /// Manage consumer groups and cursors, and show their lag
+    #[command(subcommand)]
+    Group(GroupCommand),
     /// Check the cluster's health, and manage its nodes
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -123,6 +137,7 @@ impl Command {
             Command::Topic(command) => command.run(session),
             Command::Produce(args) => args.run(session),
             Command::Consume(args) => args.run(session),
+            Command::Group(command) => command.run(session),
             Command::Cluster(command) => command.run(session),
             Command::Completions { shell } => {
                 // The generator panics if a write fails, so it does not get stdout.

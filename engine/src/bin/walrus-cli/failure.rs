@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use walrus_client::ClientError;
 use walrus_client::protocol::ErrorCode;
 
+use crate::admin::cluster::Health;
 use crate::kafka::KafkaError;
 use crate::verbs::BulkError;
 
@@ -27,6 +28,12 @@ pub(crate) enum Failure {
     /// Records, input or a backup are not what the command needs. The text gives the cause and the remedy.
     #[error("{0}")]
     Data(String),
+    /// The arguments are valid, but the state of the cluster does not allow the command.
+    #[error("{0}")]
+    Refused(String),
+    /// `cluster status` found a problem, and has printed it.
+    #[error("the cluster is {}", .0.name())]
+    Unhealthy(Health),
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,
@@ -65,6 +72,8 @@ impl Failure {
             | Failure::Client(ClientError::BadRequest(_))
             | Failure::Bulk(BulkError::Client { source: ClientError::BadRequest(_), .. }) => ExitCode::from(2),
             Failure::NoRecord => ExitCode::from(3),
+            Failure::Unhealthy(Health::Degraded) => ExitCode::from(4),
+            Failure::Unhealthy(Health::Unavailable) => ExitCode::from(5),
             _ => ExitCode::FAILURE,
         }
     }

@@ -8,6 +8,8 @@ mod failure;
 mod kafka;
 mod output;
 mod records;
+#[cfg(test)]
+mod reference;
 mod session;
 mod shell;
 mod units;

@@ -117,9 +117,11 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
             let next_offset = high_watermark(&states, partition);
             let replication = broker.log.metadata.view(|state| {
                 let info = state.partition_by_id(partition.id)?;
-                Some((states.in_sync(state, info), states.is_under_replicated(state, info)))
+                let cursors: Value = info.cursors.iter().map(|(group, at)| (group.as_str(), at.offset.0)).collect();
+                Some((states.in_sync(state, info), states.is_under_replicated(state, info), info.lost.clone(), cursors))
             });
-            let (in_sync, is_under_replicated) = replication.unwrap_or_default();
+            let (in_sync, is_under_replicated, gaps, cursors) =
+                replication.unwrap_or_else(|| (Vec::new(), false, Vec::new(), json!({})));
             let chain = partition.chain();
             json!({
                 "topic": &*partition.name,
@@ -130,6 +132,8 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
                 "in_sync": in_sync,
                 "fully_replicated": !is_under_replicated,
                 "stale": is_stale,
+                "possible_loss": gaps,
+                "cursors": cursors,
             })
         })
         .collect();
@@ -266,6 +270,7 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
         };
         BalanceMetrics {
             handovers: balance.handovers.load(Ordering::Relaxed),
+            balanced_checks: Some(balance.balanced_checks.load(Ordering::Relaxed)),
             moved_bytes: balance.moved_bytes.load(Ordering::Relaxed),
             rack_exposed_segments: state.rack_exposed_segments() as u64,
             nodes: state.nodes.keys().map(share).collect(),

@@ -143,6 +143,8 @@ pub struct BrokerMetrics {
 #[serde(default)]
 pub struct BalanceMetrics {
     pub handovers: u64,
+    /// Number of times that this node, as the Raft leader, found no open segment to move. `None` in older releases.
+    pub balanced_checks: Option<u64>,
     pub moved_bytes: u64,
     pub rack_exposed_segments: u64,
     pub nodes: Vec<NodeShare>,

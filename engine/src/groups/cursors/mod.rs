@@ -251,8 +251,9 @@ pub async fn delete_group(groups: &Groups, partition: &Partition, group: &str) -
     loop {
         let Some(cursor) = cursors.find(group) else {
             let unknown = || {
-                let text =
-                    format!("group {group} has no cursor on this topic; use Kafka's tools to delete consumer groups");
+                let text = format!(
+                    "group {group} has no cursor on this topic; `walrus-cli group delete` deletes Kafka groups"
+                );
                 BrokerError::new(ErrorKind::BadRequest, text)
             };
             return Err(if owns(groups, partition, &cursors) { unknown().into() } else { CursorError::NotHere });

@@ -1,4 +1,40 @@
-//! The administrative commands.
+//! The administrative commands. They use the text protocol where it has the answer, and Kafka's admin APIs otherwise.
+//!
+//! A listing makes a fixed number of requests per node, never one per partition.
 
 pub(crate) mod cluster;
+pub(crate) mod group;
+mod partitions;
+mod position;
 pub(crate) mod topic;
+
+use serde::de::DeserializeOwned;
+
+use crate::failure::Failure;
+use crate::output::table::cell;
+use crate::output::thousands;
+
+/// Minimum Jaro-Winkler similarity at which a name is offered as the correction of a typo.
+const SIMILARITY_MIN: f64 = 0.8;
+
+/// Parses the JSON reply to a request of the text protocol.
+fn parse_reply<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
+    serde_json::from_str(json).map_err(unexpected_reply)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is an argument of `map_err`")]
+fn unexpected_reply(error: serde_json::Error) -> Failure {
+    Failure::Refused(format!("failed to parse the broker's reply: {error}; use a walrus-cli of the broker's release"))
+}
+
+/// Returns "did you mean `name`? " for the name that is closest to `typo`, or nothing if none is close.
+fn did_you_mean<'a>(typo: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+    let scored = names.into_iter().map(|name| (strsim::jaro_winkler(typo, name), name));
+    let best = scored.filter(|(score, _)| *score >= SIMILARITY_MIN).max_by(|a, b| a.0.total_cmp(&b.0));
+    best.map(|(_, name)| format!("did you mean `{}`? ", cell(name))).unwrap_or_default()
+}
+
+/// Formats a number with its noun: `1 partition`, `1,200 records`.
+fn count(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", thousands(number), if number == 1 { "" } else { "s" })
+}

@@ -223,7 +223,8 @@ pub(crate) fn by_leader(
     Ok(led)
 }
 
-fn address(host: &str, port: i32) -> String {
+/// Joins a host and a port, with brackets around an IPv6 address.
+pub(crate) fn address(host: &str, port: i32) -> String {
     if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

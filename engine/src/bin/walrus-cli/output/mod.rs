@@ -1,11 +1,14 @@
 //! Output formatting: records and JSON go to stdout, messages to stderr.
 
+pub(crate) mod table;
+
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
 use serde_json::{Value, json};
 use walrus_client::protocol::ErrorCode;
 
@@ -26,7 +29,7 @@ enum Style {
 }
 
 /// Prints records and messages in the chosen style.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Output {
     style: Style,
     color_stdout: bool,
@@ -48,6 +51,17 @@ impl Output {
             ColorChoice::Auto => is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
         };
         Output { style, color_stdout: wanted(stdout_is_terminal), color_stderr: wanted(stderr_is_terminal) }
+    }
+
+    /// Switches to JSON output.
+    pub(crate) fn use_json(&mut self) {
+        self.style = Style::Json;
+    }
+
+    /// Prints a value to stdout as one line of JSON.
+    pub(crate) fn json(&self, value: &impl Serialize) -> io::Result<()> {
+        debug_assert!(self.is_json(), "people get tables");
+        writeln!(io::stdout(), "{}", serde_json::to_string(value)?)
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -90,13 +104,16 @@ impl Output {
         if matches!(failure, Failure::NoRecord) && !self.is_json() {
             return self.note(&failure.to_string());
         }
+        if matches!(failure, Failure::Unhealthy(_)) {
+            return;
+        }
         // If stderr is closed, there is nowhere to report the error.
         let _ = if self.is_json() {
             let code = failure.code().map(ErrorCode::name);
             writeln!(io::stderr(), "{}", json!({ "ok": false, "code": code, "error": failure.to_string() }))
         } else {
             let hint = match failure.code() {
-                Some(ErrorCode::UnknownTopic) => "; `topics` lists the topics, `register <topic>` creates one",
+                Some(ErrorCode::UnknownTopic) => "; `topic list` lists the topics, and `topic create` creates one",
                 _ => "",
             };
             let label = paint(self.color_stderr, "31;1", "error:");

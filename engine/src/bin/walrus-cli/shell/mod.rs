@@ -10,8 +10,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::Parser;
 use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
 use nu_ansi_term::Style;
 use reedline::{
     Color, ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder, Prompt,
@@ -19,7 +19,7 @@ use reedline::{
 };
 use walrus_client::protocol::Verb;
 
-use self::complete::{SETTINGS, ShellCompleter, VerbHighlighter};
+use self::complete::{CommandHighlighter, SETTINGS, ShellCompleter};
 use crate::args::{Command, ShellLine};
 use crate::failure::Failure;
 use crate::output::{escape, paint};
@@ -27,11 +27,7 @@ use crate::session::Session;
 use crate::verbs::VerbCommand;
 
 /// The shell's own commands, with their help texts.
-pub(crate) const BUILTINS: [(&str, &str); 3] = [
-    ("balance", "show each node's leaders and stored bytes"),
-    ("help", "list the verbs, or explain one"),
-    ("exit", "quit the shell"),
-];
+const BUILTINS: [(&str, &str); 2] = [("help", "list the commands, or explain one"), ("exit", "quit the shell")];
 
 /// Maximum number of lines in the history.
 const HISTORY_LINES: usize = 10_000;
@@ -40,8 +36,8 @@ const HISTORY_LINES: usize = 10_000;
 enum Line {
     Nothing,
     Exit,
-    Help(String),
-    Run(Command),
+    Help(Option<Verb>),
+    Run(Box<ShellLine>),
     /// Help text produced by the argument parser, as for `GET --help`.
     Shown(String),
 }
@@ -102,7 +98,7 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
 
 /// Prints the broker's address and whether it is reachable.
 fn greet(session: &mut Session) {
-    let hint = "`help` explains the verbs, Tab completes, Ctrl-D exits.";
+    let hint = "`help` lists the commands, Tab completes, Ctrl-D exits.";
     match session.client().and_then(walrus_client::Client::ping) {
         Ok(()) => session.output.note(&format!("Connected to {}. {hint}", session.config.addr)),
         Err(error) => {
@@ -117,13 +113,21 @@ fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
     match parse(line)? {
         Line::Nothing => {}
         Line::Exit => return Ok(false),
-        Line::Help(topic) => write!(io::stdout(), "{}", help(&topic, session.output.color_stdout())?)?,
+        Line::Help(verb) => write!(io::stdout(), "{}", help(verb, session.output.color_stdout()))?,
         Line::Shown(text) => write!(io::stdout(), "{text}")?,
-        Line::Run(command) => {
-            run_command(session, &command)?;
+        Line::Run(parsed) => {
+            // The flags apply to this line only.
+            let settings = (session.output.clone(), session.needs_confirmation);
+            session.needs_confirmation &= !parsed.yes;
+            if parsed.json {
+                session.output.use_json();
+            }
+            let result = run_command(session, &parsed.command);
+            (session.output, session.needs_confirmation) = settings;
+            result?;
             // Only interactive users get the hint about quoting.
             if io::stdin().is_terminal() {
-                show_if_changed(session, line, &command);
+                show_if_changed(session, line, &parsed.command);
             }
         }
     }
@@ -169,42 +173,63 @@ fn parse(line: &str) -> Result<Line, Failure> {
         return Ok(Line::Nothing);
     }
     first.make_ascii_lowercase();
-    let verb = first.clone();
-    match verb.as_str() {
+    let name = first.clone();
+    match name.as_str() {
         "exit" | "quit" => return Ok(Line::Exit),
-        "help" | "?" => return Ok(Line::Help(words.get(1).cloned().unwrap_or_default())),
+        "help" | "?" => {
+            let verb = words.get(1).and_then(|name| protocol_verb(name));
+            if words.len() == 1 || verb.is_some() {
+                return Ok(Line::Help(verb));
+            }
+            return parse(&format!("{} --help", words[1..].join(" ")));
+        }
         // Records may start with a hyphen, and an empty payload is a payload.
         "put" | "append" if words.len() > 2 && !words[1].starts_with('-') => {
             words.insert(2, "--".into());
         }
         // Accept the protocol's spelling, `LEAVE 3 lost`.
         "leave" if words.len() == 3 && words[2] == "lost" => words[2].insert_str(0, "--"),
-        "create" | "balance" | "topic" => {}
-        verb if Verb::from_name(&verb.to_ascii_uppercase()).is_none() => {
-            return Err(Failure::Usage(format!("there is no verb `{verb}`; `help` lists them")));
-        }
         _ => {}
     }
+    let grammar = ShellLine::command();
+    let Some(command) = grammar.find_subcommand(&name) else {
+        return Err(Failure::Usage(format!("there is no command `{name}`; `help` lists them")));
+    };
+    if command.has_subcommands() {
+        let needs_one = || Failure::Usage(format!("usage: {name} {}", subcommand_names(command)));
+        words.get_mut(1).ok_or_else(needs_one)?.make_ascii_lowercase();
+    }
     match ShellLine::try_parse_from(&words) {
-        Ok(line) => Ok(Line::Run(line.command)),
+        Ok(line) => Ok(Line::Run(Box::new(line))),
         Err(error) if error.kind() == ErrorKind::DisplayHelp => Ok(Line::Shown(error.to_string())),
-        Err(error) => Err(Failure::Usage(one_line(&error, &verb))),
+        Err(error) => Err(Failure::Usage(one_line(&error, &name))),
     }
 }
 
-/// Condenses a clap error to one line, followed by the verb's usage.
-fn one_line(error: &clap::Error, verb: &str) -> String {
+/// Returns the verb of the text protocol that a command mirrors. `cluster` does more than its verb.
+fn protocol_verb(name: &str) -> Option<Verb> {
+    Verb::from_name(&name.to_ascii_uppercase()).filter(|verb| *verb != Verb::Cluster)
+}
+
+fn subcommand_names(command: &clap::Command) -> String {
+    command.get_subcommands().map(clap::Command::get_name).collect::<Vec<_>>().join("|")
+}
+
+/// Condenses a clap error to one line, followed by the verb's usage or by where to find help.
+fn one_line(error: &clap::Error, name: &str) -> String {
     let text = error.to_string();
-    let usage = Verb::from_name(&verb.to_ascii_uppercase()).map_or("", Verb::usage);
-    if error.kind() == ErrorKind::MissingRequiredArgument {
-        return format!("usage: {usage}");
+    let first_paragraph: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
+    let problem = first_paragraph.join(" ");
+    let problem = problem.trim_start_matches("error: ");
+    match protocol_verb(name).map(Verb::usage) {
+        Some(usage) if error.kind() == ErrorKind::MissingRequiredArgument => format!("usage: {usage}"),
+        Some(usage) => format!("{problem}; usage: {usage}"),
+        None => format!("{problem}; add --help for the usage"),
     }
-    let first = text.lines().next().unwrap_or("");
-    format!("{}; usage: {usage}", first.trim_start_matches("error: "))
 }
 
-/// Returns the help for all verbs, or for the one named by `topic`.
-fn help(topic: &str, color: bool) -> Result<String, Failure> {
+/// Returns the help for one verb, or the list of all commands.
+fn help(verb: Option<Verb>, color: bool) -> String {
     let mut text = String::new();
     let mut row = |name: &str, usage: &str, help: &str| {
         let padding = " ".repeat(41_usize.saturating_sub(usage.chars().count()));
@@ -213,25 +238,31 @@ fn help(topic: &str, color: bool) -> Result<String, Failure> {
         // Writing to a `String` cannot fail.
         let _ = writeln!(text, "  {usage}{newline}{help}");
     };
-    if !topic.is_empty() {
-        let verb = Verb::from_name(&topic.to_ascii_uppercase())
-            .ok_or_else(|| Failure::Usage(format!("there is no verb `{topic}`; `help` lists them")))?;
+    if let Some(verb) = verb {
         row(verb.name(), usage(verb), verb.help());
         if verb == Verb::Register {
             for (key, help) in SETTINGS {
                 row(key, &format!("  {key}"), help);
             }
         }
-        return Ok(text);
+        return text;
     }
-    for verb in Verb::ALL {
-        row(verb.name(), usage(verb), verb.help());
+    for command in ShellLine::command().get_subcommands() {
+        let name = command.get_name();
+        if let Some(verb) = protocol_verb(name) {
+            row(verb.name(), usage(verb), verb.help());
+        } else {
+            let mut about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            about.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+            row(name, &format!("{name} {}", subcommand_names(command)), &about);
+        }
     }
     for (name, help) in BUILTINS {
-        row(name, if name == "help" { "help [verb]" } else { name }, help);
+        row(name, if name == "help" { "help [command]" } else { name }, help);
     }
     text.push_str("\nQuotes work as in a POSIX shell: PUT logs \"hello world\" stores `hello world`.\n");
-    Ok(text)
+    text.push_str("JSON needs no quotes: PUT logs {\"id\": 1} stores it unchanged.\n");
+    text
 }
 
 /// Returns a verb's usage in the shell, which differs from the protocol's for `APPEND` and `FETCH`.
@@ -262,7 +293,7 @@ fn editor(session: &Session) -> Reedline {
     if color {
         let hint = Style::new().fg(Color::DarkGray);
         editor = editor
-            .with_highlighter(Box::new(VerbHighlighter))
+            .with_highlighter(Box::new(CommandHighlighter::new()))
             .with_hinter(Box::new(DefaultHinter::default().with_style(hint)));
     }
     match history() {
@@ -325,7 +356,7 @@ mod tests {
 
     fn command(line: &str) -> Command {
         match parse(line) {
-            Ok(Line::Run(command)) => command,
+            Ok(Line::Run(line)) => line.command,
             _ => panic!("`{line}` is a command"),
         }
     }
@@ -348,7 +379,7 @@ mod tests {
         ));
         assert!(matches!(parse("  # a comment"), Ok(Line::Nothing)));
         assert!(matches!(parse("exit"), Ok(Line::Exit)));
-        assert!(matches!(parse("help put"), Ok(Line::Help(topic)) if topic == "put"));
+        assert!(matches!(parse("help put"), Ok(Line::Help(Some(Verb::Put)))));
     }
 
     #[test]
@@ -357,16 +388,18 @@ mod tests {
             Err(failure) => failure.to_string(),
             Ok(_) => panic!("`{line}` is a mistake"),
         };
-        assert_eq!(text("hello"), "there is no verb `hello`; `help` lists them");
+        assert_eq!(text("hello"), "there is no command `hello`; `help` lists them");
         assert_eq!(text("PUT logs"), "usage: PUT <topic> <payload>");
         assert_eq!(text("PUT logs 'a"), "the quote ' is not closed");
         assert!(text("GET a b c").ends_with("usage: GET <topic> [group]"), "{}", text("GET a b c"));
     }
 
     #[test]
-    fn help_names_every_verb() {
-        let text = help("", false).expect("the table");
-        assert!(Verb::ALL.iter().all(|verb| text.contains(verb.name())));
-        assert!(help("nothing", false).is_err());
+    fn help_names_every_command() {
+        let text = help(None, false);
+        assert!(Verb::ALL.iter().all(|verb| text.to_ascii_uppercase().contains(verb.name())));
+        assert!(text.starts_with("  topic list|create|"), "{text}");
+        assert!(matches!(parse("help TOPIC create"), Ok(Line::Shown(text)) if text.contains("--retention")));
+        assert!(parse("help nothing").is_err());
     }
 }

@@ -88,21 +88,21 @@ pub(crate) enum VerbCommand {
         /// Name of the topic
         topic: String,
     },
-    /// Delete a consumer group and its offset
+    /// Delete a cursor of `get` in one topic
     DeleteGroup {
         /// Name of the topic
         topic: String,
         /// Consumer group
         group: String,
     },
-    /// List the topics
+    /// List all partitions with their offsets and leaders
     Topics,
-    /// Delete a topic and its records
+    /// The same as `topic delete`
     Delete {
         /// Name of the topic
         topic: String,
     },
-    /// Decommission a node: move its replicas to other nodes, then remove it
+    /// Start `cluster decommission` without waiting for it
     Leave {
         /// Id of the node
         node_id: NodeId,

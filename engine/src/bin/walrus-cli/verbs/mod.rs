@@ -15,7 +15,8 @@ pub(crate) use self::bulk::BulkError;
 use self::bulk::Verb;
 use crate::admin;
 use crate::failure::Failure;
-use crate::output::{escape, paint, per_second, thousands};
+use crate::output::table::Table;
+use crate::output::{Output, per_second, thousands};
 use crate::session::Session;
 
 impl Session {
@@ -62,8 +63,14 @@ impl Session {
                 Ok(self.output.done(json!({ "topic": topic, "group": group }), "")?)
             }
             VerbCommand::Topics => {
-                let json = self.client()?.topics()?.to_owned();
-                self.list(&json, "no topics yet; `register <topic>` creates one")
+                let mut rows: Value = serde_json::from_str(self.client()?.topics()?).unwrap_or_default();
+                // These fields do not fit into a table. `state` and `groups` show them.
+                for row in rows.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+                    row.retain(|name, _| {
+                        self.output.is_json() || !matches!(name.as_str(), "cursors" | "possible_loss")
+                    });
+                }
+                self.list(&rows.to_string(), "no topics yet; `register <topic>` creates one")
             }
             VerbCommand::Delete { topic } => admin::topic::delete(self, topic),
             VerbCommand::Leave { node_id, lost } => {
@@ -130,7 +137,7 @@ impl Session {
                 self.output.note(none);
                 Ok(())
             }
-            Ok(Value::Array(rows)) => Ok(table(&rows, self.output.color_stdout())?),
+            Ok(Value::Array(rows)) => Ok(table(&rows, &self.output)?),
             _ => Ok(self.output.document(json)?),
         }
     }
@@ -165,7 +172,7 @@ fn bad_offset(text: &str) -> Failure {
 }
 
 /// Prints one row per object, with a column for every key that the broker sent.
-pub(crate) fn table(objects: &[Value], color: bool) -> io::Result<()> {
+fn table(objects: &[Value], output: &Output) -> io::Result<()> {
     let mut columns: Vec<&String> = Vec::new();
     for column in objects.iter().filter_map(Value::as_object).flat_map(|object| object.keys()) {
         if !columns.contains(&column) {
@@ -179,29 +186,17 @@ pub(crate) fn table(objects: &[Value], color: bool) -> io::Result<()> {
         "incoming_bytes" | "incoming_segments" => 3,
         _ => 2,
     });
-    if columns.is_empty() {
-        return objects.iter().try_for_each(|object| writeln!(io::stdout(), "{}", cell(Some(object))));
+    let mut table = Table::new(&columns.iter().map(|name| name.as_str()).collect::<Vec<_>>());
+    for object in objects {
+        table.row(&columns.iter().map(|column| cell(object.get(*column))).collect::<Vec<_>>());
     }
-    let rows: Vec<Vec<String>> =
-        objects.iter().map(|object| columns.iter().map(|column| cell(object.get(*column))).collect()).collect();
-    let width = |index: usize| {
-        let cells = rows.iter().map(|row| row[index].len());
-        cells.chain([columns[index].len()]).max().unwrap_or(0)
-    };
-    let line = |cells: Vec<&str>| {
-        let padded = cells.iter().enumerate().map(|(index, cell)| format!("{cell:<0$}", width(index)));
-        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    let mut out = io::stdout().lock();
-    writeln!(out, "{}", paint(color, "1", &line(columns.iter().map(|name| name.as_str()).collect())))?;
-    rows.iter().try_for_each(|row| writeln!(out, "{}", line(row.iter().map(String::as_str).collect())))
+    table.print(output)
 }
 
 fn cell(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => "-".into(),
-        // Group names may contain control characters.
-        Some(Value::String(text)) => escape(text.as_bytes()),
+        Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
     }
 }

@@ -107,6 +107,8 @@ impl Balancer {
         let partitions: usize = plan.handovers.values().map(Vec::len).sum();
         if partitions > 0 {
             tracing::info!(partitions, "rolling over segments to balance the cluster");
+        } else {
+            log.balance.balanced_checks.fetch_add(1, Ordering::Relaxed);
         }
         if request(log, plan.handovers).await && !plan.is_partial {
             self.has_caught_up = true;

@@ -1,21 +1,44 @@
 //! `walrus-cli cluster`. The doc comments on the clap types are the `--help` text.
 
-use std::io::{self, Write};
+mod nodes;
+mod status;
+mod wait;
+
+use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::Value;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
+pub(crate) use self::status::Health;
+use super::parse_reply;
 use crate::failure::Failure;
 use crate::session::Session;
-use crate::verbs::table;
+use crate::units;
 
 /// A subcommand of `cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the cluster's feature level and the levels that each node supports
+    /// Show the cluster's health and its nodes; exits with 4 if it is degraded, and with 5 if it is unavailable
     Status,
+    /// Follow the automatic balancing until leaders and stored bytes are even
+    Rebalance {
+        /// Fail if balancing takes longer than this, such as 10m; it continues anyway
+        #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+        max_wait: Option<Duration>,
+    },
+    /// Move a node's replicas to the other nodes, and wait until the node has left the cluster
+    Decommission {
+        /// Id of the node
+        node_id: NodeId,
+        /// The node's disk is lost: discard the records that only it holds
+        #[arg(long)]
+        lost: bool,
+        /// Fail if the removal takes longer than this, such as 1h; it continues anyway
+        #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+        max_wait: Option<Duration>,
+    },
     /// Finish a rolling upgrade: enable the new release's features; no node can return to the old release afterwards
     Upgrade {
         /// The new feature level; defaults to the highest that any node supports
@@ -25,8 +48,12 @@ pub(crate) enum ClusterCommand {
 
 impl ClusterCommand {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
-        match self {
-            ClusterCommand::Status => status(session),
+        match *self {
+            ClusterCommand::Status => status::run(session),
+            ClusterCommand::Rebalance { max_wait } => wait::rebalance(session, max_wait),
+            ClusterCommand::Decommission { node_id, lost, max_wait } => {
+                wait::decommission(session, node_id, lost, max_wait)
+            }
             ClusterCommand::Upgrade { level } => upgrade(session, level.map(Level)),
         }
     }
@@ -34,29 +61,15 @@ impl ClusterCommand {
 
 /// Asks for confirmation, and starts removing a node. `lost` declares its disk lost.
 pub(crate) fn start_removal(session: &mut Session, node_id: NodeId, lost: bool) -> Result<(), Failure> {
-    if lost {
-        session
-            .confirm(&format!("Remove node {node_id} from the cluster and discard any records that only it holds?"))?;
-        Ok(session.client()?.leave_lost(node_id)?)
-    } else {
-        session.confirm(&format!("Remove node {node_id} from the cluster?"))?;
-        Ok(session.client()?.leave(node_id)?)
-    }
-}
-
-fn status(session: &mut Session) -> Result<(), Failure> {
-    let json = session.client()?.cluster_status()?.to_owned();
-    let status: Value = serde_json::from_str(&json).unwrap_or_default();
-    let Some(nodes) = status["nodes"].as_array().filter(|_| !session.output.is_json()) else {
-        return Ok(session.output.document(&json)?);
-    };
-    writeln!(io::stdout(), "feature level {}", status["level"])?;
-    Ok(table(nodes, session.output.color_stdout())?)
+    let loss = if lost { " and discard any records that only it holds" } else { "" };
+    session.confirm(&format!("Remove node {node_id} from the cluster{loss}?"))?;
+    let client = session.client()?;
+    Ok(if lost { client.leave_lost(node_id) } else { client.leave(node_id) }?)
 }
 
 fn upgrade(session: &mut Session, level: Option<Level>) -> Result<(), Failure> {
     session.confirm("Raise the feature level, so that no node can return to the previous release?")?;
-    let levels: Value = serde_json::from_str(session.client()?.cluster_upgrade(level)?).unwrap_or_default();
+    let levels: Value = parse_reply(session.client()?.cluster_upgrade(level)?)?;
     let message = match (&levels["previous_level"], &levels["level"]) {
         (previous, level) if previous == level => format!("the cluster is already at feature level {level}"),
         (previous, level) => format!("raised the feature level from {previous} to {level}"),

@@ -1,5 +1,10 @@
 //! `walrus-cli topic`. The doc comments on the clap types are the `--help` text.
 
+mod change;
+mod settings;
+mod show;
+mod trim;
+
 use clap::Subcommand;
 use serde_json::json;
 
@@ -10,11 +15,32 @@ use crate::session::Session;
 /// A subcommand of `topic`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicCommand {
+    /// List the topics with their partitions, records, size and retention
+    #[command(alias = "ls")]
+    List {
+        /// Include internal topics
+        #[arg(long)]
+        internal: bool,
+    },
+    /// Create a topic
+    Create(change::CreateArgs),
+    /// Show a topic's settings, and the leader, replicas, offsets and size of each partition
+    Describe {
+        /// Name of the topic
+        topic: String,
+        /// Also show the settings that have their default value
+        #[arg(long)]
+        all: bool,
+    },
+    /// Change a topic's settings, or add partitions
+    Alter(change::AlterArgs),
     /// Delete a topic and its records
     Delete {
         /// Name of the topic
         topic: String,
     },
+    /// Delete the oldest records of a topic
+    Trim(trim::TrimArgs),
     /// Copy topics, with their settings and their groups' offsets, to a directory
     Backup(BackupArgs),
     /// Create topics from a backup, or resume an interrupted restore
@@ -24,13 +50,19 @@ pub(crate) enum TopicCommand {
 impl TopicCommand {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
         match self {
+            TopicCommand::List { internal } => show::list(session, *internal),
+            TopicCommand::Create(args) => change::create(session, args),
+            TopicCommand::Describe { topic, all } => show::describe(session, topic, *all),
+            TopicCommand::Alter(args) => change::alter(session, args),
+            TopicCommand::Delete { topic } => delete(session, topic),
+            TopicCommand::Trim(args) => trim::run(session, args),
             TopicCommand::Backup(args) => args.run(session),
             TopicCommand::Restore(args) => args.run(session),
-            TopicCommand::Delete { topic } => delete(session, topic),
         }
     }
 }
 
+/// Asks for confirmation, and deletes a topic.
 pub(crate) fn delete(session: &mut Session, topic: &str) -> Result<(), Failure> {
     session.confirm(&format!("Delete the topic `{topic}` and all of its records?"))?;
     session.client()?.delete(topic)?;

@@ -1,0 +1,75 @@
+//! Finds the nodes of a cluster, and reads their metrics.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kafka_protocol::messages::DescribeClusterRequest;
+use serde::Deserialize;
+use walrus_client::{Client, ClientConfig};
+use walrus_common::level::Level;
+use walrus_common::types::NodeId;
+use walrus_engine::broker::status::NodeStatus;
+use walrus_metadata::node_of;
+
+use crate::admin::unexpected_reply;
+use crate::failure::Failure;
+use crate::kafka::{Cluster, To, address, check};
+
+/// A node answers `METRICS` from memory, so one that takes longer than this is stalled.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reply to `CLUSTER status`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Membership {
+    pub(super) level: Level,
+    pub(super) nodes: Vec<Member>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Member {
+    pub(super) node_id: NodeId,
+    pub(super) min_level: Level,
+    pub(super) max_level: Level,
+    #[serde(default)]
+    pub(super) leaving: bool,
+}
+
+/// How clients reach a node.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    pub(super) address: String,
+    /// The node that was asked cannot reach this one.
+    pub(super) is_down: bool,
+}
+
+/// Returns the endpoint of each node, including those that are down.
+pub(super) fn endpoints(cluster: &mut Cluster) -> Result<BTreeMap<NodeId, Endpoint>, Failure> {
+    let response = cluster.call(To::Any, &DescribeClusterRequest::default().with_include_fenced_brokers(true))?;
+    check(response.error_code, response.error_message.as_deref())?;
+    let endpoints = response.brokers.iter().map(|node| {
+        (NodeId(node.broker_id.0 as u64), Endpoint { address: address(&node.host, node.port), is_down: node.is_fenced })
+    });
+    Ok(endpoints.collect())
+}
+
+pub(super) fn metrics(client: &mut Client) -> Result<NodeStatus, Failure> {
+    NodeStatus::from_json(client.metrics()?).map_err(unexpected_reply)
+}
+
+/// Asks all nodes for their metrics at the same time, and returns those that arrive.
+pub(super) fn all_metrics(config: &ClientConfig, nodes: &BTreeMap<NodeId, Endpoint>) -> BTreeMap<NodeId, NodeStatus> {
+    let ask = |node_id: NodeId, endpoint: &Endpoint| {
+        let mut config = config.clone();
+        config.addr.clone_from(&endpoint.address);
+        config.connect_timeout = config.connect_timeout.min(METRICS_TIMEOUT);
+        config.request_timeout = config.request_timeout.min(METRICS_TIMEOUT);
+        let status = metrics(&mut Client::with_config(config).ok()?).ok()?;
+        // If several nodes advertise the same address, the wrong one may respond.
+        (node_of(status.raft.id) == node_id).then_some((node_id, status))
+    };
+    std::thread::scope(|scope| {
+        let up = nodes.iter().filter(|(_, endpoint)| !endpoint.is_down);
+        let threads: Vec<_> = up.map(|(node_id, endpoint)| scope.spawn(move || ask(*node_id, endpoint))).collect();
+        threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect()
+    })
+}

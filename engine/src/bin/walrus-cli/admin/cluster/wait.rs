@@ -1,0 +1,144 @@
+//! `cluster rebalance` and `cluster decommission`. The cluster does the work by itself, and these commands follow it.
+
+use std::io::{self, IsTerminal};
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::json;
+use walrus_client::Client;
+use walrus_client::protocol::Retry;
+use walrus_common::types::NodeId;
+use walrus_metadata::node_of;
+
+use super::nodes::{self, Membership};
+use super::status::node_problem;
+use crate::admin::{count, parse_reply};
+use crate::failure::Failure;
+use crate::kafka::Cluster;
+use crate::output::table;
+use crate::session::Session;
+use crate::units::{show_duration, show_size};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum time between two lines of progress if stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Calls `poll` until it breaks, and shows the progress that it reports until then.
+fn follow<T>(
+    session: &Session,
+    max_wait: Option<Duration>,
+    mut poll: impl FnMut() -> Result<ControlFlow<T, String>, Failure>,
+) -> Result<T, Failure> {
+    let spinner = (io::stderr().is_terminal() && !session.output.is_json()).then(|| {
+        let style = ProgressStyle::with_template("{spinner} {elapsed} {wide_msg}").expect("the template is valid");
+        let spinner = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        spinner
+    });
+    let (started, mut last_line) = (Instant::now(), None::<(Instant, String)>);
+    loop {
+        let progress = match poll()? {
+            ControlFlow::Break(result) => return Ok(result),
+            ControlFlow::Continue(progress) => progress,
+        };
+        let reason = match max_wait.filter(|limit| started.elapsed() >= *limit) {
+            Some(limit) => Some(format!("not done after {} (--max-wait)", show_duration(limit))),
+            None => session.interrupted.load(Ordering::Relaxed).then(|| "interrupted".into()),
+        };
+        if let Some(reason) = reason {
+            return Err(Failure::Refused(format!(
+                "{reason}: {progress}; the cluster continues, and the same command follows it again"
+            )));
+        }
+        if let Some(spinner) = &spinner {
+            spinner.set_message(progress);
+        } else if last_line.as_ref().is_none_or(|(at, line)| at.elapsed() >= LINE_INTERVAL && *line != progress) {
+            session.output.note(&progress);
+            last_line = Some((Instant::now(), progress));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+pub(super) fn decommission(
+    session: &mut Session,
+    node_id: NodeId,
+    lost: bool,
+    max_wait: Option<Duration>,
+) -> Result<(), Failure> {
+    let mut endpoints = nodes::endpoints(&mut Cluster::connect(&session.config)?)?;
+    if endpoints.remove(&node_id).is_none() {
+        let ids = table::list(endpoints.keys());
+        return Err(Failure::Refused(format!("node {node_id} is not in the cluster, whose nodes are {ids}")));
+    }
+    if endpoints.is_empty() {
+        return Err(Failure::Refused(format!("node {node_id} is the last node of the cluster; add another one first")));
+    }
+    // The leaving node stops serving requests once it has left, so only the others can report the end.
+    let mut config = session.config.clone();
+    config.addr = table::list(endpoints.values().map(|endpoint| &endpoint.address));
+    let mut others = Client::with_config(config)?;
+    super::start_removal(session, node_id, lost)?;
+    let mut remaining = || -> Result<ControlFlow<(), String>, Failure> {
+        let membership: Membership = parse_reply(others.cluster_status()?)?;
+        if membership.nodes.iter().all(|member| member.node_id != node_id) {
+            return Ok(ControlFlow::Break(()));
+        }
+        let metrics = nodes::metrics(&mut others)?.broker;
+        let share = metrics.balance.nodes.iter().find(|share| share.node == node_id);
+        let (leaders, bytes) = share.map_or((0, 0), |share| (share.leaders, share.disk.stored_bytes));
+        Ok(ControlFlow::Continue(format!(
+            "node {node_id} leads {} and holds {} in sealed segments; {} to replicate",
+            count(leaders, "partition"),
+            show_size(bytes),
+            count(metrics.under_replicated_segments, "segment")
+        )))
+    };
+    follow(session, max_wait, || match remaining() {
+        // Removing the Raft leader causes an election.
+        Err(Failure::Client(error)) if error.retry() != Retry::FailsAgain => {
+            Ok(ControlFlow::Continue(format!("waiting for the cluster: {error}")))
+        }
+        result => result,
+    })?;
+    let message = format!("node {node_id} has left the cluster, and can be stopped");
+    Ok(session.output.done(json!({ "node_id": node_id }), &message)?)
+}
+
+pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Result<(), Failure> {
+    let mut cluster = Cluster::connect(&session.config)?;
+    // The Raft leader's count of balanced checks when the command began, or when that node took over.
+    let mut baseline = None;
+    let shares = follow(session, max_wait, || {
+        let endpoints = nodes::endpoints(&mut cluster)?;
+        let all = nodes::all_metrics(&session.config, &endpoints);
+        for (id, endpoint) in &endpoints {
+            if let Some((_, text)) = node_problem(Some(endpoint), all.get(id).map(|status| &status.broker)) {
+                return Ok(ControlFlow::Continue(format!("node {id} {text}")));
+            }
+        }
+        let leader = all.into_iter().find(|(id, status)| status.raft.current_leader.map(node_of) == Some(*id));
+        let Some((leader, status)) = leader else {
+            return Ok(ControlFlow::Continue("waiting for a Raft leader".into()));
+        };
+        let balance = status.broker.balance;
+        let checks = balance.balanced_checks.ok_or_else(|| {
+            Failure::Refused(format!("node {leader} does not report on balancing; upgrade it, or use `balance`"))
+        })?;
+        let term = status.raft.current_term;
+        let (_, before) = *baseline.insert(baseline.filter(|(known, _)| *known == term).unwrap_or((term, checks)));
+        let incoming: u64 = balance.nodes.iter().map(|share| share.disk.incoming_bytes).sum();
+        let leaders_are_even = checks > before || balance.nodes.len() == 1;
+        if leaders_are_even && incoming == 0 {
+            return Ok(ControlFlow::Break(balance.nodes));
+        }
+        let leaders = table::list(balance.nodes.iter().map(|share| share.leaders));
+        let waiting = if leaders_are_even { "" } else { " (waiting for the balancer)" };
+        Ok(ControlFlow::Continue(format!("leaders per node: {leaders}{waiting}; {} to move", show_size(incoming))))
+    })?;
+    let message =
+        format!("the cluster is balanced; leaders per node: {}", table::list(shares.iter().map(|it| it.leaders)));
+    Ok(session.output.done(json!({ "nodes": shares }), &message)?)
+}

@@ -1,0 +1,208 @@
+//! Reads Kafka groups from their coordinators and cursors from `TOPICS`, and computes their lag.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Buf;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::describe_groups_response::DescribedGroup;
+use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest};
+use serde::Serialize;
+
+use crate::admin::did_you_mean;
+use crate::admin::partitions::Partitions;
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, check};
+use crate::output::Output;
+use crate::session::Session;
+
+const COORDINATOR_MOVING: &str = "a group coordinator is unavailable; see `walrus-cli cluster status`";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Kind {
+    Kafka,
+    Cursor,
+}
+
+impl Kind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Kind::Kafka => "kafka",
+            Kind::Cursor => "cursor",
+        }
+    }
+}
+
+/// The output of `group describe`. The field names of these types are a public interface.
+#[derive(Debug, Serialize)]
+pub(super) struct Group {
+    #[serde(rename = "group")]
+    pub(super) name: String,
+    #[serde(rename = "type")]
+    pub(super) kind: Kind,
+    /// Only Kafka groups have a state.
+    pub(super) state: Option<String>,
+    pub(super) members: Vec<Member>,
+    pub(super) partitions: Vec<Progress>,
+    pub(super) lag: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Member {
+    pub(super) id: String,
+    pub(super) client_id: String,
+    pub(super) host: String,
+    /// Partitions by topic.
+    pub(super) assignment: BTreeMap<String, Vec<i32>>,
+}
+
+/// A group's progress in one partition. The offset and the lag are unknown until the group has committed.
+#[derive(Debug, Serialize)]
+pub(super) struct Progress {
+    pub(super) topic: String,
+    pub(super) partition: i32,
+    pub(super) offset: Option<u64>,
+    pub(super) next_offset: u64,
+    pub(super) lag: Option<u64>,
+    pub(super) member_id: Option<String>,
+}
+
+/// Committed offsets by topic and partition.
+type Offsets = BTreeMap<(String, i32), u64>;
+
+impl Group {
+    fn new(name: String, kind: Kind, members: Vec<Member>, offsets: &Offsets, all: &Partitions) -> Self {
+        let mut owners: BTreeMap<(String, i32), Option<&Member>> =
+            offsets.keys().map(|key| (key.clone(), None)).collect();
+        for member in &members {
+            for (topic, indices) in &member.assignment {
+                owners.extend(indices.iter().map(|index| ((topic.clone(), *index), Some(member))));
+            }
+        }
+        let progress = owners.into_iter().filter_map(|(key, owner)| {
+            let (offset, partition) = (offsets.get(&key).copied(), all.get(&key.0, key.1)?);
+            Some(Progress {
+                topic: key.0,
+                partition: key.1,
+                offset,
+                next_offset: partition.next_offset,
+                lag: offset.map(|offset| partition.records_from(offset)),
+                member_id: owner.map(|member| member.id.clone()),
+            })
+        });
+        let partitions: Vec<Progress> = progress.collect();
+        let lag = partitions.iter().filter_map(|it| it.lag).sum();
+        Group { name, kind, state: None, members, partitions, lag }
+    }
+
+    fn kafka(described: &DescribedGroup, offsets: &Offsets, all: &Partitions) -> Self {
+        let is_consumer = described.protocol_type.as_str() == "consumer";
+        let members = described.members.iter().map(|member| Member {
+            id: member.member_id.to_string(),
+            client_id: member.client_id.to_string(),
+            host: member.client_host.trim_start_matches('/').into(),
+            assignment: assignment(&member.member_assignment).filter(|_| is_consumer).unwrap_or_default(),
+        });
+        let group = Group::new(described.group_id.to_string(), Kind::Kafka, members.collect(), offsets, all);
+        Group { state: Some(described.group_state.to_string()), ..group }
+    }
+
+    pub(super) fn topics(&self) -> BTreeSet<&str> {
+        self.partitions.iter().map(|it| it.topic.as_str()).collect()
+    }
+}
+
+/// Decodes an assignment of the consumer protocol. Any client can write these bytes, so no length in them is trusted.
+fn assignment(mut bytes: &[u8]) -> Option<BTreeMap<String, Vec<i32>>> {
+    let _version = bytes.try_get_i16().ok()?;
+    let mut topics = BTreeMap::new();
+    for _ in 0..bytes.try_get_i32().ok()? {
+        let length = bytes.try_get_u16().ok()?;
+        let topic = String::from_utf8_lossy(bytes.split_off(..usize::from(length))?).into_owned();
+        let partitions = (0..bytes.try_get_i32().ok()?).map(|_| bytes.try_get_i32().ok());
+        topics.insert(topic, partitions.collect::<Option<_>>()?);
+    }
+    Some(topics)
+}
+
+/// The groups of a cluster.
+#[derive(Debug)]
+pub(super) struct Groups {
+    pub(super) cluster: Cluster,
+    pub(super) names: BTreeSet<String>,
+    /// The wanted groups, by name. A Kafka group comes before a cursor with the same name.
+    pub(super) loaded: Vec<Group>,
+    partitions: Partitions,
+}
+
+impl Groups {
+    /// Lists all groups, and reads the members and offsets of those for whose name `is_wanted` returns true.
+    pub(super) fn load(session: &mut Session, is_wanted: impl Fn(&str) -> bool) -> Result<Self, Failure> {
+        let mut cluster = Cluster::connect(&session.config)?;
+        let mut names = BTreeSet::new();
+        let described = cluster.retry(|cluster| kafka_groups(cluster, &mut names, &is_wanted))?;
+        // The ends are read after the committed offsets, so that no offset is beyond its end.
+        let partitions = Partitions::load(session)?;
+        let mut cursors: BTreeMap<&String, Offsets> = BTreeMap::new();
+        for (topic, index, partition) in partitions.iter() {
+            for (name, offset) in &partition.cursors {
+                cursors.entry(name).or_default().insert((topic.into(), index), *offset);
+            }
+        }
+        names.extend(cursors.keys().map(|name| (*name).clone()));
+        let cursors = cursors.iter().filter(|(name, _)| is_wanted(name));
+        let mut loaded: Vec<Group> = cursors
+            .map(|(name, offsets)| Group::new((*name).clone(), Kind::Cursor, Vec::new(), offsets, &partitions))
+            .chain(described.iter().map(|(group, offsets)| Group::kafka(group, offsets, &partitions)))
+            .collect();
+        loaded.sort_by(|a, b| (&a.name, a.kind).cmp(&(&b.name, b.kind)));
+        Ok(Groups { cluster, names, loaded, partitions })
+    }
+
+    /// Fails with the closest name and `remedy` if no group was loaded.
+    pub(super) fn require(&self, name: &str, remedy: &str) -> Result<(), Failure> {
+        if !self.loaded.is_empty() {
+            return Ok(());
+        }
+        let hint = did_you_mean(name, self.names.iter().map(String::as_str));
+        Err(Failure::Refused(format!("group `{name}` does not exist; {hint}{remedy}")))
+    }
+
+    pub(super) fn warn_if_unavailable(&self, output: &Output) {
+        let topics: BTreeSet<&str> = self.loaded.iter().flat_map(Group::topics).collect();
+        self.partitions.warn_if_unavailable(output, |topic| topics.contains(topic));
+    }
+}
+
+/// Asks each node for the groups that it coordinates. Adds all names to `names`, and returns the wanted groups.
+fn kafka_groups(
+    cluster: &mut Cluster,
+    names: &mut BTreeSet<String>,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<(DescribedGroup, Offsets)>, KafkaError> {
+    let mut all = Vec::new();
+    for node in cluster.metadata(Some(&[]))?.brokers {
+        let node = To::Node(node.node_id.0);
+        let listed = cluster.call(node, &ListGroupsRequest::default())?;
+        check(listed.error_code, Some(COORDINATOR_MOVING))?;
+        names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
+        let wanted = listed.groups.into_iter().map(|group| group.group_id).filter(|id| is_wanted(id));
+        for group in cluster.call(node, &DescribeGroupsRequest::default().with_groups(wanted.collect()))?.groups {
+            // The group was deleted after it was listed.
+            if group.error_code == ResponseError::GroupIdNotFound.code() {
+                continue;
+            }
+            check(group.error_code, Some(COORDINATOR_MOVING))?;
+            let request = OffsetFetchRequest::default().with_group_id(group.group_id.clone()).with_topics(None);
+            let fetched = cluster.call(node, &request)?;
+            check(fetched.error_code, Some(COORDINATOR_MOVING))?;
+            let offsets = fetched.topics.iter().flat_map(|topic| {
+                topic.partitions.iter().filter_map(|it| {
+                    Some(((topic.name.to_string(), it.partition_index), u64::try_from(it.committed_offset).ok()?))
+                })
+            });
+            all.push((group, offsets.collect()));
+        }
+    }
+    Ok(all)
+}

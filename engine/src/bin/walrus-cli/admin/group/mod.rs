@@ -1,0 +1,139 @@
+//! `walrus-cli group`, for Kafka consumer groups and for the cursors of `GET`. The doc comments on the clap types are
+//! the `--help` text.
+
+mod change;
+mod load;
+
+use std::io::{self, Write};
+
+use clap::Subcommand;
+use serde_json::json;
+
+use self::load::{Group, Groups, Kind};
+use crate::failure::Failure;
+use crate::output::table::{self, Table, or_dash, print_fields};
+use crate::output::{Output, thousands};
+use crate::session::Session;
+
+/// A subcommand of `group`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// List the consumer groups and cursors with their members and lag
+    #[command(alias = "ls")]
+    List,
+    /// Show a group's members, their partitions, and the lag of each partition
+    Describe {
+        /// Name of the group
+        group: String,
+    },
+    /// Move a group's offsets; stop its consumers first
+    Seek(change::SeekArgs),
+    /// Delete a group and its offsets; stop its consumers first
+    Delete(change::DeleteArgs),
+}
+
+impl GroupCommand {
+    pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
+        match self {
+            GroupCommand::List => list(session),
+            GroupCommand::Describe { group } => describe(session, group),
+            GroupCommand::Seek(args) => change::seek(session, args),
+            GroupCommand::Delete(args) => change::delete(session, args),
+        }
+    }
+}
+
+/// Returns the names of all groups, for completion.
+pub(crate) fn names(session: &mut Session) -> Result<Vec<String>, Failure> {
+    Ok(Groups::load(session, |_| false)?.names.into_iter().collect())
+}
+
+fn list(session: &mut Session) -> Result<(), Failure> {
+    let groups = Groups::load(session, |_| true)?;
+    let output = &session.output;
+    groups.warn_if_unavailable(output);
+    if output.is_json() {
+        let row = |group: &Group| {
+            json!({
+                "group": group.name,
+                "type": group.kind,
+                "state": group.state,
+                "members": group.members.len(),
+                "topics": group.topics(),
+                "lag": group.lag,
+            })
+        };
+        return Ok(output.json(&groups.loaded.iter().map(row).collect::<Vec<_>>())?);
+    }
+    if groups.loaded.is_empty() {
+        output.note("no groups yet; a group appears once it has read a topic");
+        return Ok(());
+    }
+    let mut table = Table::new(&["GROUP", "TYPE", "STATE", ">MEMBERS", ">LAG", "TOPICS"]);
+    for group in &groups.loaded {
+        table.row(&[
+            group.name.clone(),
+            group.kind.name().into(),
+            or_dash(group.state.as_ref()),
+            or_dash((group.kind == Kind::Kafka).then_some(group.members.len())),
+            thousands(group.lag),
+            table::list(group.topics()),
+        ]);
+    }
+    Ok(table.print(output)?)
+}
+
+fn describe(session: &mut Session, name: &str) -> Result<(), Failure> {
+    let groups = Groups::load(session, |group| group == name)?;
+    groups.require(name, "`group list` lists the groups")?;
+    let output = &session.output;
+    groups.warn_if_unavailable(output);
+    for (index, group) in groups.loaded.iter().enumerate() {
+        if output.is_json() {
+            output.json(group)?;
+            continue;
+        }
+        if index > 0 {
+            writeln!(io::stdout())?;
+        }
+        print(group, output)?;
+    }
+    Ok(())
+}
+
+fn print(group: &Group, output: &Output) -> io::Result<()> {
+    let mut fields = vec![("GROUP", group.name.clone()), ("TYPE", group.kind.name().into())];
+    if let Some(state) = &group.state {
+        fields.extend([("STATE", state.clone()), ("MEMBERS", group.members.len().to_string())]);
+    }
+    fields.push(("TOTAL LAG", thousands(group.lag)));
+    print_fields(output, &fields)?;
+    // Member ids are long, so the partition table refers to the members by number.
+    if !group.members.is_empty() {
+        let mut table = Table::new(&[">MEMBER", "CLIENT", "HOST", ">PARTITIONS", "ID"]);
+        for (index, member) in group.members.iter().enumerate() {
+            let partitions: usize = member.assignment.values().map(Vec::len).sum();
+            let (client, host, id) = (member.client_id.clone(), member.host.clone(), member.id.clone());
+            table.row(&[(index + 1).to_string(), client, host, partitions.to_string(), id]);
+        }
+        writeln!(io::stdout())?;
+        table.print(output)?;
+    }
+    if group.partitions.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::new(&["TOPIC", ">PARTITION", ">OFFSET", ">END", ">LAG", ">MEMBER"]);
+    for it in &group.partitions {
+        let member = group.members.iter().position(|member| Some(&member.id) == it.member_id.as_ref());
+        table.row(&[
+            it.topic.clone(),
+            it.partition.to_string(),
+            or_dash(it.offset),
+            it.next_offset.to_string(),
+            or_dash(it.lag.map(thousands)),
+            or_dash(member.map(|index| index + 1)),
+        ]);
+    }
+    writeln!(io::stdout())?;
+    table.print(output)
+}

@@ -1,0 +1,179 @@
+//! `topic create` and `topic alter`.
+
+use clap::value_parser;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
+use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+use kafka_protocol::messages::{CreatePartitionsRequest, CreateTopicsRequest, IncrementalAlterConfigsRequest};
+use serde_json::json;
+
+use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Settings, TOPIC_RESOURCE};
+use crate::admin::{count, did_you_mean};
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
+use crate::session::Session;
+
+/// The operations of `IncrementalAlterConfigs`.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CreateArgs {
+    /// Name of the new topic, using the characters A-Z a-z 0-9 . _ -
+    name: String,
+    /// Number of partitions; defaults to the broker's --kafka-partitions
+    #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i32).range(1..))]
+    partitions: Option<i32>,
+    /// Replicas of each partition, at most one per node; defaults to 3
+    #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i16).range(1..))]
+    replicas: Option<i16>,
+    #[command(flatten)]
+    settings: SettingArgs,
+    /// Succeed without changing anything if the topic exists
+    #[arg(long)]
+    if_not_exists: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct AlterArgs {
+    /// Name of the topic
+    topic: String,
+    /// New number of partitions; it cannot be lowered, and keys may map to other partitions afterwards
+    #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i32).range(1..))]
+    partitions: Option<i32>,
+    #[command(flatten)]
+    settings: SettingArgs,
+    /// Restore the default of a setting; may be repeated
+    #[arg(long, value_name = "KEY")]
+    reset: Vec<String>,
+}
+
+pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Failure> {
+    let (name, changes) = (args.name.as_str(), args.settings.changes(&[])?);
+    let configs = changes.iter().filter_map(|(key, value)| {
+        Some(CreatableTopicConfig::default().with_name(text(key)).with_value(Some(text(value.as_ref()?))))
+    });
+    let topic = CreatableTopic::default()
+        .with_name(topic_name(name))
+        .with_num_partitions(args.partitions.unwrap_or(-1))
+        .with_replication_factor(args.replicas.unwrap_or(-1))
+        .with_configs(configs.collect());
+    let mut cluster = Cluster::connect(&session.config)?;
+    // Kafka's settings can make a topic `synced`, but none undoes a broker's default.
+    if args.settings.durability == Some(Durability::PageCache)
+        && send_creation(&mut cluster, &topic, true).is_ok_and(|would_be| settings::is_synced(&settings_of(&would_be)))
+    {
+        return Err(Failure::Refused(format!(
+            "--durability: the broker's default is synced, which this command cannot lower; use `walrus-cli register \
+             {name} durability=page-cache`"
+        )));
+    }
+    let created = match send_creation(&mut cluster, &topic, false) {
+        Err(error) if error.code() == Some(ResponseError::TopicAlreadyExists) => {
+            if args.if_not_exists {
+                let fields = json!({ "topic": name, "created": false });
+                return Ok(session.output.done(fields, &format!("`{name}` already exists"))?);
+            }
+            return Err(Failure::Refused(format!(
+                "topic `{name}` already exists; change it with `topic alter`, or add --if-not-exists"
+            )));
+        }
+        created => created?,
+    };
+    let (partitions, replicas) = (created.num_partitions as u64, created.replication_factor as u64);
+    if let Some(wanted) = args.replicas.filter(|wanted| *wanted > created.replication_factor) {
+        let nodes = count(replicas, "node");
+        session.output.note(&format!("the cluster has {nodes}; the topic gets {wanted} replicas as nodes are added"));
+    }
+    let fields = json!({ "topic": name, "created": true, "partitions": partitions, "replicas": replicas });
+    let message =
+        format!("created `{name}` with {} and {}", count(partitions, "partition"), count(replicas, "replica"));
+    Ok(session.output.done(fields, &message)?)
+}
+
+fn send_creation(
+    cluster: &mut Cluster,
+    topic: &CreatableTopic,
+    validate_only: bool,
+) -> Result<CreatableTopicResult, KafkaError> {
+    let request = CreateTopicsRequest::default().with_topics(vec![topic.clone()]).with_validate_only(validate_only);
+    let result = cluster.call(To::Any, &request)?.topics.pop();
+    let result = result.ok_or_else(|| KafkaError::Protocol("the broker's response omits the topic".into()))?;
+    check(result.error_code, result.error_message.as_deref())?;
+    Ok(result)
+}
+
+fn settings_of(topic: &CreatableTopicResult) -> Settings {
+    let configs = topic.configs.iter().flatten();
+    configs.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect()
+}
+
+pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failure> {
+    let (topic, changes) = (args.topic.as_str(), args.settings.changes(&args.reset)?);
+    if changes.is_empty() && args.partitions.is_none() {
+        return Err(Failure::Usage("nothing to change; give a flag such as --retention 7d or --partitions 12".into()));
+    }
+    let mut cluster = Cluster::connect(&session.config)?;
+    let existing = cluster.topic(topic)?.partitions.len() as i32;
+    if args.partitions.is_some_and(|wanted| wanted < existing) {
+        return Err(Failure::Refused(format!(
+            "--partitions: `{topic}` has {existing} partitions, and none can be removed; give a higher number"
+        )));
+    }
+    // The broker accepts the reset of an unknown setting, which would hide a typo.
+    let before = settings::load_one(&mut cluster, topic)?;
+    if let Some(unknown) = changes.keys().find(|name| !before.contains_key(*name)) {
+        let hint = did_you_mean(unknown, before.keys().map(String::as_str));
+        return Err(Failure::Usage(format!(
+            "there is no setting `{unknown}`; {hint}`topic describe {topic} --all` lists the settings"
+        )));
+    }
+    let wants_page_cache = args.settings.durability == Some(Durability::PageCache);
+    let stays_synced = |outcome: &str| {
+        let text = format!("--durability: `{topic}` was created synced, which cannot be lowered; {outcome}");
+        Failure::Refused(text)
+    };
+    if wants_page_cache && before.get(FLUSH[0]).is_some_and(|it| it.limit().is_some() && it.source != "topic") {
+        return Err(stays_synced("nothing was changed"));
+    }
+    // Validating the partitions first means that an invalid argument changes nothing.
+    let grown = args.partitions.filter(|wanted| *wanted > existing);
+    grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, true))?;
+    if !changes.is_empty() {
+        change_settings(&mut cluster, topic, &changes)?;
+    }
+    grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, false))?;
+    // An override hides the durability with which the topic was created.
+    if wants_page_cache && settings::is_synced(&settings::load_one(&mut cluster, topic)?) {
+        return Err(stays_synced("any other changes were made"));
+    }
+    let partitions = args.partitions.unwrap_or(existing);
+    let shown = changes.iter().map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
+    let shown: Vec<String> =
+        args.partitions.map(|count| format!("partitions={count}")).into_iter().chain(shown).collect();
+    let fields = json!({ "topic": topic, "partitions": partitions, "settings": changes });
+    Ok(session.output.done(fields, &format!("`{topic}` has {}", shown.join(", ")))?)
+}
+
+fn add_partitions(cluster: &mut Cluster, topic: &str, count: i32, validate_only: bool) -> Result<(), KafkaError> {
+    let topic = CreatePartitionsTopic::default().with_name(topic_name(topic)).with_count(count).with_assignments(None);
+    let request = CreatePartitionsRequest::default().with_topics(vec![topic]).with_validate_only(validate_only);
+    cluster.call(To::Any, &request)?.results.iter().try_for_each(|it| check(it.error_code, it.error_message.as_deref()))
+}
+
+fn change_settings(cluster: &mut Cluster, topic: &str, changes: &Changes) -> Result<(), KafkaError> {
+    let configs = changes.iter().map(|(name, value)| {
+        AlterableConfig::default()
+            .with_name(text(name))
+            .with_config_operation(if value.is_some() { SET } else { DELETE })
+            .with_value(value.as_deref().map(text))
+    });
+    let resource = AlterConfigsResource::default()
+        .with_resource_type(TOPIC_RESOURCE)
+        .with_resource_name(text(topic))
+        .with_configs(configs.collect());
+    let response = cluster.call(To::Any, &IncrementalAlterConfigsRequest::default().with_resources(vec![resource]))?;
+    response.responses.iter().try_for_each(|it| check(it.error_code, it.error_message.as_deref()))
+}

@@ -1,0 +1,198 @@
+//! `topic list` and `topic describe`.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use kafka_protocol::messages::BrokerId;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use serde::Serialize;
+
+use super::settings::{self, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
+use crate::admin::partitions::{Disks, Partitions};
+use crate::failure::Failure;
+use crate::kafka::Cluster;
+use crate::output::table::{self, Table, or_dash, print_fields};
+use crate::output::{Output, thousands};
+use crate::session::Session;
+use crate::units::{show_duration, show_size};
+
+/// One row of `topic list`. The field names of these types are a public interface.
+#[derive(Debug, Serialize)]
+struct Summary {
+    topic: String,
+    internal: bool,
+    partitions: usize,
+    replicas: usize,
+    records: u64,
+    /// On disk, summed over the replicas.
+    bytes: u64,
+    retention_ms: Option<u64>,
+    retention_bytes: Option<u64>,
+    durability: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+struct PartitionRow {
+    partition: i32,
+    leader: Option<i32>,
+    replicas: Vec<i32>,
+    in_sync: Vec<i32>,
+    first_offset: Option<u64>,
+    next_offset: Option<u64>,
+    records: u64,
+    bytes: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct Description {
+    #[serde(flatten)]
+    summary: Summary,
+    settings: Settings,
+    partition_details: Vec<PartitionRow>,
+}
+
+impl Summary {
+    fn new(topic: &MetadataResponseTopic, rows: &[PartitionRow], settings: &Settings) -> Self {
+        Summary {
+            topic: name(topic).into(),
+            internal: topic.is_internal,
+            partitions: rows.len(),
+            replicas: rows.iter().map(|row| row.replicas.len()).max().unwrap_or(0),
+            records: rows.iter().map(|row| row.records).sum(),
+            bytes: rows.iter().map(|row| row.bytes).sum(),
+            retention_ms: settings.get(RETENTION_MS).and_then(Setting::limit),
+            retention_bytes: settings.get(RETENTION_BYTES).and_then(Setting::limit),
+            durability: if settings::is_synced(settings) { "synced" } else { "page-cache" },
+        }
+    }
+
+    fn retention(&self) -> String {
+        let time = self.retention_ms.map(|ms| show_duration(Duration::from_millis(ms)));
+        let size = self.retention_bytes.map(|bytes| format!("{} per partition", show_size(bytes)));
+        let limits: Vec<String> = time.into_iter().chain(size).collect();
+        if limits.is_empty() { "unlimited".into() } else { limits.join(" or ") }
+    }
+}
+
+fn name(topic: &MetadataResponseTopic) -> &str {
+    topic.name.as_ref().map_or("", |name| name.as_str())
+}
+
+fn rows(topic: &MetadataResponseTopic, all: &Partitions, sizes: &BTreeMap<(&str, i32), u64>) -> Vec<PartitionRow> {
+    let ids = |nodes: &[BrokerId]| nodes.iter().map(|node| node.0).collect();
+    let rows = topic.partitions.iter().map(|partition| {
+        let index = partition.partition_index;
+        let offsets = all.get(name(topic), index);
+        PartitionRow {
+            partition: index,
+            leader: Some(partition.leader_id.0).filter(|leader| *leader >= 0),
+            replicas: ids(&partition.replica_nodes),
+            in_sync: ids(&partition.isr_nodes),
+            first_offset: offsets.map(|it| it.first_offset),
+            next_offset: offsets.map(|it| it.next_offset),
+            records: offsets.map_or(0, |it| it.records_from(0)),
+            bytes: sizes.get(&(name(topic), index)).copied().unwrap_or(0),
+        }
+    });
+    rows.collect()
+}
+
+pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure> {
+    let mut cluster = Cluster::connect(&session.config)?;
+    let metadata = cluster.metadata(None)?;
+    let topics: BTreeMap<&str, &MetadataResponseTopic> =
+        metadata.topics.iter().filter(|topic| internal || !topic.is_internal).map(|it| (name(it), it)).collect();
+    let names: Vec<&str> = topics.keys().copied().collect();
+    let settings = settings::load(&mut cluster, &names, Some(&[RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]]))?;
+    let disks = Disks::load(&mut cluster, metadata.brokers.iter().map(|node| node.node_id.0), &session.output);
+    let (partitions, sizes) = (Partitions::load(session)?, disks.bytes_by_partition());
+    let summaries: Vec<Summary> = topics
+        .iter()
+        .filter_map(|(name, topic)| Some(Summary::new(topic, &rows(topic, &partitions, &sizes), settings.get(*name)?)))
+        .collect();
+    let output = &session.output;
+    partitions.warn_if_unavailable(output, |topic| topics.contains_key(topic));
+    if output.is_json() {
+        return Ok(output.json(&summaries)?);
+    }
+    if summaries.is_empty() {
+        output.note("no topics yet; `topic create <name>` creates one");
+        return Ok(());
+    }
+    let mut table = Table::new(&["TOPIC", ">PARTITIONS", ">REPLICAS", ">RECORDS", ">SIZE", "RETENTION"]);
+    for it in &summaries {
+        let (partitions, replicas) = (it.partitions.to_string(), it.replicas.to_string());
+        table.row(&[
+            it.topic.clone(),
+            partitions,
+            replicas,
+            thousands(it.records),
+            show_size(it.bytes),
+            it.retention(),
+        ]);
+    }
+    Ok(table.print(output)?)
+}
+
+pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -> Result<(), Failure> {
+    let mut cluster = Cluster::connect(&session.config)?;
+    let described = cluster.topic(topic)?;
+    let mut settings = settings::load_one(&mut cluster, topic)?;
+    let nodes = cluster.metadata(Some(&[]))?.brokers;
+    let disks = Disks::load(&mut cluster, nodes.iter().map(|node| node.node_id.0), &session.output);
+    let partitions = Partitions::load(session)?;
+    partitions.warn_if_unavailable(&session.output, |name| name == topic);
+    let partition_details = rows(&described, &partitions, &disks.bytes_by_partition());
+    let summary = Summary::new(&described, &partition_details, &settings);
+    settings.retain(|_, setting| all_settings || setting.source == "topic");
+    let description = Description { summary, settings, partition_details };
+    Ok(if session.output.is_json() { session.output.json(&description) } else { description.print(&session.output) }?)
+}
+
+impl Description {
+    fn print(&self, output: &Output) -> io::Result<()> {
+        let summary = &self.summary;
+        let fields = [
+            ("TOPIC", summary.topic.clone()),
+            ("PARTITIONS", summary.partitions.to_string()),
+            ("REPLICAS", summary.replicas.to_string()),
+            ("RECORDS", thousands(summary.records)),
+            ("SIZE", format!("{} on all replicas", show_size(summary.bytes))),
+            ("RETENTION", summary.retention()),
+            ("DURABILITY", summary.durability.into()),
+        ];
+        print_fields(output, &fields)?;
+        if !self.settings.is_empty() {
+            let mut table = Table::new(&["SETTING", "VALUE", "SOURCE"]);
+            for (name, setting) in &self.settings {
+                let readable = setting.with_unit(name).map(|text| format!(" ({text})")).unwrap_or_default();
+                table.row(&[name.clone(), format!("{}{readable}", setting.value), setting.source.into()]);
+            }
+            writeln!(io::stdout())?;
+            table.print(output)?;
+        }
+        let mut table =
+            Table::new(&[">PARTITION", ">LEADER", "REPLICAS", "IN-SYNC", ">FIRST", ">NEXT", ">RECORDS", ">SIZE", ""]);
+        for row in &self.partition_details {
+            let problem = match row.leader {
+                None => "no leader",
+                Some(_) if row.in_sync.len() < row.replicas.len() => "under-replicated",
+                Some(_) => "",
+            };
+            table.row(&[
+                row.partition.to_string(),
+                or_dash(row.leader),
+                table::list(&row.replicas),
+                table::list(&row.in_sync),
+                or_dash(row.first_offset),
+                or_dash(row.next_offset),
+                thousands(row.records),
+                show_size(row.bytes),
+                problem.into(),
+            ]);
+        }
+        writeln!(io::stdout())?;
+        table.print(output)
+    }
+}

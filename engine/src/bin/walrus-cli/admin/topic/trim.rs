@@ -1,0 +1,77 @@
+//! `topic trim`: advances the log start offset.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages::DeleteRecordsRequest;
+use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
+use serde_json::json;
+
+use crate::admin::count;
+use crate::admin::partitions::Partitions;
+use crate::admin::position::{Position, Selection};
+use crate::failure::Failure;
+use crate::kafka::{Cluster, KafkaError, To, by_leader, check, topic_name};
+use crate::session::Session;
+
+/// Maximum number of partitions per request. Each costs the broker one metadata write, and a request must not time out.
+const PARTITIONS_PER_REQUEST: usize = 100;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TrimArgs {
+    /// A topic such as orders, or one partition such as orders/3
+    #[arg(value_parser = Selection::parse)]
+    topic: Selection,
+    /// Delete the records before this: an offset, an ISO time, an age such as 7d, or `last` for all records
+    #[arg(long, value_name = "POSITION", value_parser = Position::parse)]
+    before: Position,
+    /// Only count the records that would be deleted
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure> {
+    let (selection, topic) = (&args.topic, args.topic.topic.as_str());
+    let mut cluster = Cluster::connect(&session.config)?;
+    if cluster.topic(topic)?.is_internal {
+        return Err(Failure::Refused(format!("`{topic}` is an internal topic, which the cluster trims by itself")));
+    }
+    let mut offsets: BTreeMap<i32, u64> =
+        selection.resolve(&mut cluster, args.before, "--before")?.into_iter().collect();
+    let partitions = Partitions::load(session)?;
+    let doomed = |index: i32, offset: u64| partitions.get(topic, index).map_or(0, |it| it.records_between(0, offset));
+    let records: u64 = offsets.iter().map(|(index, offset)| doomed(*index, *offset)).sum();
+    let starts: Vec<_> =
+        offsets.iter().map(|(index, offset)| json!({ "partition": index, "first_offset": offset })).collect();
+    let fields = json!({ "topic": topic, "records": records, "partitions": starts, "dry_run": args.dry_run });
+    let what = format!("{} from `{selection}`", count(records, "record"));
+    if args.dry_run {
+        return Ok(session.output.done(fields, &format!("would delete {what}"))?);
+    }
+    offsets.retain(|index, offset| partitions.get(topic, *index).is_none_or(|it| it.first_offset < *offset));
+    if !offsets.is_empty() {
+        session.confirm(&format!("Delete {what}?"))?;
+        cluster.retry(|cluster| delete_records(cluster, topic, &mut offsets))?;
+    }
+    Ok(session.output.done(fields, &format!("deleted {what}"))?)
+}
+
+/// Deletes the records before `offsets`, and removes the partitions that are done, so that a retry skips them.
+fn delete_records(cluster: &mut Cluster, topic: &str, offsets: &mut BTreeMap<i32, u64>) -> Result<(), KafkaError> {
+    let failed = format!("failed to trim some partitions of `{topic}`; run the command again");
+    for (leader, led) in by_leader(&cluster.try_topic(topic)?, offsets.keys().copied())? {
+        for some in led.chunks(PARTITIONS_PER_REQUEST) {
+            let partition = |index: &i32| {
+                DeleteRecordsPartition::default().with_partition_index(*index).with_offset(offsets[index] as i64)
+            };
+            let asked = DeleteRecordsTopic::default()
+                .with_name(topic_name(topic))
+                .with_partitions(some.iter().map(partition).collect());
+            let response = cluster.call(To::Node(leader), &DeleteRecordsRequest::default().with_topics(vec![asked]))?;
+            for done in response.topics.iter().flat_map(|topic| &topic.partitions) {
+                check(done.error_code, Some(&failed))?;
+                offsets.remove(&done.partition_index);
+            }
+        }
+    }
+    Ok(())
+}
