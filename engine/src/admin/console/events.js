@@ -62,7 +62,7 @@ export function eventsPage(view) {
       table(rows, "No events were found.", [
         ["Time", "", (event) => quiet(event.replayed && "before ", time(event.at_ms).slice(0, -4))],
         ["Kind", "", ({ words }) => pill(words[0], words[1])],
-        ["Event", "wrap", ({ words }) => words[2]],
+        ["Event", "", ({ words }) => words[2]],
         ["Topics and partitions", "wrap", subjects],
       ]),
       el(

@@ -86,7 +86,10 @@ export function overviewPage({ root }) {
     Promise.all([
       cluster.then((cluster) => {
         show(top, summary(cluster));
-        show(nodes, el("h2", "Nodes"), nodeTable(cluster));
+        const isPartial = cluster.nodes.some((node) => node.ready == null);
+        const remark =
+          isPartial && quiet("The charts leave out the nodes that report no metrics, also for earlier times.");
+        show(nodes, remark, el("h2", "Nodes"), nodeTable(cluster));
       }),
       get("history").then((history) =>
         show(

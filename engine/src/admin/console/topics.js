@@ -93,14 +93,17 @@ function chain(topic, { index, segments, earlier_segments }) {
   return el("div.chain", earlier, segments.map(block));
 }
 
-function replicas({ leader, segments }) {
+function replicas({ leader, segments }, wanted) {
+  const length = wanted - segments.at(-1).replicas.length;
+  const missing = Array.from({ length }, () => el("span.node.critical", { title: "A replica is missing" }, "–"));
   return segments
     .at(-1)
     .replicas.toSorted(([a], [b]) => a - b)
     .map(([node, isHealthy]) => {
       if (!isHealthy) return el("span.node.critical", { title: `Node ${node} is unreachable or lacks records` }, node);
       return node === leader ? nodeBadge(node) : el("span.node.follower", { title: `Follower on node ${node}` }, node);
-    });
+    })
+    .concat(missing);
 }
 
 function partitionHealth({ leader, losses, gaps, under_replicated }) {
@@ -151,7 +154,7 @@ export function topicPage(view) {
       table(partitions, "All partitions are healthy.", [
         ["Partition", "", ({ index }) => el("a", { href: messagesHref(view.name, { partition: index }) }, index)],
         ["Health", "", partitionHealth],
-        ["Replicas", "", replicas],
+        ["Replicas", "", (partition) => replicas(partition, topic.replicas)],
         ["Segment chain, oldest first", "wide", (partition) => chain(view.name, partition)],
         ["First offset", "number", (partition) => partition.first_offset],
         ["Next offset", "number", (partition) => partition.next_offset],

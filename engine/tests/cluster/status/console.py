@@ -41,16 +41,16 @@ def main():
     with chromium(arguments.width, arguments.dark, height=720) as browser:
         browser.open_page(arguments.url)
         wait_for(browser, ["Nodes reachable"])
-        for step in arguments.steps:
-            if "open" in step:
-                browser.evaluate(f"location.hash = {json.dumps(step['open'])}")
-            if "click" in step:
-                browser.evaluate(f"document.querySelector({json.dumps(step['click'])}).click()")
-            wait_for(browser, step["shows"])
-            if "screenshot" in step:
-                browser.screenshot(step["screenshot"])
-            assert browser.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{step} overflows"
-            assert browser.evaluate("document.querySelector('main :is(img, script)') === null"), f"{step} has markup"
+        for action in arguments.steps:
+            if "open" in action:
+                browser.evaluate(f"location.hash = {json.dumps(action['open'])}")
+            if "click" in action:
+                browser.evaluate(f"document.querySelector({json.dumps(action['click'])}).click()")
+            wait_for(browser, action["shows"])
+            if "screenshot" in action:
+                browser.screenshot(action["screenshot"])
+            assert browser.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{action} overflows"
+            assert browser.evaluate("document.querySelector('main :is(img, script)') === null"), f"{action} has markup"
         assert not browser.errors, browser.errors
         foreign = [url for url in browser.urls if not url.startswith((arguments.url, "data:"))]
         assert not foreign, foreign
