@@ -3,3 +3,5 @@
 #[cfg(feature = "cli")]
 mod cli;
 mod examples;
+#[cfg(feature = "cli")]
+mod records;

@@ -1,0 +1,151 @@
+//! `topic backup` and `topic restore`.
+
+use std::fs;
+use std::os::unix::process::CommandExt;
+
+use serde_json::{Value, json};
+use walrus_testkit::eventually;
+use walrus_testkit::process::Broker;
+
+use super::{Cli, keyed_lines};
+
+fn settings(cli: &Cli, topic: &str) -> Value {
+    let mut state: Value = serde_json::from_str(&cli.run(&format!("state {topic}"))).expect("JSON");
+    // `REGISTER` and the Kafka API record the same value in different ways.
+    state["settings"]["overrides"] = Value::Null;
+    state["settings"].take()
+}
+
+/// Runs a backup that the kernel kills in the middle of a frame, when a file reaches `bytes`.
+fn killed_backup(cli: &Cli, dir: &str, bytes: u64) {
+    let mut command = cli.command(&format!("topic backup --to {dir}"));
+    let limit = |bytes| libc::rlimit { rlim_cur: bytes, rlim_max: bytes };
+    // SAFETY: `setrlimit` is async-signal-safe, and the limits outlive the calls.
+    unsafe {
+        command.pre_exec(move || {
+            libc::setrlimit(libc::RLIMIT_CORE, &limit(0));
+            libc::setrlimit(libc::RLIMIT_FSIZE, &limit(bytes));
+            Ok(())
+        });
+    }
+    assert_eq!(command.output().expect("walrus-cli runs").status.code(), None);
+}
+
+#[test]
+fn a_cluster_is_restored_with_its_settings_and_groups() {
+    let (old, new, dir) = (Broker::start(), Broker::start(), tempfile::tempdir().unwrap());
+    let (old, new, dir) = (Cli::of(&old), Cli::of(&new), dir.path().display());
+    old.run("register orders partitions=3 replicas=5 durability=synced acks=all retention_ms=86400000");
+    old.run("register text segment_bytes=65536");
+    old.run("register empty partitions=2");
+    old.feed("produce orders -K : -H a=b", keyed_lines(100, 10));
+    old.run("produce orders --key key1 --tombstone");
+    old.run("append text one two");
+    old.run("consume orders --group g --count 40");
+    old.run(&format!("topic backup --to {dir}"));
+    old.fails(&format!("topic backup --to {dir}"), "", "already holds a complete backup");
+
+    new.run(&format!("topic restore --from {dir}"));
+    for topic in ["orders", "text", "empty"] {
+        assert_eq!((new.records(topic), settings(&new, topic)), (old.records(topic), settings(&old, topic)));
+    }
+    assert!(!new.run("groups orders --json").contains("unfinished"));
+    assert_eq!(new.records("orders --group g"), old.records("orders --group g"));
+    new.run(&format!("topic restore --from {dir}"));
+    assert_eq!((new.records("orders").len(), new.records("orders --group g").len()), (101, 0));
+}
+
+#[test]
+fn a_killed_backup_is_incomplete_until_it_is_resumed() {
+    let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (cli, dir) = (Cli::of(&broker), dir.path().to_str().unwrap());
+    cli.run("register a");
+    cli.feed("produce a", keyed_lines(1000, 10_000));
+    let records = cli.run("consume a");
+    for bytes in [10, 100_000, 5_000_000] {
+        killed_backup(&cli, dir, bytes);
+        cli.fails(&format!("topic restore --from {dir} --as b"), "", if bytes > 10 { "incomplete" } else { "has no" });
+    }
+    cli.run("produce a later");
+    cli.fails(&format!("topic backup a --to {dir}"), "", "other topics");
+    cli.run(&format!("topic backup --to {dir}"));
+    cli.run(&format!("topic restore --from {dir} --as b"));
+    assert!(cli.run("consume b") == records);
+}
+
+#[test]
+fn retention_during_a_backup_leaves_no_hole_and_groups_follow_their_records() {
+    let (broker, dir) = (Broker::start_with(&["--retention-check-ms", "20"]), tempfile::tempdir().unwrap());
+    let (cli, dir) = (Cli::of(&broker), dir.path().to_str().unwrap());
+    cli.run("register a segment_bytes=1048576 retention_bytes=12000000");
+    cli.feed("produce a", keyed_lines(1000, 10_000));
+    cli.run("consume a --group g --count 990");
+    killed_backup(&cli, dir, 2_000_000);
+    cli.feed("produce a", keyed_lines(800, 10_000));
+    let first = || cli.records("a --count 1")[0]["offset"].as_u64().unwrap();
+    eventually("retention passes the copied records", || first() > 400);
+
+    let summary: Value = serde_json::from_str(&cli.run(&format!("topic backup --json --to {dir}"))).unwrap();
+    let kept = summary["records"].as_u64().unwrap();
+    assert!((10..600).contains(&kept) && summary["deleted_meanwhile"] == 1000 - kept, "{summary}");
+    cli.run(&format!("topic restore --from {dir} --as b"));
+    assert!(keyed_lines(1000, 10_000).ends_with(&cli.run("consume b")));
+    let unread = cli.records("b --group g");
+    assert_eq!((unread.len(), &unread[0]["offset"]), (10, &json!(kept - 10)));
+}
+
+#[test]
+fn a_restore_resumes_after_its_own_records_and_rejects_others() {
+    let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (cli, dir) = (Cli::of(&broker), dir.path().display());
+    for topic in ["a", "partial", "foreign"] {
+        cli.run(&format!("register {topic} partitions=2"));
+    }
+    cli.run("register narrow");
+    cli.feed("produce a -K :", keyed_lines(100, 10));
+    cli.run(&format!("topic backup a --to {dir}"));
+
+    cli.feed("produce partial --input json", cli.run("consume a --json --count 70"));
+    cli.run(&format!("topic restore --from {dir} --as partial"));
+    assert_eq!(cli.records("partial"), cli.records("a"));
+    cli.run("produce foreign other");
+    cli.fails(&format!("topic restore --from {dir} --as foreign"), "", "holds other records");
+    assert_eq!(cli.run("consume foreign"), "other\n");
+    cli.fails(&format!("topic restore --from {dir} --as narrow"), "", "the backup has 2");
+}
+
+#[test]
+fn a_corrupt_backup_is_rejected_before_anything_is_created() {
+    let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (cli, restore) = (Cli::of(&broker), format!("topic restore --from {}", dir.path().display()));
+    cli.run("register a");
+    cli.run("produce a hello");
+    cli.run(&format!("topic backup --to {}", dir.path().display()));
+    let (records, manifest) = (dir.path().join("topics/a/0.records"), dir.path().join("manifest.json"));
+    let (good, text) = (fs::read(&records).unwrap(), fs::read_to_string(&manifest).unwrap());
+    let flipped = |at: usize| [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat();
+    for bad in [flipped(4), flipped(31), flipped(good.len() - 2), good[1..].to_vec(), good.repeat(2), Vec::new()] {
+        fs::write(&records, bad).unwrap();
+        cli.fails(&format!("{restore} --as b"), "", "corrupt");
+        cli.fails(&format!("{restore} --check"), "", "corrupt");
+    }
+    fs::write(&records, good).unwrap();
+    cli.run(&format!("{restore} --check"));
+    fs::write(&manifest, text.replace("replicas=3", "replicas=1")).unwrap();
+    cli.fails(&format!("{restore} --as b"), "", "corrupt");
+    cli.fails("consume b", "", "does not exist");
+}
+
+#[test]
+fn retention_that_would_delete_restored_records_needs_a_decision() {
+    let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
+    let (cli, restore) = (Cli::of(&broker), format!("topic restore --from {}", dir.path().display()));
+    cli.run("register a retention_ms=86400000");
+    cli.feed("produce a --input json", r#"{"timestamp":1000,"value":"old"}"#);
+    cli.run(&format!("topic backup --to {}", dir.path().display()));
+    cli.fails(&format!("{restore} --as b"), "", "--retention unlimited");
+    cli.run(&format!("{restore} --as b --retention unlimited"));
+    cli.run(&format!("{restore} --as c --retention original"));
+    let retention = |topic| settings(&cli, topic)["retention_ms"].take();
+    assert_eq!((retention("b"), retention("c")), (Value::Null, json!(86_400_000)));
+}

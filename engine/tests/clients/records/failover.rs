@@ -1,0 +1,61 @@
+//! The commands on a cluster whose leaders fail.
+
+use std::io::Write;
+
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+
+use super::{Cli, keyed_lines, lines_of};
+
+fn cli_of(cluster: &Cluster) -> Cli {
+    Cli(cluster.addresses().into_iter().map(|(_, address)| address).collect::<Vec<_>>().join(","))
+}
+
+#[test]
+#[ignore = "slow"]
+fn produce_and_follow_survive_the_death_of_the_leader() {
+    let mut cluster = Cluster::start(3);
+    let cli = cli_of(&cluster);
+    cluster.register("a", &["segment_entries=1500"]);
+    let input = keyed_lines(20_000, 500);
+    let (mut producer, mut consumer) = (cli.spawn("produce a"), cli.spawn("consume a --follow --count 20000"));
+    let mut stdin = producer.stdin.take().unwrap();
+    std::thread::scope(|scope| {
+        let input = &input;
+        scope.spawn(move || stdin.write_all(input.as_bytes()).unwrap());
+        let mut lines = lines_of(&mut consumer);
+        for (index, expected) in input.lines().enumerate() {
+            assert_eq!(lines.next().as_deref(), Some(expected));
+            if index == 1000 {
+                let leader = cluster.leader(1, "a");
+                cluster.node_mut(leader).kill();
+            }
+        }
+    });
+    assert!(producer.wait().unwrap().success() && consumer.wait().unwrap().success());
+    assert!(cli.run("consume a") == input);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_restore_survives_its_own_death_and_that_of_the_leader() {
+    let (mut cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    let (cli, dir) = (cli_of(&cluster), dir.path().display());
+    cluster.register("a", &[]);
+    cluster.register("b", &[]);
+    let input = keyed_lines(100_000, 400);
+    cli.feed("produce a", &input);
+    cli.run(&format!("topic backup a --to {dir}"));
+    let restored = |cluster: &Cluster| cluster.state(1, "b")["next_offset"].as_u64().unwrap();
+
+    let mut restore = cli.spawn(&format!("topic restore --from {dir} --as b"));
+    eventually("the restore has begun", || restored(&cluster) > 0);
+    restore.kill().and_then(|()| restore.wait()).unwrap();
+    let before = restored(&cluster);
+    let mut restore = cli.spawn(&format!("topic restore --from {dir} --as b"));
+    eventually("the restore has resumed", || restored(&cluster) > before || restore.try_wait().unwrap().is_some());
+    let leader = cluster.leader(1, "b");
+    cluster.node_mut(leader).kill();
+    assert!(restore.wait().unwrap().success());
+    assert!(cli.run("consume b") == input);
+}
