@@ -1,4 +1,4 @@
-//! Tests of the embedded Walrus store.
+//! Tests of the embedded Walrus log.
 #![allow(clippy::unwrap_used)]
 
 mod common;

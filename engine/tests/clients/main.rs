@@ -5,3 +5,4 @@ mod cli;
 mod examples;
 #[cfg(feature = "cli")]
 mod records;
+mod rust_examples;

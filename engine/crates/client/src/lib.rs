@@ -1,11 +1,42 @@
-//! A client for the Walrus text protocol, used by `walrus-cli`, the benchmark drivers and the tests.
+//! A blocking client for the text protocol of Walrus, a Kafka-compatible distributed log.
+//!
+//! # Quick start
+//!
+//! Start a broker with `walrus --node-id 1`, then:
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use walrus_client::{Client, Durability, TopicSettings};
+//!
+//! let mut client = Client::connect("127.0.0.1:9091")?;
+//! client.register("orders", TopicSettings { durability: Some(Durability::Synced), ..TopicSettings::default() })?;
+//! let appended = client.append("orders", ["first", "second"].map(str::as_bytes))?;
+//!
+//! let fetched = client.fetch("orders", appended.first_offset, 100, 1 << 20, Duration::ZERO)?;
+//! for (offset, record) in fetched.with_offsets() {
+//!     println!("{offset}: {}", String::from_utf8_lossy(record));
+//! }
+//! # Ok::<(), walrus_client::ClientError>(())
+//! ```
+//!
+//! Any node of a cluster accepts any request. Where a call reads or writes records, the name `orders` means partition 0
+//! of that topic, and `orders/1` means partition 1.
+//!
+//! # Choosing a type
 //!
 //! * [`Client`] sends one request at a time and has a method for each verb.
 //! * [`Pipeline`] keeps many writes in flight, for throughput. Its halves, [`Sender`] and [`Receiver`], can run on
 //!   separate threads.
 //! * [`Reader`] reads a partition sequentially and prefetches the next batch.
 //!
-//! All of them block the calling thread, and none needs an async runtime.
+//! All of them block the calling thread, and none needs an async runtime. The crate's `examples` folder has a producer
+//! that uses a pipeline, and a consumer that uses a reader.
+//!
+//! # Errors
+//!
+//! Writes are never retried automatically. [`ClientError::retry`] says whether a retry is safe, and
+//! [`ClientError::code`] returns the [`ErrorCode`] of a request that the broker rejected.
 #![warn(missing_docs)]
 
 mod connection;
@@ -20,16 +51,18 @@ mod socket;
 use std::io::IoSlice;
 use std::time::{Duration, Instant};
 
-use walrus_common::level::Level;
-use walrus_common::records::{PREFIX_BYTES, Records, put_record};
-use walrus_common::types::{NodeId, SeekTo, TopicSettings};
+pub use walrus_common::level::Level;
+pub use walrus_common::records::Records;
+use walrus_common::records::{PREFIX_BYTES, put_record};
+pub use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation, SeekTo, TopicSettings};
 
 pub use self::connection::ClientConfig;
 use self::connection::Connection;
 pub use self::error::ClientError;
 pub use self::pipeline::{Outcome, Pipeline, PipelineConfig, Receiver, Sender};
 use self::protocol::frame::put_frame;
-use self::protocol::reply::{Appended, Fetched};
+pub use self::protocol::reply::{Appended, Fetched};
+pub use self::protocol::{ErrorCode, Retry};
 use self::protocol::{Reply, Request, valid_name, valid_partition};
 use self::read_buffer::ReadBuffer;
 pub use self::reader::{Reader, ReaderConfig};

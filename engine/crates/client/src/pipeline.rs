@@ -62,7 +62,8 @@ pub enum Outcome<'a> {
 
 /// Sends writes without waiting for their replies, from a single thread.
 ///
-/// After a send error it can no longer send, but outstanding replies can still be received.
+/// Requests are buffered, so call [`Pipeline::flush`] before waiting for their replies. Dropping the pipeline discards
+/// the buffered ones. After a send error it can no longer send, but outstanding replies can still be received.
 #[derive(Debug)]
 pub struct Pipeline {
     sender: Sender,

@@ -326,6 +326,22 @@ impl Store {
         self.running.identity.disk_id()
     }
 
+    /// Returns how often the page cache was lost while it may have held data of this directory that was not fsynced.
+    pub fn power_failures(&self) -> u64 {
+        self.running.identity.crashes()
+    }
+
+    /// Returns true if synced records may be lost because part of the journal was unreadable. Reset by [`Store::begun`].
+    pub fn journal_is_torn(&self) -> bool {
+        self.running.identity.journal_is_torn()
+    }
+
+    /// Makes the segment directory durable, and each of `segments` up to its local end. Blocks. A segment whose fsync
+    /// fails accepts no more records.
+    pub fn sync(&self, segments: &[Segment]) -> Result<(), StoreError> {
+        write::background_fsync::sync_now(&self.running.shared, segments)
+    }
+
     /// Returns the name of the I/O backend: `io_uring` or `blocking`.
     pub fn backend(&self) -> &'static str {
         self.running.backend

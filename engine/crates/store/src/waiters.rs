@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
@@ -86,14 +87,22 @@ thread_local! {
 }
 
 /// Calls `poll` until it is ready, and parks the thread between calls.
-pub fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+pub fn block_on<T>(poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+    block_on_until(None, poll).expect("a wait without a deadline does not time out")
+}
+
+/// Like [`block_on`], but returns `None` once `deadline` has passed.
+pub fn block_on_until<T>(deadline: Option<Instant>, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Option<T> {
     THREAD_WAKER.with(|waker| {
         let mut cx = Context::from_waker(waker);
         loop {
             if let Poll::Ready(value) = poll(&mut cx) {
-                return value;
+                return Some(value);
             }
-            std::thread::park();
+            match deadline {
+                Some(deadline) => std::thread::park_timeout(deadline.checked_duration_since(Instant::now())?),
+                None => std::thread::park(),
+            }
         }
     })
 }

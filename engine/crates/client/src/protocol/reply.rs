@@ -171,6 +171,11 @@ impl<'a> Fetched<'a> {
         self.next_offset.saturating_sub(self.records.len())
     }
 
+    /// Returns each record with its offset.
+    pub fn with_offsets(&self) -> impl Iterator<Item = (u64, &'a [u8])> + use<'a> {
+        (self.first_offset()..self.next_offset).zip(self.records)
+    }
+
     /// Parses the payload of the reply to `FETCH`.
     pub fn parse(payload: &'a [u8]) -> Result<Self, ReplyError> {
         const NUMBERS: ReplyError = ReplyError::Numbers("FETCH");

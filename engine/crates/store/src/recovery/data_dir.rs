@@ -80,7 +80,14 @@ pub(crate) struct Identity {
     inherits_unflushed: bool,
     needs_journal: bool,
     /// Holds the directory lock. The kernel releases it when the process exits.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for Identity {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process that is being spawned shares the lock until it calls `exec`.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl Identity {
@@ -114,16 +121,7 @@ impl Identity {
             record.mark = random_u64().map_err(failed)?.max(1);
         }
         let record = Mutex::new(record);
-        Ok(Identity {
-            path,
-            record,
-            boot_id,
-            mount_id,
-            machine_crashed,
-            inherits_unflushed,
-            needs_journal,
-            _lock: held,
-        })
+        Ok(Identity { path, record, boot_id, mount_id, machine_crashed, inherits_unflushed, needs_journal, lock: held })
     }
 
     /// Returns the random id that was chosen when the directory was created.

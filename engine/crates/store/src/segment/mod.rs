@@ -21,6 +21,7 @@ pub(crate) mod summary;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use walrus_common::records::RecordFormat;
@@ -32,7 +33,7 @@ use walrus_common::types::{Durability, Offset};
 pub(crate) use self::inner::Inner;
 use self::state::{FooterState, Incoming, Overrun, State};
 use self::summary::Summarizer;
-use crate::waiters::{Waiters, block_on};
+use crate::waiters::{Waiters, block_on, block_on_until};
 use crate::write::{group_commit, preallocate, zero_copy};
 use crate::{Appended, Observer, ReadBatch, RecordBytes, Role, SegmentSpec, Shared, SplitPolicy, StoreError};
 
@@ -240,6 +241,11 @@ impl Segment {
     /// Async form of [`Segment::poll_committed`].
     pub async fn wait_committed(&self, index: u64) -> Result<(), StoreError> {
         std::future::poll_fn(|cx| self.poll_committed(index, cx)).await
+    }
+
+    /// Blocking form of [`Segment::poll_committed`]. Returns false if `deadline` passes first.
+    pub fn wait_committed_until(&self, index: u64, deadline: Option<Instant>) -> Result<bool, StoreError> {
+        block_on_until(deadline, |cx| self.poll_committed(index, cx)).transpose().map(|done| done.is_some())
     }
 
     /// Polls until `local_end() >= index`, or returns the segment's failure. May write pending batches to the page

@@ -17,10 +17,10 @@ use walrus_common::types::Durability;
 
 use super::spare;
 use super::writeback::Schedule;
-use crate::Shared;
 use crate::format::{FlushedMark, MARK_POSITION};
 use crate::segment::Inner;
 use crate::segment::state::State;
+use crate::{Segment, Shared, StoreError};
 
 /// Maximum number of concurrent fsyncs.
 #[cfg(not(feature = "sim"))]
@@ -148,6 +148,24 @@ pub(crate) fn sync_dir(shared: &Shared) {
         tracing::warn!(%error, "failed to fsync the segment directory");
         shared.fsync_failed.store(true, Ordering::Relaxed);
     }
+}
+
+/// See [`crate::Store::sync`].
+pub(crate) fn sync_now(shared: &Shared, segments: &[Segment]) -> Result<(), StoreError> {
+    let needs_fsync = |segment: &&Segment| {
+        let state = segment.inner().state.lock();
+        // Synced records are durable already, in their file or in the journal.
+        segment.spec().durability == Durability::PageCache
+            && (state.fsync_failed || state.fsynced_position < state.durable_position)
+    };
+    let dirty: Vec<&Segment> = segments.iter().filter(needs_fsync).collect();
+    each(&dirty, |segment| fsync_or_fail(segment.inner()));
+    shared.files.sync_dir().map_err(|error| {
+        shared.fsync_failed.store(true, Ordering::Relaxed);
+        StoreError::io("fsyncing the segment directory", error)
+    })?;
+    let failed = dirty.iter().find(|segment| segment.inner().state.lock().fsync_failed);
+    failed.and_then(|segment| segment.failure()).map_or(Ok(()), Err)
 }
 
 /// Runs `work` on the segments in parallel, so that the device and the file system can batch the fsyncs.
