@@ -1,9 +1,14 @@
 //! Tests that a node whose release does not support the cluster's feature level finds that out and names the level.
 
+use std::num::NonZeroU64;
+
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{Command, Outcome};
 use walrus_metadata::{MetadataError, Setup};
+use walrus_security::Scram;
+use walrus_security::access::{Change, Refusal};
+use walrus_security::quota::QuotaKind;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{MetadataCluster, create, open, propose};
@@ -78,4 +83,26 @@ fn a_node_that_is_too_new_or_too_old_is_not_admitted() {
     raise_to_2(&cluster);
     assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "1")), Level(2));
     assert_eq!(cluster.state().nodes.len(), 1);
+}
+
+#[test]
+fn access_can_be_changed_only_from_level_2() {
+    let mut cluster = founded_at_level_1();
+    restart(&mut cluster, 1, "1-2");
+    let node = &cluster.nodes[&NodeId(1)];
+    let quota =
+        |user: String| Change::SetQuota { user: Some(user), kind: QuotaKind::Produce, rate: NonZeroU64::new(1) };
+    // More than fits into one command.
+    let mut changes: Vec<Change> = (0..1000).map(|number| quota(format!("{number:\\>1024}"))).collect();
+    changes[1] = quota(String::new());
+    changes[999] = Change::DeleteCredentials { user: "unknown".into(), scrams: Scram::ALL.into() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime");
+    runtime.block_on(node.ready());
+    let too_early = runtime.block_on(node.change_access(&changes)).expect_err("the level is 1");
+    assert!(too_early.to_string().contains("walrus-cli cluster upgrade"), "{too_early}");
+
+    raise_to_2(&cluster);
+    let results = runtime.block_on(node.change_access(&changes)).expect("is committed");
+    assert!(matches!((&results[1], &results[999]), (Err(Refusal::Invalid(_)), Err(Refusal::NotFound(_)))));
+    assert_eq!((results.iter().flatten().count(), node.access().borrow().quotas.users.len()), (998, 998));
 }

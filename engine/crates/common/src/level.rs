@@ -8,7 +8,7 @@
 //! | Level | Adds |
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
-//! | 2 | Not released yet: the console's requests to other nodes |
+//! | 2 | Not released yet: users, ACLs and quotas; the console's requests to other nodes |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -29,6 +29,8 @@ impl Level {
     pub const FIRST: Level = Level(1);
     /// The console asks other nodes for their metrics and groups over the peer port.
     pub const CONSOLE: Level = Level(2);
+    /// The metadata can hold users, ACLs and quotas.
+    pub const ACCESS: Level = Level(2);
 }
 
 impl Default for Level {

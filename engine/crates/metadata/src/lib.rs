@@ -21,6 +21,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
+mod access;
 pub mod balance;
 mod bootstrap;
 mod controller;

@@ -13,10 +13,10 @@ use std::os::fd::AsFd;
 #[cfg(not(feature = "sim"))]
 pub use real::{
     DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_received,
-    read_into, reset_on_close,
+    read_into, reset_on_close, shutdown_write,
 };
 #[cfg(not(feature = "sim"))]
-pub use tokio::net::tcp::OwnedReadHalf;
+pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 #[cfg(not(feature = "sim"))]
 pub use tokio::net::{TcpListener, TcpStream};
 
@@ -26,6 +26,8 @@ pub use crate::sim::net::DetachedListener;
 pub use crate::sim::net::DetachedStream;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::OwnedReadHalf;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::OwnedWriteHalf;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::TcpListener;
 #[cfg(feature = "sim")]
@@ -48,6 +50,8 @@ pub use crate::sim::net::has_received;
 pub use crate::sim::net::read_into;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::reset_on_close;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::shutdown_write;
 
 /// A congestion control algorithm without pacing that every kernel offers to unprivileged users.
 #[cfg(target_os = "linux")]
@@ -233,6 +237,11 @@ mod real {
     /// Makes the stream send a TCP reset when it is dropped. If the system refuses, it closes in the usual way.
     pub fn reset_on_close(stream: &TcpStream) {
         let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+    }
+
+    /// Ends the output of a stream that is shared, and therefore cannot be shut down through `AsyncWrite`.
+    pub fn shutdown_write(stream: &TcpStream) -> io::Result<()> {
+        SockRef::from(stream).shutdown(std::net::Shutdown::Write)
     }
 
     /// Registers a stream with the current runtime.

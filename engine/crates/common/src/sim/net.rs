@@ -61,6 +61,11 @@ pub fn has_received(_stream: &TcpStream, _bytes: usize) -> bool {
 /// Does nothing: simulated clients treat a reset and an orderly close alike.
 pub fn reset_on_close(_stream: &TcpStream) {}
 
+/// Fails: only TLS streams need this, and the simulation has none.
+pub fn shutdown_write(_stream: &TcpStream) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Returns the stream unchanged.
 pub fn attach(stream: DetachedStream) -> io::Result<TcpStream> {
     Ok(stream)

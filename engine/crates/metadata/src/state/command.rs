@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
+use walrus_security::Secret;
+use walrus_security::access::Change;
 
 use super::{CursorInfo, Incarnation, NodeInfo, Replica, TopicConfig};
 
@@ -228,6 +230,12 @@ pub enum Command {
     },
     /// Sets [`State::lease_limit`](crate::state::State::lease_limit). Proposed only by the Raft leader, for its term.
     SetLeaseLimit { ms: u32 },
+    /// Changes users, ACLs and quotas. Proposed by [`Metadata::change_access`](crate::Metadata::change_access).
+    ChangeAccess {
+        changes: Vec<Change>,
+        /// Random bytes, of which the state keeps the first that it gets.
+        seed: Secret,
+    },
 }
 
 /// The result of applying a command.

@@ -29,6 +29,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::{Level, is_default};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
+use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::config::{AppendRules, SEGMENT_BYTES, TopicConfig};
@@ -230,6 +231,9 @@ pub struct State {
     /// See [`State::lease_limit`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lease_limit_ms: Option<u32>,
+    /// Users, ACLs and quotas. Empty below [`Level::ACCESS`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub access: Access,
 }
 
 impl State {
@@ -282,6 +286,9 @@ impl State {
             }
             Command::DeleteGroups { segment, groups } => self.delete_groups(*segment, groups),
             Command::Seek { segment, group, generation, offset } => self.seek(*segment, group, *generation, *offset),
+            Command::ChangeAccess { changes, seed } => {
+                Outcome::Applied(self.access.apply(self.commands, seed, changes))
+            }
             Command::SetLeaseLimit { ms } => {
                 self.lease_limit_ms = Some(*ms);
                 Outcome::Applied(vec![true])

@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use walrus_common::level::{Level, LevelTracker, Levels, UnsupportedLevel};
 use walrus_common::platform::{atomic_file, exec};
+use walrus_security::access::AccessSnapshot;
 
 use super::compression::{pack_large, unpack};
 use super::log::file::{VERSION, check_version, crc, u32_at, u64_at};
@@ -80,6 +81,8 @@ pub(crate) struct View {
     /// The applied index at which this process last saw the level rise, or 0.
     raised_index: AtomicU64,
     pub(crate) events: Events,
+    /// Follows [`State::access`].
+    access: watch::Sender<Arc<AccessSnapshot>>,
 }
 
 impl View {
@@ -98,6 +101,11 @@ impl View {
     /// Subscribes to the index of the last applied entry.
     pub(crate) fn index(&self) -> watch::Receiver<u64> {
         self.index.subscribe()
+    }
+
+    /// Subscribes to the users, ACLs and quotas.
+    pub(crate) fn access(&self) -> watch::Receiver<Arc<AccessSnapshot>> {
+        self.access.subscribe()
     }
 
     /// Returns the last index covered by a durable snapshot. The log may be purged up to it.
@@ -134,6 +142,9 @@ impl View {
         if applied.state.level != self.level.applied() {
             self.level.set_applied(applied.state.level);
             self.raised_index.store(index, Ordering::Release);
+        }
+        if applied.state.access.version != self.access.borrow().version {
+            self.access.send_replace(Arc::new(AccessSnapshot::new(applied.state.access.clone())));
         }
         // Publish under the lock, so that the index never runs ahead of the readable state.
         self.index.send_replace(index);
@@ -200,6 +211,7 @@ impl StateMachine {
         let index = applied.last.map_or(0, |id| id.index);
         level.set_applied(applied.state.level);
         let view = View {
+            access: watch::Sender::new(Arc::new(AccessSnapshot::new(applied.state.access.clone()))),
             applied: RwLock::new(applied),
             index: watch::Sender::new(index),
             snapshot_index: watch::Sender::new(index),

@@ -243,3 +243,24 @@ async fn nothing_is_applied_or_saved_beyond_an_unsupported_level() {
     assert!(matches!(open("1"), Err(MetadataError::Level(UnsupportedLevel { level: Level(2), .. }))));
     assert_eq!(open("2-3").expect("opens").view.level.applied(), Level(2));
 }
+
+#[tokio::test]
+async fn access_is_published_after_a_change_a_restart_and_a_snapshot_from_the_leader() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let open = |name| StateMachine::open(&dir.path().join(name), Levels::SUPPORTED).expect("opens");
+    let commands: Vec<Command> = serde_json::from_str(include_str!("golden/level2/commands.json")).expect("is valid");
+    let payload = EntryPayload::Normal(Batch { commands, ..Batch::default() });
+    let (mut leader, mut follower) = (open("leader"), open("follower"));
+    let (mut on_leader, on_follower) = (leader.view.access(), follower.view.access());
+    leader.apply([Entry { payload, ..entry(1, 1, "") }]).await.expect("applies");
+    assert_eq!(on_leader.borrow_and_update().acls.len(), 10);
+    leader.apply([entry(1, 2, "t")]).await.expect("applies");
+    assert!(!on_leader.has_changed().expect("is open"), "other commands do not disturb the connections");
+
+    let Snapshot { meta, snapshot } = leader.build_snapshot().await.expect("builds");
+    follower.install_snapshot(&meta, snapshot).await.expect("installs");
+    assert!(on_follower.has_changed().expect("is open"));
+    for access in [on_follower, open("leader").view.access()] {
+        assert_eq!(***access.borrow(), ***on_leader.borrow());
+    }
+}

@@ -11,7 +11,7 @@ use walrus_common::types::PartitionId;
 
 #[test]
 fn commands() {
-    golden::check::<Command>(include_str!("level1/commands.json"));
+    golden::check::<Command>(concat!(include_str!("level1/commands.json"), include_str!("level2/commands.json")));
 }
 
 #[test]
@@ -45,6 +45,15 @@ fn rpc_replies() {
 #[test]
 fn snapshot() {
     golden::check::<Content>(include_str!("level1/snapshot.json"));
+}
+
+#[test]
+fn access_in_a_snapshot() {
+    // The fixture of the commands has all variants of the enums in an ACL.
+    golden::check_except::<Content>(
+        include_str!("level2/access_snapshot.json"),
+        &["Topic", "Literal", "Read", "Allow"],
+    );
 }
 
 #[test]

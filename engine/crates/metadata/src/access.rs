@@ -1,0 +1,48 @@
+//! Reads and changes the cluster's users, ACLs and quotas.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use walrus_common::level::Level;
+use walrus_security::Secret;
+use walrus_security::access::{AccessSnapshot, Change, Refusal};
+
+use crate::state::{Command, Outcome};
+use crate::{Metadata, MetadataError};
+
+/// Maximum number of changes per command. A valid change encodes to less than 5 KiB, and a command may have 1 MiB.
+const CHANGES_MAX: usize = 200;
+
+impl Metadata {
+    /// Subscribes to the locally applied users, ACLs and quotas. `has_changed` costs one atomic load, and other changes
+    /// to the metadata do not trigger it. The value may be out of date until [`Metadata::caught_up`] succeeds.
+    pub fn access(&self) -> watch::Receiver<Arc<AccessSnapshot>> {
+        self.raft_node.view.access()
+    }
+
+    /// Validates and applies changes in order, and returns one result for each once [`Metadata::access`] shows them on
+    /// this node. Fails with `LevelTooLow` below [`Level::ACCESS`]. After another error, some may have been applied.
+    pub async fn change_access(&self, changes: &[Change]) -> Result<Vec<Result<(), Refusal>>, MetadataError> {
+        if self.level() < Level::ACCESS {
+            // Another node may have raised the level just now.
+            self.catch_up().await?;
+        }
+        if self.level() < Level::ACCESS {
+            return Err(MetadataError::LevelTooLow { feature: "users, ACLs and quotas", needed: Level::ACCESS });
+        }
+        let mut results: Vec<_> = changes.iter().map(|change| change.validate().map_err(Refusal::from)).collect();
+        let mut valid: Vec<_> = changes.iter().zip(&mut results).filter(|(_, result)| result.is_ok()).collect();
+        for chunk in valid.chunks_mut(CHANGES_MAX) {
+            let seed = Secret::random()
+                .map_err(|error| MetadataError::io("generate a seed for", &self.dir, std::io::Error::other(error)))?;
+            let changes = chunk.iter().map(|(change, _)| (*change).clone()).collect();
+            let Outcome::Applied(flags) = self.propose(Command::ChangeAccess { changes, seed }).await? else {
+                return Err(MetadataError::Unknown);
+            };
+            for ((change, result), _) in chunk.iter_mut().zip(flags).filter(|(_, is_applied)| !is_applied) {
+                **result = Err(change.refusal());
+            }
+        }
+        Ok(results)
+    }
+}

@@ -1,0 +1,183 @@
+//! The users, ACLs and quotas of a cluster. They are part of the replicated metadata, so [`Access::apply`] must give
+//! the same result in every release, and that includes its limits.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::num::NonZeroU64;
+use std::ops::Deref;
+use std::sync::OnceLock;
+
+use serde::{Deserialize, Serialize};
+
+use crate::acl::{Acl, Index, Rules, is_name};
+use crate::quota::{QuotaKind, Quotas};
+use crate::{Credential, Principal, Scram, Secret, SecurityError, check_user_name, require};
+
+/// A user who logs in with a password.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct User {
+    /// The number of the metadata command that created the user. It tells a user from an earlier one of the same name.
+    pub id: u64,
+    /// One or two credentials, in the order of [`Scram::ALL`].
+    pub credentials: Vec<Credential>,
+}
+
+/// One atomic change. Applying it twice has the same effect as applying it once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum Change {
+    /// Adds or replaces credentials, and creates the user if necessary. A credential of another variant stays valid.
+    SetCredentials { user: String, credentials: Vec<Credential> },
+    /// Deletes credentials, all of which must exist. The user is deleted with the last one; its ACLs and quotas stay.
+    DeleteCredentials { user: String, scrams: Vec<Scram> },
+    /// Adds an ACL unless it exists.
+    CreateAcl(Acl),
+    /// Deletes an ACL, which must exist.
+    DeleteAcl(Acl),
+    /// Sets a limit in bytes per second, or removes it. `user` is `None` for the default.
+    SetQuota { user: Option<String>, kind: QuotaKind, rate: Option<NonZeroU64> },
+}
+
+/// Why a [`Change`] had no effect.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error(transparent)]
+    Invalid(#[from] SecurityError),
+    #[error("the {0} does not exist")]
+    NotFound(&'static str),
+    #[error("the cluster already has the maximum of {limit} {what}; delete some first")]
+    Full { what: &'static str, limit: usize },
+}
+
+impl Change {
+    /// Checks what does not depend on the current state.
+    pub fn validate(&self) -> Result<(), SecurityError> {
+        let check_count = |count| require((1..=Scram::ALL.len()).contains(&count), "name one or two SCRAM mechanisms");
+        match self {
+            Change::SetCredentials { user, credentials } => check_user_name(user).and(check_count(credentials.len())),
+            Change::DeleteCredentials { user, scrams } => check_user_name(user).and(check_count(scrams.len())),
+            Change::CreateAcl(acl) | Change::DeleteAcl(acl) => acl.validate(),
+            // A quota may also name the subject of a certificate, `admin` or `ANONYMOUS`.
+            Change::SetQuota { user, .. } => require(
+                user.as_deref().is_none_or(is_name),
+                "the user of a quota must have 1 to 1024 bytes and no control characters",
+            ),
+        }
+    }
+
+    /// Returns the one reason for which [`Access::apply`] can skip this change.
+    pub fn refusal(&self) -> Refusal {
+        match self {
+            Change::SetCredentials { .. } => Refusal::Full { what: "users", limit: Access::USERS_MAX },
+            Change::DeleteCredentials { .. } => Refusal::NotFound("credential"),
+            Change::CreateAcl(_) => Refusal::Full { what: "ACLs", limit: Access::ACLS_MAX },
+            Change::DeleteAcl(_) => Refusal::NotFound("ACL"),
+            Change::SetQuota { .. } => Refusal::Full { what: "quotas", limit: Quotas::USERS_MAX },
+        }
+    }
+}
+
+/// Users, ACLs and quotas.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Access {
+    /// The number of the last metadata command that was applied here, or 0.
+    pub version: u64,
+    /// Users by name. The superuser is not among them.
+    pub users: BTreeMap<String, User>,
+    pub acls: BTreeSet<Acl>,
+    pub quotas: Quotas,
+    /// Determines the salts of unknown users, which must agree on all nodes. The first command sets it.
+    pub(crate) seed: Option<Secret>,
+}
+
+impl Access {
+    pub const USERS_MAX: usize = 10_000;
+    pub const ACLS_MAX: usize = 20_000;
+
+    /// Applies the metadata command with this `number`. Returns one flag per change, which is false if it was skipped.
+    pub fn apply(&mut self, number: u64, seed: &Secret, changes: &[Change]) -> Vec<bool> {
+        self.version = number;
+        self.seed.get_or_insert_with(|| seed.clone());
+        changes.iter().map(|change| self.apply_one(change)).collect()
+    }
+
+    fn apply_one(&mut self, change: &Change) -> bool {
+        match change {
+            Change::SetCredentials { user, credentials } => self.set_credentials(user, credentials),
+            Change::DeleteCredentials { user, scrams } => self.delete_credentials(user, scrams),
+            Change::CreateAcl(acl) => {
+                self.acls.contains(acl) || self.acls.len() < Self::ACLS_MAX && self.acls.insert(acl.clone())
+            }
+            Change::DeleteAcl(acl) => self.acls.remove(acl),
+            Change::SetQuota { user, kind, rate } => self.quotas.set(user.as_deref(), *kind, *rate),
+        }
+    }
+
+    fn set_credentials(&mut self, name: &str, credentials: &[Credential]) -> bool {
+        if self.users.len() >= Self::USERS_MAX && !self.users.contains_key(name) {
+            return false;
+        }
+        let user = self.users.entry(name.to_owned()).or_insert(User { id: self.version, credentials: Vec::new() });
+        for credential in credentials {
+            user.credentials.retain(|old| old.scram() != credential.scram());
+            user.credentials.push(credential.clone());
+        }
+        user.credentials.sort_by_key(Credential::scram);
+        true
+    }
+
+    fn delete_credentials(&mut self, name: &str, scrams: &[Scram]) -> bool {
+        let Some(User { credentials, .. }) = self.users.get_mut(name) else { return false };
+        if !scrams.iter().all(|scram| credentials.iter().any(|credential| credential.scram() == *scram)) {
+            return false;
+        }
+        credentials.retain(|credential| !scrams.contains(&credential.scram()));
+        if credentials.is_empty() {
+            self.users.remove(name);
+        }
+        true
+    }
+
+    /// Returns true if the principal's user has been deleted since the login. Its connections must then be closed.
+    pub fn has_deleted(&self, principal: &Principal) -> bool {
+        principal.user_id.is_some_and(|id| self.users.get(principal.name()).is_none_or(|user| user.id != id))
+    }
+}
+
+/// An unchanging copy of [`Access`] that all connections of a node share.
+#[derive(Debug, Default)]
+pub struct AccessSnapshot {
+    access: Access,
+    /// Compiled on first use, which keeps that work off the Raft thread.
+    index: OnceLock<Index>,
+}
+
+impl AccessSnapshot {
+    pub fn new(access: Access) -> Self {
+        AccessSnapshot { access, index: OnceLock::new() }
+    }
+
+    /// Returns what `principal` may do from `host`.
+    pub fn rules(&self, principal: &Principal, host: IpAddr) -> Rules {
+        if principal.is_admin() {
+            Rules::ALLOW_ALL
+        } else if self.has_deleted(principal) {
+            Rules::DENY_ALL
+        } else {
+            self.index.get_or_init(|| Index::new(&self.acls)).rules(principal, host)
+        }
+    }
+}
+
+impl Deref for AccessSnapshot {
+    type Target = Access;
+
+    fn deref(&self) -> &Access {
+        &self.access
+    }
+}

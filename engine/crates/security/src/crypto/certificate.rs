@@ -1,0 +1,82 @@
+//! Reads the subject and the validity of X.509 certificates.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use x509_cert::Certificate;
+use x509_cert::attr::AttributeTypeAndValue;
+use x509_cert::der::{Decode, Encode, Tag, Tagged};
+
+use crate::SecurityError;
+
+/// The attribute types that RFC 2253 has names for.
+const KEYWORDS: [(&str, &str); 9] = [
+    ("2.5.4.3", "CN"),
+    ("2.5.4.6", "C"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "STREET"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("0.9.2342.19200300.100.1.1", "UID"),
+    ("0.9.2342.19200300.100.1.25", "DC"),
+];
+
+/// Returns the certificates of a PEM file, of which there is at least one.
+pub(crate) fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, SecurityError> {
+    let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok();
+    parsed.filter(|all| !all.is_empty()).ok_or_else(|| {
+        SecurityError(format!("{} holds no valid certificate; it must be in PEM format", path.display()))
+    })
+}
+
+/// What Walrus itself needs to know about a certificate.
+pub(crate) struct Details {
+    /// The subject as Java's `X500Principal.getName()` writes it, so that ACLs written for Kafka apply unchanged.
+    pub(crate) subject: String,
+    pub(crate) not_before: SystemTime,
+    pub(crate) not_after: SystemTime,
+}
+
+impl Details {
+    pub(crate) fn parse(der: &[u8]) -> Option<Self> {
+        let certificate = Certificate::from_der(der).ok()?;
+        let signed = certificate.tbs_certificate();
+        let mut names = Vec::new();
+        for name in signed.subject().iter_rdn() {
+            names.push(name.iter().map(format_attribute).collect::<Option<Vec<_>>>()?.join("+"));
+        }
+        names.reverse();
+        let validity = signed.validity();
+        Some(Details {
+            subject: names.join(","),
+            not_before: validity.not_before.to_system_time(),
+            not_after: validity.not_after.to_system_time(),
+        })
+    }
+}
+
+fn format_attribute(AttributeTypeAndValue { oid, value }: &AttributeTypeAndValue) -> Option<String> {
+    let oid = oid.to_string();
+    let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
+    let is_text = matches!(value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString);
+    if let (Some(keyword), true, Ok(text)) = (keyword, is_text, str::from_utf8(value.value())) {
+        return Some(format!("{keyword}={}", escape(text)));
+    }
+    let hex: String = value.to_der().ok()?.iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(format!("{}=#{hex}", keyword.unwrap_or(&oid)))
+}
+
+/// Escapes a value as Java does, which includes every `=` and `#`.
+fn escape(text: &str) -> String {
+    let blanks = [' ', '\r'];
+    let inner = text.len() - text.trim_start_matches(blanks).len()..text.trim_end_matches(blanks).len();
+    let escape = |(at, letter): (usize, char)| match letter {
+        '\0' => "\\00".to_owned(),
+        _ if ",=+<>#;\"\\".contains(letter) || !inner.contains(&at) => format!("\\{letter}"),
+        _ => letter.to_string(),
+    };
+    text.char_indices().map(escape).collect()
+}

@@ -1,0 +1,61 @@
+//! The identity of a client, and the rules for user names.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::{SecurityError, require};
+
+/// What precedes a name in an ACL.
+pub(crate) const PREFIX: &str = "User:";
+const NAME_BYTES_MAX: usize = 255;
+
+/// The identity under which a client acts. It is displayed as in an ACL: `User:alice`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Principal {
+    name: Arc<str>,
+    /// The id of the user in the metadata, if the principal is one.
+    pub(crate) user_id: Option<u64>,
+}
+
+impl Principal {
+    /// The name of the superuser.
+    pub const ADMIN: &str = "admin";
+    /// The name of every client of a listener without logins.
+    pub const ANONYMOUS: &str = "ANONYMOUS";
+
+    pub(crate) fn new(name: &str, user_id: Option<u64>) -> Self {
+        Principal { name: name.into(), user_id }
+    }
+
+    pub fn anonymous() -> Self {
+        Principal::new(Self::ANONYMOUS, None)
+    }
+
+    /// Returns the name without `User:`. A certificate's subject may contain any character, so escape it in logs.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns true for the superuser. No certificate yields its name, because every subject contains `=`.
+    pub fn is_admin(&self) -> bool {
+        self.name() == Self::ADMIN
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}{}", self.name)
+    }
+}
+
+/// Checks the name of a new user. Spaces are excluded, because they separate the words of the text protocol.
+pub fn check_user_name(name: &str) -> Result<(), SecurityError> {
+    require(
+        (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic()),
+        "a user name must be 1 to 255 printable ASCII characters, without spaces",
+    )?;
+    require(
+        ![Principal::ADMIN, Principal::ANONYMOUS, "*"].contains(&name),
+        "the user names admin, ANONYMOUS and * are reserved; the password of admin is in the file admin.password",
+    )
+}

@@ -1,0 +1,267 @@
+//! Password logins: SCRAM-SHA-256, SCRAM-SHA-512 and PLAIN. This module does no I/O; the caller carries the messages.
+//!
+//! An unknown user gets a decoy credential and then fails like a wrong password. To keep the two alike, the caller must
+//! answer every failure with [`FAILURE_TEXT`], [`FAILURE_DELAY`] after the message arrived, and close the connection.
+
+#[cfg(test)]
+#[cfg(feature = "crypto")]
+mod tests;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use walrus_common::platform::exec;
+
+use crate::access::Access;
+use crate::crypto::{self, ClientExchange, ServerExchange};
+use crate::tls::ADMIN_PASSWORD_FILE;
+use crate::{Credential, Password, Principal, Scram, Secret, SecurityError};
+
+/// All that a client learns about a failed login.
+pub const FAILURE_TEXT: &str = "Authentication failed: invalid user name or password";
+/// The delay before a failed login is answered.
+pub const FAILURE_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of passwords that are hashed at a time, so that strangers cannot occupy every core.
+const CHECKS_MAX: usize = 2;
+/// Maximum number of characters of a claimed name that an error keeps.
+const CLAIMED_CHARS_MAX: usize = 255;
+
+/// A SASL mechanism.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mechanism {
+    Scram(Scram),
+    /// Sends the password itself, so offer it only over TLS or on loopback.
+    Plain,
+}
+
+impl Mechanism {
+    pub const ALL: [Mechanism; 3] =
+        [Mechanism::Scram(Scram::Sha256), Mechanism::Scram(Scram::Sha512), Mechanism::Plain];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Mechanism::Scram(scram) => scram.name(),
+            Mechanism::Plain => "PLAIN",
+        }
+    }
+
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|mechanism| mechanism.name() == name)
+    }
+}
+
+/// Why a login failed. This is for the operator's log and must not reach the client.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct LoginError {
+    /// The name that the client claimed, if it got that far. It may contain any character, so log it with `Debug`.
+    pub user: Option<String>,
+    pub reason: &'static str,
+}
+
+const MALFORMED: LoginError =
+    LoginError { user: None, reason: "the SASL message is malformed; check the client's SASL settings" };
+const WRONG_PASSWORD: &str = "the password is wrong";
+const UNKNOWN_USER: &str = "the user does not exist; create it with `walrus-cli user`";
+const NO_CREDENTIAL: &str = "the user has no credential for this SCRAM mechanism; add one, or use the other mechanism";
+const OTHER_IDENTITY: &str = "the client asked to act as another user; remove its authorization id";
+
+fn failed(user: &str, reason: &'static str) -> LoginError {
+    LoginError { user: Some(user.chars().take(CLAIMED_CHARS_MAX).collect()), reason }
+}
+
+/// Checks the logins of one node. Clones share the limit on concurrent password checks.
+#[derive(Debug, Clone)]
+pub struct Logins {
+    admin: Arc<[Credential]>,
+    checks: Arc<Semaphore>,
+}
+
+/// The credentials that a login is checked against, and what a match would prove.
+struct Candidate {
+    /// Never empty.
+    credentials: Vec<Credential>,
+    name: String,
+    /// The principal, or why the credential is a decoy.
+    principal: Result<Principal, &'static str>,
+}
+
+impl Candidate {
+    fn conclude(self, is_proven: bool) -> Result<Principal, LoginError> {
+        let principal = self.principal.and_then(|principal| is_proven.then_some(principal).ok_or(WRONG_PASSWORD));
+        principal.map_err(|reason| failed(&self.name, reason))
+    }
+}
+
+impl Logins {
+    /// Reads the superuser's password from a security directory.
+    pub fn load(dir: &Path) -> Result<Self, SecurityError> {
+        crypto::check_available()?;
+        Self::new(&Password::read_private(&dir.join(ADMIN_PASSWORD_FILE))?)
+    }
+
+    pub fn new(admin_password: &Password) -> Result<Self, SecurityError> {
+        let admin = Scram::ALL.into_iter().map(|scram| Credential::from_password(scram, admin_password));
+        Ok(Logins { admin: admin.collect::<Result<_, _>>()?, checks: Arc::new(Semaphore::new(CHECKS_MAX)) })
+    }
+
+    /// Starts the server's side of a SASL exchange.
+    pub fn start(&self, mechanism: Mechanism) -> SaslServer {
+        SaslServer { logins: self.clone(), state: State::Started(mechanism) }
+    }
+
+    /// Checks a password on the blocking pool, against each of the user's credentials.
+    pub async fn check_password(
+        &self,
+        user: &str,
+        password: Password,
+        access: &Access,
+    ) -> Result<Principal, LoginError> {
+        let candidate = self.candidate(user, None, access);
+        // The permit moves to the pool, because the work continues there if the connection is dropped.
+        let permit = Arc::clone(&self.checks).acquire_owned().await.expect("the semaphore is never closed");
+        let checked = exec::spawn_blocking(move || {
+            let is_proven = candidate.credentials.iter().any(|credential| credential.matches(&password));
+            drop(permit);
+            candidate.conclude(is_proven)
+        });
+        checked.await.unwrap_or_else(|_| Err(failed(user, "the node is stopping")))
+    }
+
+    /// Returns a user's credentials of the variant `scram`, or of any variant.
+    fn candidate(&self, name: &str, scram: Option<Scram>, access: &Access) -> Candidate {
+        let (all, principal) = match access.users.get(name) {
+            _ if name == Principal::ADMIN => (&self.admin[..], Ok(Principal::new(name, None))),
+            Some(user) => (&user.credentials[..], Ok(Principal::new(name, Some(user.id)))),
+            None => (&[][..], Err(UNKNOWN_USER)),
+        };
+        // Computed for known users too, so that both take the same time. Without a seed there are no users to hide.
+        let seed = access.seed.as_ref().map_or(&[][..], Secret::expose);
+        let decoy = Credential::decoy(scram.unwrap_or(Scram::Sha256), seed, name).expect("`new` has used the hashes");
+        let is_wanted = |credential: &&Credential| scram.is_none_or(|scram| credential.scram() == scram);
+        let (credentials, name): (Vec<_>, _) = (all.iter().filter(is_wanted).cloned().collect(), name.to_owned());
+        if credentials.is_empty() {
+            return Candidate { credentials: vec![decoy], name, principal: principal.and(Err(NO_CREDENTIAL)) };
+        }
+        Candidate { credentials, name, principal }
+    }
+}
+
+/// The server's side of one SASL exchange.
+pub struct SaslServer {
+    logins: Logins,
+    state: State,
+}
+
+enum State {
+    Started(Mechanism),
+    Challenged(Box<(ServerExchange, Candidate)>),
+    Ended,
+}
+
+/// The server's answer to one message.
+#[derive(Debug)]
+pub struct Step {
+    /// The bytes to send to the client.
+    pub reply: Vec<u8>,
+    /// Set once the client has logged in.
+    pub principal: Option<Principal>,
+}
+
+impl SaslServer {
+    /// Handles the client's next message. After an error or a login, every further message fails.
+    pub async fn step(&mut self, message: &[u8], access: &Access) -> Result<Step, LoginError> {
+        match std::mem::replace(&mut self.state, State::Ended) {
+            State::Started(Mechanism::Plain) => {
+                let (authorization_id, user) = crypto::plain_names(message).ok_or(MALFORMED)?;
+                check_authorization_id(&authorization_id, &user)?;
+                // The library would normalize the password, which the stored credential's was not.
+                let password = Password::new(message.rsplit(|byte| *byte == 0).next().ok_or(MALFORMED)?);
+                let principal = self.logins.check_password(&user, password, access).await?;
+                Ok(Step { reply: Vec::new(), principal: Some(principal) })
+            }
+            State::Started(Mechanism::Scram(scram)) => {
+                let candidate = self.logins.candidate(&scram_user(message)?, Some(scram), access);
+                let (exchange, reply) =
+                    ServerExchange::start(candidate.credentials[0].clone(), message).ok_or(MALFORMED)?;
+                self.state = State::Challenged(Box::new((exchange, candidate)));
+                Ok(Step { reply, principal: None })
+            }
+            State::Challenged(challenged) => {
+                let (exchange, candidate) = *challenged;
+                attributes(message).ok_or(MALFORMED)?;
+                let reply = exchange.finish(message);
+                let principal = candidate.conclude(reply.is_some())?;
+                Ok(Step { reply: reply.unwrap_or_default(), principal: Some(principal) })
+            }
+            State::Ended => Err(MALFORMED),
+        }
+    }
+}
+
+fn check_authorization_id(id: &str, user: &str) -> Result<(), LoginError> {
+    if id.is_empty() || id == user { Ok(()) } else { Err(failed(user, OTHER_IDENTITY)) }
+}
+
+/// Splits a SCRAM message into its `key=value` attributes. Every message must pass this before the library gets it.
+fn attributes(message: &[u8]) -> Option<Vec<(&str, &str)>> {
+    let parts = str::from_utf8(message).ok()?.split(',');
+    parts.map(|part| part.split_once('=').filter(|(key, _)| key.len() == 1)).collect()
+}
+
+/// Returns the user that the client's first SCRAM message names.
+fn scram_user(message: &[u8]) -> Result<String, LoginError> {
+    let parts: Vec<&[u8]> = message.splitn(3, |byte| *byte == b',').collect();
+    // No mechanism with channel binding is offered.
+    let [b"n" | b"y", authorization, rest] = parts[..] else { return Err(MALFORMED) };
+    let Some(&[("n", user), ("r", _), ..]) = attributes(rest).as_deref() else { return Err(MALFORMED) };
+    let user = unescape(user).ok_or(MALFORMED)?;
+    if !authorization.is_empty() {
+        let Some(&[("a", id)]) = attributes(authorization).as_deref() else { return Err(MALFORMED) };
+        check_authorization_id(&unescape(id).ok_or(MALFORMED)?, &user)?;
+    }
+    Ok(user)
+}
+
+/// Replaces `=2C` and `=3D` in a SCRAM name. Any other `=` is invalid.
+fn unescape(name: &str) -> Option<String> {
+    let mut parts = name.split('=');
+    let mut plain = parts.next()?.to_owned();
+    for part in parts {
+        let (code, rest) = part.split_at_checked(2)?;
+        plain.push(match code {
+            "2C" => ',',
+            "3D" => '=',
+            _ => return None,
+        });
+        plain.push_str(rest);
+    }
+    Some(plain)
+}
+
+/// The client's side of one SCRAM exchange.
+pub struct ScramClient(ClientExchange);
+
+impl ScramClient {
+    /// Returns the client and its first message.
+    pub fn start(scram: Scram, user: &str, password: &Password) -> Result<(Self, Vec<u8>), SecurityError> {
+        ClientExchange::start(scram, user, password).map(|(exchange, message)| (ScramClient(exchange), message))
+    }
+
+    /// Returns the answer to the server's first message.
+    pub fn answer(&mut self, challenge: &[u8]) -> Result<Vec<u8>, SecurityError> {
+        // The limit keeps a server from making this client hash for hours, or cheaply enough to guess the password.
+        let is_sane = |count: &str| count.parse().is_ok_and(|count| Credential::ITERATIONS.contains(&count));
+        let is_valid = matches!(attributes(challenge).as_deref(), Some([_, _, ("i", count), ..]) if is_sane(count));
+        let answer = is_valid.then(|| self.0.step(challenge)).flatten();
+        answer.ok_or_else(|| SecurityError::new("the server sent an invalid SCRAM challenge; check its address"))
+    }
+
+    /// Checks the server's last message, which proves that the server knows the user's credential.
+    pub fn finish(mut self, outcome: &[u8]) -> Result<(), SecurityError> {
+        let verified = attributes(outcome).and_then(|_| self.0.step(outcome)).map(drop);
+        verified.ok_or_else(|| SecurityError::new("the server did not prove that it knows the user; check its address"))
+    }
+}
