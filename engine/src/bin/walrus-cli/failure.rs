@@ -25,9 +25,6 @@ pub(crate) enum Failure {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
-    /// Records, input or a backup are not what the command needs. The text gives the cause and the remedy.
-    #[error("{0}")]
-    Data(String),
     /// The arguments are valid, but the state of the cluster does not allow the command.
     #[error("{0}")]
     Refused(String),

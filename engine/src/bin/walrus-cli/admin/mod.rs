@@ -11,8 +11,8 @@ pub(crate) mod topic;
 use serde::de::DeserializeOwned;
 
 use crate::failure::Failure;
+use crate::output::count;
 use crate::output::table::cell;
-use crate::output::thousands;
 
 /// Minimum Jaro-Winkler similarity at which a name is offered as the correction of a typo.
 const SIMILARITY_MIN: f64 = 0.8;
@@ -32,9 +32,4 @@ fn did_you_mean<'a>(typo: &str, names: impl IntoIterator<Item = &'a str>) -> Str
     let scored = names.into_iter().map(|name| (strsim::jaro_winkler(typo, name), name));
     let best = scored.filter(|(score, _)| *score >= SIMILARITY_MIN).max_by(|a, b| a.0.total_cmp(&b.0));
     best.map(|(_, name)| format!("did you mean `{}`? ", cell(name))).unwrap_or_default()
-}
-
-/// Formats a number with its noun: `1 partition`, `1,200 records`.
-fn count(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", thousands(number), if number == 1 { "" } else { "s" })
 }

@@ -4,6 +4,7 @@
 
 mod connection;
 mod error;
+pub(crate) mod settings;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -162,7 +163,9 @@ impl Cluster {
         let found = self.try_metadata(Some(&[topic]))?.topics.pop();
         let found = found.filter(|found| found.error_code != ResponseError::UnknownTopicOrPartition.code());
         let found = found.ok_or_else(|| KafkaError::NoTopic(topic.into()))?;
-        check(found.error_code, Some(&format!("failed to look up topic `{topic}`")))?;
+        let is_invalid = found.error_code == ResponseError::InvalidTopicException.code();
+        let hint = if is_invalid { "; a name has only the characters A-Z a-z 0-9 . _ -" } else { "" };
+        check(found.error_code, Some(&format!("failed to look up topic `{topic}`{hint}")))?;
         Ok(found)
     }
 

@@ -182,6 +182,11 @@ pub(crate) fn per_second(count: u64, elapsed: Duration) -> u64 {
     count.saturating_mul(1_000_000) / elapsed_us
 }
 
+/// Formats a number with its noun: `1 partition`, `1,200 records`.
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", thousands(number), if number == 1 { "" } else { "s" })
+}
+
 /// Formats a number with thousands separators: `1234567` → `1,234,567`.
 pub(crate) fn thousands(number: u64) -> String {
     let digits = number.to_string();

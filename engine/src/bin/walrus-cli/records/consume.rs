@@ -81,7 +81,7 @@ impl ConsumeArgs {
         } else if let Some(offset) = self.offset {
             let end = ranges.values().map(|range| range.end).max().unwrap_or(0);
             if offset > end {
-                return Err(Failure::Data(format!(
+                return Err(Failure::Refused(format!(
                     "--offset {offset} is beyond the end of `{}`; choose an offset up to {end}",
                     self.topic
                 )));

@@ -74,5 +74,5 @@ pub(super) fn require_idle(cluster: &mut Cluster, group: &str) -> Result<(), Fai
 }
 
 fn has_members(group: &str) -> Failure {
-    Failure::Data(format!("group `{group}` has active members; stop its consumers, then run the command again"))
+    Failure::Refused(format!("group `{group}` has active members; stop its consumers, then run the command again"))
 }

@@ -11,9 +11,9 @@ use walrus_common::records::kafka::{BatchBuilder, HEADER_BYTES, Headers, RecordV
 
 use super::input::{Input, Lines, parse_json};
 use super::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
-use super::{counted, settings};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check};
+use crate::kafka::{Cluster, KafkaError, To, check, settings};
+use crate::output;
 use crate::session::Session;
 use crate::units::{now_ms, show_size};
 
@@ -98,11 +98,11 @@ impl ProduceArgs {
         };
         // The records before an invalid line are sent, so that the user can continue from that line.
         let result = producer.flush().map_err(Failure::from).and(result);
-        let records = counted(producer.acknowledged, "record");
+        let records = output::count(producer.acknowledged, "record");
         if let Err(failure) = result {
             let outcome = if producer.has_failed { "acknowledged, and more may be stored" } else { "produced" };
             return Err(if self.reads_stdin() {
-                Failure::Data(format!("{failure} ({records} {outcome})"))
+                Failure::Refused(format!("{failure} ({records} {outcome})"))
             } else {
                 failure
             });
@@ -137,7 +137,7 @@ impl ProduceArgs {
             };
             pushed.map_err(|failure| match failure {
                 failure if producer.has_failed => failure,
-                failure => Failure::Data(format!("line {number}: {failure}")),
+                failure => Failure::Refused(format!("line {number}: {failure}")),
             })?;
             number += 1;
         }
@@ -148,7 +148,7 @@ impl ProduceArgs {
             if line.trim_ascii().is_empty() {
                 return Ok(());
             }
-            let (parsed, mut buffer) = (parse_json(line).map_err(Failure::Data)?, Vec::new());
+            let (parsed, mut buffer) = (parse_json(line).map_err(Failure::Refused)?, Vec::new());
             let headers = parsed.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
             let record = RecordView {
                 time_ms: parsed.time_ms.unwrap_or(template.time_ms),
@@ -163,7 +163,10 @@ impl ProduceArgs {
             return producer.push(self.partition, &RecordView { value: Some(line), ..template });
         };
         let at = line.windows(separator.len()).position(|window| window == separator.as_bytes()).ok_or_else(|| {
-            Failure::Data(format!("the key separator `{}` is missing; every line needs one", separator.escape_debug()))
+            Failure::Refused(format!(
+                "the key separator `{}` is missing; every line needs one",
+                separator.escape_debug()
+            ))
         })?;
         let value = Some(&line[at + separator.len()..]).filter(|value| !(self.tombstone && value.is_empty()));
         producer.push(self.partition, &RecordView { key: Some(&line[..at]), value, ..template })
@@ -228,7 +231,7 @@ impl<'a> Producer<'a> {
 
     fn too_large(&self) -> Failure {
         let (topic, limit) = (self.topic, show_size(self.batch_bytes_max as u64));
-        Failure::Data(format!(
+        Failure::Refused(format!(
             "the record exceeds the limit of `{topic}`, {limit}; split it, or raise max.message.bytes"
         ))
     }

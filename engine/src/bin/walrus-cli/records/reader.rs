@@ -92,7 +92,7 @@ fn end_of(header: &Header) -> i64 {
 }
 
 fn bad_batch(partition: i32, header: &Header, problem: &str) -> Failure {
-    Failure::Data(format!(
+    Failure::Refused(format!(
         "the batch at offset {} of partition {partition} {problem}; `consume --partition {partition} --offset {}` \
          continues after it",
         header.base_offset,
@@ -217,7 +217,7 @@ impl Fetcher<'_> {
     fn refresh(&mut self) -> Result<(), Failure> {
         let mut topic = self.cluster.try_topic(&self.name)?;
         if topic.topic_id != self.topic.topic_id {
-            return Err(Failure::Data(format!("topic `{}` was deleted and created again; start over", self.name)));
+            return Err(Failure::Refused(format!("topic `{}` was deleted and created again; start over", self.name)));
         }
         // A node with older metadata may not know the newest partitions.
         topic.partitions.extend(self.topic.partitions.iter().skip(topic.partitions.len()).cloned());

@@ -59,7 +59,8 @@ impl<'a> Writer<'a> {
                         batches.remove(&partition.index);
                         stored(partition.index, partition.base_offset);
                     } else {
-                        result = check(partition.error_code, partition.error_message.as_deref());
+                        let fallback = format!("partition {} of `{name}` rejected the records", partition.index);
+                        result = check(partition.error_code, partition.error_message.as_deref().or(Some(&fallback)));
                     }
                 }
                 result?;

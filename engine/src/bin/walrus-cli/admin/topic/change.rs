@@ -5,19 +5,14 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
-use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
-use kafka_protocol::messages::{CreatePartitionsRequest, CreateTopicsRequest, IncrementalAlterConfigsRequest};
+use kafka_protocol::messages::{CreatePartitionsRequest, CreateTopicsRequest};
 use serde_json::json;
 
-use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Settings, TOPIC_RESOURCE};
+use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Settings};
 use crate::admin::{count, did_you_mean};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
 use crate::session::Session;
-
-/// The operations of `IncrementalAlterConfigs`.
-const SET: i8 = 0;
-const DELETE: i8 = 1;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
@@ -164,16 +159,6 @@ fn add_partitions(cluster: &mut Cluster, topic: &str, count: i32, validate_only:
 }
 
 fn change_settings(cluster: &mut Cluster, topic: &str, changes: &Changes) -> Result<(), KafkaError> {
-    let configs = changes.iter().map(|(name, value)| {
-        AlterableConfig::default()
-            .with_name(text(name))
-            .with_config_operation(if value.is_some() { SET } else { DELETE })
-            .with_value(value.as_deref().map(text))
-    });
-    let resource = AlterConfigsResource::default()
-        .with_resource_type(TOPIC_RESOURCE)
-        .with_resource_name(text(topic))
-        .with_configs(configs.collect());
-    let response = cluster.call(To::Any, &IncrementalAlterConfigsRequest::default().with_resources(vec![resource]))?;
-    response.responses.iter().try_for_each(|it| check(it.error_code, it.error_message.as_deref()))
+    let changes = changes.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
+    crate::kafka::settings::alter(cluster, topic, &changes.collect(), false)
 }

@@ -4,19 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use kafka_protocol::ResponseError;
-use kafka_protocol::messages::DescribeConfigsRequest;
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use serde::Serialize;
 
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check, text};
+use crate::kafka::settings::{SOURCE_TOPIC, describe};
+use crate::kafka::{Cluster, KafkaError};
 use crate::units::{self, show_duration, show_size};
 
-/// Kafka's resource type of a topic.
-pub(super) const TOPIC_RESOURCE: i8 = 2;
-/// Kafka's codes for a value that was set on the topic, and for one that comes from the broker's flags.
-const SOURCE_TOPIC: i8 = 1;
+/// Kafka's code for a value that comes from the broker's flags.
 const SOURCE_BROKER: i8 = 4;
 
 pub(super) const RETENTION_MS: &str = "retention.ms";
@@ -147,24 +142,11 @@ pub(super) fn load(
     topics: &[&str],
     keys: Option<&[&str]>,
 ) -> Result<BTreeMap<String, Settings>, KafkaError> {
-    let resource = |topic: &&str| {
-        DescribeConfigsResource::default()
-            .with_resource_type(TOPIC_RESOURCE)
-            .with_resource_name(text(topic))
-            .with_configuration_keys(keys.map(|keys| keys.iter().map(|key| text(key)).collect()))
-    };
-    let request = DescribeConfigsRequest::default().with_resources(topics.iter().map(resource).collect());
-    let mut all = BTreeMap::new();
-    for result in cluster.call(To::Any, &request)?.results {
-        if result.error_code != ResponseError::UnknownTopicOrPartition.code() {
-            check(result.error_code, result.error_message.as_deref())?;
-            let settings = result.configs.iter();
-            let settings =
-                settings.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source)));
-            all.insert(result.resource_name.to_string(), settings.collect());
-        }
-    }
-    Ok(all)
+    let described = describe(cluster, topics, keys)?.into_iter().map(|(topic, settings)| {
+        let settings = settings.iter();
+        (topic, settings.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect())
+    });
+    Ok(described.collect())
 }
 
 /// Reads all settings of one topic.

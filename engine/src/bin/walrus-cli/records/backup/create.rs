@@ -19,10 +19,10 @@ use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
 use super::{Progress, at};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check};
+use crate::kafka::{Cluster, KafkaError, To, check, settings};
+use crate::output;
 use crate::records::offsets::{self, Offsets};
 use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader, all_partitions, stored_ranges};
-use crate::records::{counted, settings};
 use crate::session::Session;
 use crate::units::{now_ms, show_size, show_time};
 
@@ -45,15 +45,16 @@ impl BackupArgs {
         let mut cluster = Cluster::connect(&session.config)?;
         let _lock = lock(dir)?;
         let mut manifest = self.begin(session, &mut cluster)?;
-        let incomplete =
-            |failure| Failure::Data(format!("{failure}. The backup is incomplete; run the same command to resume it"));
+        let incomplete = |failure| {
+            Failure::Refused(format!("{failure}. The backup is incomplete; run the same command to resume it"))
+        };
         let offsets = manifest.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| &partition.offsets);
         let progress = Progress::new(session, "Backing up", offsets.map(width).sum());
         let mut deleted = 0;
         for topic in &mut manifest.topics {
             let Some(ranges) = resume(&mut cluster, dir, topic, &progress).map_err(incomplete)? else {
                 let (name, dir) = (&topic.name, dir.display());
-                return Err(Failure::Data(format!(
+                return Err(Failure::Refused(format!(
                     "topic `{name}` was deleted during the backup; remove {dir} and start a new backup"
                 )));
             };
@@ -68,9 +69,9 @@ impl BackupArgs {
         let topics = manifest.topics.len() as u64;
         let message = format!(
             "backed up {} ({}) of {} to {}",
-            counted(records, "record"),
+            output::count(records, "record"),
             show_size(bytes),
-            counted(topics, "topic"),
+            output::count(topics, "topic"),
             dir.display()
         );
         let fields = json!({ "topics": topics, "records": records, "bytes": bytes, "deleted_meanwhile": deleted });
@@ -80,7 +81,7 @@ impl BackupArgs {
     /// Returns the manifest of the interrupted backup in the directory, or else saves a new one.
     fn begin(&self, session: &mut Session, cluster: &mut Cluster) -> Result<Manifest, Failure> {
         let dir = &self.to;
-        let taken = |what: &str| Failure::Data(format!("{} {what}; choose another directory", dir.display()));
+        let taken = |what: &str| Failure::Refused(format!("{} {what}; choose another directory", dir.display()));
         if dir.join(COMPLETE).exists() {
             return Err(taken("already holds a complete backup"));
         }
@@ -124,7 +125,7 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     let file = File::open(dir).map_err(at(dir))?;
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => {
-            Err(Failure::Data(format!("another backup is writing to {}; wait until it ends", dir.display())))
+            Err(Failure::Refused(format!("another backup is writing to {}; wait until it ends", dir.display())))
         }
         // Some network file systems cannot lock a directory, and they are common places for backups.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
@@ -177,7 +178,7 @@ fn describe(
         session.output.note(&format!("warning: the restore of `{name}` is unfinished, so its backup will be partial"));
     }
     let State { settings: config } = serde_json::from_str(session.client()?.state(name)?).map_err(|error| {
-        Failure::Data(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
+        Failure::Refused(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
     })?;
     let mut settings = settings::overrides(cluster, name)?;
     let segment_bytes = settings.get("segment.bytes").and_then(|bytes| bytes.parse().ok());
@@ -276,7 +277,7 @@ fn copy(
     [&*topic_dir, &dir.join("topics"), dir].into_iter().try_for_each(sync_dir).map_err(at(dir))?;
     let count = deleted.iter().map(|(&index, &start)| width(&(topic.partitions[index].offsets.start..start))).sum();
     if count > 0 {
-        let (name, records) = (&topic.name, counted(count, "record"));
+        let (name, records) = (&topic.name, output::count(count, "record"));
         progress.note(&format!("warning: `{name}` deleted its oldest {records} during the backup, which omits them"));
     }
     Ok(count)

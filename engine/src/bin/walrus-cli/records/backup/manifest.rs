@@ -81,7 +81,7 @@ impl Manifest {
         let document: Value = serde_json::from_slice(&text).map_err(invalid)?;
         if let Some(version) = document["version"].as_u64().filter(|&version| version > VERSION) {
             let path = path.display();
-            return Err(Failure::Data(format!("{path} has format version {version}; use a newer walrus-cli")));
+            return Err(Failure::Refused(format!("{path} has format version {version}; use a newer walrus-cli")));
         }
         if document["version"] != VERSION || document["checksum"] != checksum(&document["backup"]) {
             return Err(corrupt(&path, "has a checksum mismatch"));

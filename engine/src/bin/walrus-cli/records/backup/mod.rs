@@ -36,7 +36,11 @@ impl<'a> Progress<'a> {
     /// Counts finished records. Fails if Ctrl-C was pressed in the shell.
     fn advance(&self, records: u64) -> Result<(), Failure> {
         self.bar.inc(records);
-        if self.session.interrupted.load(Ordering::Relaxed) { Err(Failure::Data("interrupted".into())) } else { Ok(()) }
+        if self.session.interrupted.load(Ordering::Relaxed) {
+            Err(Failure::Refused("interrupted".into()))
+        } else {
+            Ok(())
+        }
     }
 
     fn note(&self, text: &str) {
@@ -56,5 +60,8 @@ fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
 }
 
 fn corrupt(path: &Path, problem: &str) -> Failure {
-    Failure::Data(format!("the backup is corrupt: {} {problem}; use another copy or an older backup", path.display()))
+    Failure::Refused(format!(
+        "the backup is corrupt: {} {problem}; use another copy or an older backup",
+        path.display()
+    ))
 }

@@ -14,7 +14,7 @@ use super::target::{Digest, Target};
 use super::{Progress, corrupt, files};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
-use crate::records::counted;
+use crate::output;
 use crate::records::reader::{Chunk, ChunkDecoder};
 use crate::session::Session;
 use crate::units::{now_ms, show_time};
@@ -54,7 +54,8 @@ impl RestoreArgs {
         let manifest = self.load()?;
         let topics = self.select(&manifest)?;
         let records: u64 = topics.iter().map(|topic| topic.records()).sum();
-        let contents = format!("{} of {}", counted(records, "record"), counted(topics.len() as u64, "topic"));
+        let contents =
+            format!("{} of {}", output::count(records, "record"), output::count(topics.len() as u64, "topic"));
         let mut fields = json!({ "topics": topics.len(), "records": records, "started_ms": manifest.started_ms });
         if self.check {
             let progress = Progress::new(session, "Checking", records);
@@ -75,10 +76,11 @@ impl RestoreArgs {
         drop(progress);
         let present: u64 = targets.iter().flat_map(|target| &target.present).map(|digest| digest.records).sum();
         if present > 0 {
-            session.output.note(&format!("resuming after {}", counted(present, "restored record")));
+            session.output.note(&format!("resuming after {}", output::count(present, "restored record")));
         }
-        let unfinished =
-            |failure| Failure::Data(format!("{failure}. The restore is incomplete; run the same command to resume it"));
+        let unfinished = |failure| {
+            Failure::Refused(format!("{failure}. The restore is incomplete; run the same command to resume it"))
+        };
         for target in &targets {
             target.begin(session, &mut cluster).map_err(unfinished)?;
         }
@@ -94,7 +96,7 @@ impl RestoreArgs {
     fn load(&self) -> Result<Manifest, Failure> {
         Manifest::load(&self.from, COMPLETE)?.ok_or_else(|| {
             let dir = self.from.display();
-            Failure::Data(if self.from.join(INCOMPLETE).exists() {
+            Failure::Refused(if self.from.join(INCOMPLETE).exists() {
                 format!("the backup in {dir} is incomplete; run its `topic backup` command again to finish it")
             } else {
                 format!("{dir} has no {COMPLETE}; give --from the directory that `topic backup` wrote")
@@ -145,7 +147,7 @@ impl RestoreArgs {
             }
         }
         if let Some(limit) = exceeded_retention(topic, oldest_ms).filter(|_| self.retention.is_none()) {
-            return Err(Failure::Data(format!(
+            return Err(Failure::Refused(format!(
                 "`{}` has {limit}={}, which would delete restored records at once; add `--retention unlimited` to keep \
                  them, or `--retention original` to let them expire",
                 topic.name, topic.settings[limit]

@@ -15,10 +15,9 @@ use super::manifest::Topic;
 use super::restore::read_partition;
 use super::{Progress, UNFINISHED_RESTORE};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check, text};
+use crate::kafka::{Cluster, KafkaError, To, check, settings, text};
 use crate::records::offsets::{self, Committed, Offsets};
 use crate::records::reader::{Chunk, ChunkDecoder, Event, Reader, all_partitions, stored_ranges};
-use crate::records::settings;
 use crate::records::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
 use crate::session::Session;
 
@@ -90,7 +89,7 @@ impl<'a> Target<'a> {
         let groups: Vec<_> = backup.groups.iter().filter(|_| with_groups).collect();
         for (group, _) in &groups {
             offsets::require_idle(cluster, group).map_err(|failure| match failure {
-                Failure::Data(text) => Failure::Data(format!("{text}, or add --no-groups")),
+                Failure::Refused(text) => Failure::Refused(format!("{text}, or add --no-groups")),
                 other => other,
             })?;
         }
@@ -102,7 +101,7 @@ impl<'a> Target<'a> {
             topic => topic?,
         };
         if topic.is_internal || topic.partitions.len() != count {
-            return Err(Failure::Data(format!(
+            return Err(Failure::Refused(format!(
                 "topic `{name}` exists with {} partitions, but the backup has {count}; delete it, or use --as",
                 topic.partitions.len()
             )));
@@ -130,7 +129,7 @@ impl<'a> Target<'a> {
     }
 
     pub(super) fn foreign_records(&self, partition: usize) -> Failure {
-        Failure::Data(format!(
+        Failure::Refused(format!(
             "partition {partition} of `{}` holds other records than the backup; delete the topic, restore it under \
              another name with --as, or name only the other topics",
             self.name
@@ -153,7 +152,9 @@ impl<'a> Target<'a> {
             let partitions = Some(self.backup.partitions.len() as u32);
             let mut register = TopicSettings { partitions, ..TopicSettings::default() };
             for pair in self.backup.register.split_whitespace() {
-                register.set(pair).map_err(|error| Failure::Data(format!("invalid setting in the backup: {error}")))?;
+                register
+                    .set(pair)
+                    .map_err(|error| Failure::Refused(format!("invalid setting in the backup: {error}")))?;
             }
             // Unlike `CreateTopics`, this keeps a replication factor that exceeds the number of nodes.
             session.client()?.register(self.name, register)?;
@@ -263,7 +264,7 @@ impl Appender<'_, '_> {
                 input.put_slice(batch.records());
                 Ok(())
             })
-            .map_err(|error| Failure::Data(error.to_string()))?;
+            .map_err(|error| Failure::Refused(error.to_string()))?;
         }
         let gzipped = (1..batch.records().len()).contains(&gzipped.len()).then_some(&gzipped[..]);
         let bytes = batch.finish(self.producer_id, 0, self.sent, gzipped);

@@ -2,48 +2,65 @@
 
 use std::collections::BTreeMap;
 
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest};
 
-use crate::kafka::{Cluster, KafkaError, To, check, text};
+use super::{Cluster, KafkaError, To, check, text};
 
 const TOPIC_RESOURCE: i8 = 2;
 /// The source of a value that is set on the topic.
-const TOPIC_SOURCE: i8 = 1;
+pub(crate) const SOURCE_TOPIC: i8 = 1;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 
-fn describe(cluster: &mut Cluster, topic: &str) -> Result<Vec<DescribeConfigsResourceResult>, KafkaError> {
-    let resource = DescribeConfigsResource::default()
-        .with_resource_type(TOPIC_RESOURCE)
-        .with_resource_name(text(topic))
-        .with_configuration_keys(None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+/// Reads the settings named in `keys`, or all, of each topic that still exists.
+pub(crate) fn describe(
+    cluster: &mut Cluster,
+    topics: &[&str],
+    keys: Option<&[&str]>,
+) -> Result<BTreeMap<String, Vec<DescribeConfigsResourceResult>>, KafkaError> {
+    let resource = |topic: &&str| {
+        DescribeConfigsResource::default()
+            .with_resource_type(TOPIC_RESOURCE)
+            .with_resource_name(text(topic))
+            .with_configuration_keys(keys.map(|keys| keys.iter().map(|key| text(key)).collect()))
+    };
+    let request = DescribeConfigsRequest::default().with_resources(topics.iter().map(resource).collect());
     cluster.retry(|cluster| {
-        let result = cluster.call(To::Any, &request)?.results.pop().ok_or_else(|| KafkaError::NoTopic(topic.into()))?;
-        check(result.error_code, result.error_message.as_deref())?;
-        Ok(result.configs)
+        let mut all = BTreeMap::new();
+        for result in cluster.call(To::Any, &request)?.results {
+            if result.error_code != ResponseError::UnknownTopicOrPartition.code() {
+                check(result.error_code, result.error_message.as_deref())?;
+                all.insert(result.resource_name.to_string(), result.configs);
+            }
+        }
+        Ok(all)
     })
 }
 
+fn describe_one(cluster: &mut Cluster, topic: &str) -> Result<Vec<DescribeConfigsResourceResult>, KafkaError> {
+    describe(cluster, &[topic], None)?.remove(topic).ok_or_else(|| KafkaError::NoTopic(topic.into()))
+}
+
 /// Returns the settings that are set on the topic, as opposed to defaults.
-pub(super) fn overrides(cluster: &mut Cluster, topic: &str) -> Result<BTreeMap<String, String>, KafkaError> {
-    let set = describe(cluster, topic)?.into_iter().filter(|setting| setting.config_source == TOPIC_SOURCE);
+pub(crate) fn overrides(cluster: &mut Cluster, topic: &str) -> Result<BTreeMap<String, String>, KafkaError> {
+    let set = describe_one(cluster, topic)?.into_iter().filter(|setting| setting.config_source == SOURCE_TOPIC);
     Ok(set.filter_map(|setting| Some((setting.name.to_string(), setting.value?.to_string()))).collect())
 }
 
 /// Returns the topic's `max.message.bytes`.
-pub(super) fn batch_bytes_max(cluster: &mut Cluster, topic: &str) -> Result<usize, KafkaError> {
-    let setting = describe(cluster, topic)?.into_iter().find(|setting| &*setting.name == "max.message.bytes");
+pub(crate) fn batch_bytes_max(cluster: &mut Cluster, topic: &str) -> Result<usize, KafkaError> {
+    let setting = describe_one(cluster, topic)?.into_iter().find(|setting| &*setting.name == "max.message.bytes");
     setting
         .and_then(|setting| setting.value?.parse().ok())
         .ok_or_else(|| KafkaError::Protocol(format!("the broker reports no max.message.bytes for `{topic}`")))
 }
 
 /// Sets each setting to its value, or to its default if the value is `None`.
-pub(super) fn alter(
+pub(crate) fn alter(
     cluster: &mut Cluster,
     topic: &str,
     changes: &BTreeMap<&str, Option<&str>>,
