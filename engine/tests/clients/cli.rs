@@ -13,14 +13,14 @@ use walrus_testkit::eventually;
 use walrus_testkit::process::Broker;
 
 /// The exit code and output of one `walrus-cli` invocation.
-struct Run {
-    code: i32,
-    stdout: Vec<u8>,
-    stderr: String,
+pub struct Run {
+    pub code: i32,
+    pub stdout: Vec<u8>,
+    pub stderr: String,
 }
 
 impl Run {
-    fn of(output: Output) -> Self {
+    pub fn of(output: Output) -> Self {
         Run {
             code: output.status.code().expect("an exit code"),
             stdout: output.stdout,
@@ -28,18 +28,18 @@ impl Run {
         }
     }
 
-    fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         std::str::from_utf8(&self.stdout).expect("text")
     }
 
     #[track_caller]
-    fn succeeded(self) -> Self {
+    pub fn succeeded(self) -> Self {
         assert_eq!(self.code, 0, "{}", self.stderr);
         self
     }
 }
 
-fn command(addr: &str, arguments: &[&str]) -> Command {
+pub fn command(addr: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
     command.args(["--addr", addr]).args(arguments).stdin(Stdio::null());
     command
@@ -49,7 +49,7 @@ fn cli(broker: &Broker, arguments: &[&str]) -> Run {
     Run::of(command(&broker.address.to_string(), arguments).output().expect("walrus-cli runs"))
 }
 
-fn cli_with_input(broker: &Broker, arguments: &[&str], input: &[u8]) -> Run {
+pub fn cli_with_input(broker: &Broker, arguments: &[&str], input: &[u8]) -> Run {
     let mut command = command(&broker.address.to_string(), arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("walrus-cli runs");
@@ -58,7 +58,7 @@ fn cli_with_input(broker: &Broker, arguments: &[&str], input: &[u8]) -> Run {
 }
 
 /// Runs the client with a pseudo-terminal as its stdin, on which `typed` has been entered.
-fn cli_on_terminal(broker: &Broker, arguments: &[&str], typed: &str) -> Run {
+pub fn cli_on_terminal(broker: &Broker, arguments: &[&str], typed: &str) -> Run {
     let (mut keyboard, mut terminal) = (0, 0);
     // SAFETY: `openpty` accepts null for name, settings and size, and returns two new descriptors that we then own.
     let (mut keyboard, terminal) = unsafe {

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "cli")]
 mod cli;
+#[cfg(feature = "cli")]
+mod cli_admin;
 mod examples;
 #[cfg(feature = "cli")]
 mod records;

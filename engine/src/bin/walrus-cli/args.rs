@@ -98,6 +98,9 @@ pub(crate) struct ShellLine {
     /// Print JSON, one value per line.
     #[arg(long, global = true)]
     pub(crate) json: bool,
+    /// Print records verbatim, without separators.
+    #[arg(long, global = true, conflicts_with = "json")]
+    pub(crate) raw: bool,
     /// Do not ask for confirmation before a change that cannot be undone.
     #[arg(long, short, global = true)]
     pub(crate) yes: bool,

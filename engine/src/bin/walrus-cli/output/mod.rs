@@ -53,9 +53,13 @@ impl Output {
         Output { style, color_stdout: wanted(stdout_is_terminal), color_stderr: wanted(stderr_is_terminal) }
     }
 
-    /// Switches to JSON output.
-    pub(crate) fn use_json(&mut self) {
-        self.style = Style::Json;
+    /// Applies the flags `--json` and `--raw`. Without either, the style stays as it is.
+    pub(crate) fn restyle(&mut self, json: bool, raw: bool) {
+        if json {
+            self.style = Style::Json;
+        } else if raw {
+            self.style = Style::Raw;
+        }
     }
 
     /// Prints a value to stdout as one line of JSON.

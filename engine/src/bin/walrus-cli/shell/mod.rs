@@ -119,9 +119,7 @@ fn run_line(session: &mut Session, line: &str) -> Result<bool, Failure> {
             // The flags apply to this line only.
             let settings = (session.output.clone(), session.needs_confirmation);
             session.needs_confirmation &= !parsed.yes;
-            if parsed.json {
-                session.output.use_json();
-            }
+            session.output.restyle(parsed.json, parsed.raw);
             let result = run_command(session, &parsed.command);
             (session.output, session.needs_confirmation) = settings;
             result?;

@@ -47,7 +47,7 @@ pub(crate) enum VerbCommand {
     },
     /// Show the node's metrics
     Metrics,
-    /// Show each node's rack, leaders and stored bytes, and the segments that have yet to move to it
+    /// Show each node's leaders and stored bytes, and what has yet to move
     Balance,
     /// Append records as one atomic batch, or the lines of stdin (`-`) in large batches
     #[command(disable_help_flag = true)]

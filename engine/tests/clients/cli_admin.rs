@@ -1,0 +1,247 @@
+//! End-to-end tests of `walrus-cli topic`, `group`, `cluster` and `completions`.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{ConsumerProtocolAssignment, JoinGroupRequest, SyncGroupRequest};
+use kafka_protocol::protocol::{Decodable, Encodable, Request, StrBytes};
+use serde_json::{Value, json};
+use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
+use walrus_testkit::frames::{frame, name};
+use walrus_testkit::process::Broker;
+
+use crate::cli::{Run, cli_on_terminal, cli_with_input, command};
+
+/// Runs command lines, which are split at spaces, against an address.
+struct Cli(String);
+
+impl Cli {
+    fn of(broker: &Broker) -> Self {
+        Cli(broker.address.to_string())
+    }
+
+    fn run(&self, line: &str) -> Run {
+        Run::of(command(&self.0, &line.split(' ').collect::<Vec<_>>()).output().expect("walrus-cli runs"))
+    }
+
+    /// Returns the lines of stdout, with single spaces between the columns.
+    #[track_caller]
+    fn ok(&self, line: &str) -> Vec<String> {
+        let run = self.run(line).succeeded();
+        run.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    }
+
+    #[track_caller]
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_slice(&self.run(&format!("--json {line}")).succeeded().stdout).expect("one JSON value")
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, code: i32, text: &str) {
+        let run = self.run(line);
+        assert!(run.code == code && run.stderr.contains(text), "exit code {}: {}", run.code, run.stderr);
+    }
+}
+
+/// Returns one field of each object in a list.
+fn column(rows: &Value, field: &str) -> Value {
+    rows.as_array().expect("a list").iter().map(|row| row[field].clone()).collect()
+}
+
+#[test]
+fn topics_are_listed_and_described_with_their_records_and_settings() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    assert_eq!(cli.json("topic list"), json!([]));
+    cli.ok("topic create orders -p 12 --retention 7d --retention-size 10GiB --durability synced -c segment.ms=1h");
+    cli.ok("append orders/10 a b c");
+    cli.ok("group seek billing --create --topic orders --to first");
+    let listed = cli.ok("topic list");
+    assert_eq!(listed[0], "TOPIC PARTITIONS REPLICAS RECORDS SIZE RETENTION");
+    assert!(listed[1].starts_with("orders 12 1 3 ") && listed[1].ends_with(" 7d or 10.0 GiB per partition"));
+    assert_eq!(column(&cli.json("topic list"), "topic"), json!(["orders"]));
+    assert_eq!(column(&cli.json("topic list --internal"), "topic"), json!(["__consumer_offsets", "orders"]));
+    let described = cli.json("topic describe orders");
+    assert_eq!((&described["durability"], &described["retention_ms"]), (&json!("synced"), &json!(604_800_000)));
+    assert_eq!(described["settings"]["segment.ms"], json!({ "value": "3600000", "source": "topic" }));
+    let partitions = &described["partition_details"];
+    assert_eq!(column(partitions, "partition"), (0..12).collect::<Value>());
+    assert_eq!((&partitions[10]["next_offset"], &partitions[10]["in_sync"]), (&json!(3), &json!([1])));
+    assert!(partitions[10]["bytes"].as_u64() > partitions[9]["bytes"].as_u64());
+    cli.fails("topic describe order", 1, "`order` does not exist");
+    cli.fails("topic create orders", 1, "--if-not-exists");
+    assert_eq!(cli.json("topic create orders --if-not-exists")["created"], false);
+}
+
+#[test]
+fn alter_changes_everything_or_nothing() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.ok("topic create t -p 2 --retention 1h --durability synced");
+    let before = cli.json("topic describe t");
+    cli.fails("topic alter t", 2, "nothing to change");
+    cli.fails("topic alter t --retention 7", 2, "--retention");
+    cli.fails("topic alter t --retention 1d -c retention.ms=5", 2, "--retention and --config");
+    cli.fails("topic alter t --retention 1d --reset retention.byte", 2, "did you mean `retention.bytes`");
+    cli.fails("topic alter t --retention 1d -p 1", 1, "none can be removed");
+    cli.fails("topic alter t --retention 1d -p 2000000", 1, "partitions");
+    cli.fails("topic alter t -p 3 -c cleanup.policy=never", 1, "cleanup.policy");
+    assert_eq!(cli.json("topic describe t"), before);
+    cli.ok("topic alter t -p 3 --reset retention.ms --retention-size 1MB --durability page-cache");
+    let after = cli.json("topic describe t");
+    let fields = ["partitions", "retention_ms", "retention_bytes", "durability"].map(|field| &after[field]);
+    assert_eq!(json!(fields), json!([3, null, 1_000_000, "page-cache"]));
+}
+
+#[test]
+fn a_durability_that_cannot_be_applied_is_an_error() {
+    let broker = Broker::start_with(&["--default-durability", "synced"]);
+    let cli = Cli::of(&broker);
+    cli.fails("topic create t --durability page-cache", 1, "register t durability=page-cache");
+    cli.ok("topic create t");
+    cli.fails("topic alter t --durability page-cache", 1, "nothing was changed");
+}
+
+#[test]
+fn trim_deletes_only_what_was_asked_and_confirmed() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.ok("topic create t -p 2");
+    cli.ok("append t/0 a b c");
+    cli.ok("append t/1 d e");
+    cli.fails("topic trim t --before 1", 2, "t/0 to t/1");
+    cli.fails("topic trim t/0 --before 4", 1, "from 0 to 3");
+    assert_eq!(cli.json("topic trim t --before 1h")["records"], 0);
+    assert_eq!(cli.json("topic trim t --before last --dry-run")["records"], 5);
+    let declined = cli_on_terminal(&broker, &["topic", "trim", "t", "--before", "last"], "n\n");
+    assert!(declined.code == 1 && declined.stderr.contains("Delete 5 records"), "{}", declined.stderr);
+    assert_eq!(cli.json("topic trim t/0 --before 2")["records"], 2);
+    assert_eq!((cli.ok("fetch t/0"), cli.ok("fetch t/1").len()), (vec!["c".to_owned()], 2));
+    cli.ok("topic trim t --before 2100-01-01");
+    assert_eq!(cli.json("topic list")[0]["records"], 0);
+}
+
+#[test]
+fn groups_and_cursors_are_shown_moved_and_deleted() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.ok("topic create t -p 2");
+    cli.ok("topic create other");
+    cli.ok("append t/0 a b c");
+    cli.ok("append t/1 d e");
+    cli.ok("group seek billing --create -t t --to first");
+    cli.ok("seek t audit first");
+    cli.fails("group seek biling --to last", 1, "did you mean `billing`");
+    cli.fails("group seek biling -t t --to last", 1, "--create");
+    cli.fails("group seek billing -t other --to last", 1, "--create");
+    cli.ok("group seek billing --to last --dry-run");
+    assert_eq!(cli.ok("group list")[1..], ["audit cursor - - 5 t", "billing kafka Empty 0 5 t"]);
+    for group in ["audit", "billing"] {
+        assert_eq!(cli.ok(&format!("group seek {group} -t t/0 --to 2"))[1], "t 0 0 2");
+        let described = cli.json(&format!("group describe {group}"));
+        assert_eq!((&described["lag"], column(&described["partitions"], "lag")), (&json!(3), json!([1, 2])));
+        cli.ok(&format!("group delete {group} -t t/1"));
+        assert_eq!(cli.json(&format!("group describe {group}"))["lag"], 1);
+    }
+    assert_eq!(cli.ok("get t/0 audit"), ["c"]);
+    cli.ok("group delete audit");
+    cli.ok("group delete billing");
+    assert_eq!(cli.json("group list"), json!([]));
+}
+
+/// Sends a version 0 request, and returns its response.
+fn call<R: Request>(stream: &mut TcpStream, request: &R) -> R::Response {
+    stream.write_all(&frame(request, 0, 1)).expect("the broker listens");
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).expect("a response");
+    let mut body = vec![0; u32::from_be_bytes(length) as usize];
+    stream.read_exact(&mut body).expect("a complete response");
+    R::Response::decode(&mut Bytes::from(body).split_off(4), 0).expect("a valid response")
+}
+
+#[test]
+fn an_active_group_shows_its_assignment_and_cannot_be_changed() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.ok("topic create t -p 2");
+    cli.ok("group seek g --create -t t/0 --to first");
+    let (text, mut stream) = (StrBytes::from_static_str, TcpStream::connect(broker.address).expect("it listens"));
+    let join = JoinGroupRequest::default()
+        .with_group_id(text("g").into())
+        .with_session_timeout_ms(300_000)
+        .with_protocol_type(text("consumer"))
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("range"))]);
+    let joined = call(&mut stream, &join);
+    let mut assignment = BytesMut::new();
+    assignment.put_i16(0);
+    ConsumerProtocolAssignment::default()
+        .with_assigned_partitions(vec![TopicPartition::default().with_topic(name("t")).with_partitions(vec![1])])
+        .encode(&mut assignment, 0)
+        .expect("it encodes");
+    let own = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
+    let sync = SyncGroupRequest::default()
+        .with_group_id(text("g").into())
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone())
+        .with_assignments(vec![own.with_assignment(assignment.freeze())]);
+    assert_eq!(call(&mut stream, &sync).error_code, 0);
+    let described = cli.json("group describe g");
+    assert_eq!(described["members"][0]["assignment"], json!({ "t": [1] }));
+    assert_eq!(column(&described["partitions"], "member_id"), json!([null, joined.member_id.as_str()]));
+    assert_eq!(column(&described["partitions"], "offset"), json!([0, null]));
+    cli.fails("group seek g --to last", 1, "active members");
+    cli.fails("group delete g", 1, "active members");
+}
+
+#[test]
+fn the_shell_runs_the_new_commands_and_stores_json_unchanged() {
+    let broker = Broker::start();
+    let record = r#"{"name":  "it's \"x\"", "tags": [1, 2]}"#;
+    let script = format!("TOPIC CREATE t -p 1\nPUT t {record}\ntopic list --json\nget t\n");
+    let run = cli_with_input(&broker, &[], script.as_bytes()).succeeded();
+    let lines: Vec<&str> = run.text().lines().collect();
+    assert!(lines[0].contains(r#""records":1"#), "{}", lines[0]);
+    assert_eq!(lines[1], record);
+}
+
+#[test]
+fn the_completion_script_knows_the_subcommands() {
+    assert!(Cli("127.0.0.1:1".into()).ok("completions bash").iter().any(|line| line.contains("--retention-size")));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
+    let mut cluster = Cluster::start_with(4, &["--balance-delay-ms", "1000"]);
+    let addresses: Vec<String> = cluster.addresses().into_iter().map(|(_, address)| address).collect();
+    let cli = Cli(addresses.join(","));
+    let wait_for = |code, text: &str| {
+        eventually(text, || {
+            let run = cli.run("cluster status");
+            run.code == code && run.text().contains(text)
+        });
+    };
+    cli.ok("topic create t -p 8");
+    (0..8).for_each(|index| drop(cli.ok(&format!("append t/{index} a b"))));
+    wait_for(0, "healthy");
+    cluster.node_mut(1).kill();
+    wait_for(4, "node 1 is down");
+    cli.fails("cluster rebalance --max-wait 1ms", 1, "node 1 is down");
+    eventually("all records are counted", || cli.json("topic list")[0]["records"] == 16);
+    cluster.start_node(1);
+    assert_eq!(column(&cli.json("cluster rebalance --max-wait 2m")["nodes"], "leaders"), json!([2, 2, 2, 2]));
+    cli.fails("cluster decommission 9", 1, "1,2,3,4");
+    Cli(addresses[3].clone()).ok("cluster decommission 4 --max-wait 2m");
+    eventually("the removal is visible", || {
+        let status: Value = serde_json::from_slice(&cli.run("cluster status --json").stdout).unwrap_or_default();
+        status["health"] == "healthy" && column(&status["nodes"], "node_id") == json!([1, 2, 3])
+    });
+    cluster.node_mut(2).kill();
+    cluster.node_mut(3).kill();
+    wait_for(5, "cannot reach a majority");
+}
