@@ -1,11 +1,9 @@
-# The broker and its command-line client. Build from the top of the repository, with BuildKit:
+# The broker and its command-line client. Build from the top of the repository:
 #   docker build -f scripts/deploy/Dockerfile -t walrus .
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /walrus
 COPY . .
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/walrus/target \
-    cargo build --locked --release -p walrus-engine && \
-    scripts/deploy/stage.sh target/release /staged
+RUN cargo build --locked --release -p walrus-engine && scripts/deploy/stage.sh target/release /staged
 
 FROM docker.io/library/debian:bookworm-slim
 COPY --from=build /staged /usr/local
