@@ -18,6 +18,7 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  # This checks the whole cluster, so that `--wait` and dependent services wait until it has formed.
   healthcheck:
     test: [CMD, walrus-cli, cluster, status]
     interval: 5s
