@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Command, FromArgMatches, Subcommand};
 use tracing_subscriber::EnvFilter;
+use walrus_engine::broker::Security;
 use walrus_engine::config::{self, Config};
 use walrus_engine::node::{self, TemporaryData};
 use walrus_engine::tools::Tool;
@@ -38,6 +39,10 @@ fn main() -> ExitCode {
         }
     };
     if arguments.get_flag(config::CHECK_CONFIG) {
+        if let Err(error) = Security::load(&loaded.config) {
+            eprintln!("walrus: {error}");
+            return ExitCode::from(EXIT_USAGE);
+        }
         // The exit code is the verdict, even if the reader has closed the pipe.
         let _ = write!(std::io::stdout(), "{loaded}");
         return ExitCode::SUCCESS;

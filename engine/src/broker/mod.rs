@@ -19,6 +19,7 @@ mod partitions;
 pub mod reassign;
 mod replica_states;
 pub mod route_appends;
+mod security;
 pub mod settings;
 pub mod status;
 pub mod topics;
@@ -40,6 +41,7 @@ use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
 use self::forward::{ForwardError, Forwards};
 use self::partition_limit::PartitionLimit;
+pub use self::security::Security;
 use self::status::PartitionStatus;
 use self::status::history::History;
 use self::unreachable::UnreachableNodes;
@@ -61,6 +63,8 @@ pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Broker {
     /// The partitions and their records.
     pub log: Arc<Log>,
+    /// The certificates and logins, or `None` in open mode.
+    pub security: Option<Security>,
     /// The cursors of the text protocol's `GET` groups.
     pub groups: Arc<Groups>,
     /// The coordinators of Kafka consumer groups.
@@ -156,7 +160,7 @@ enum ForwardOutcome {
 
 impl Broker {
     /// Creates the broker. It starts no tasks.
-    pub fn new(log: Log) -> Self {
+    pub fn new(log: Log, security: Option<Security>) -> Self {
         let budget = |bytes| Arc::new(MemoryBudget::new(log.config.read_buffer_bytes, bytes));
         let request_memory_bytes = log.config.request_memory_bytes;
         let (buffers, replies, read_ahead) =
@@ -171,6 +175,7 @@ impl Broker {
             unreachable: UnreachableNodes::default(),
             partition_limit: PartitionLimit::new(),
             replica_states: replica_states::Cache::default(),
+            security,
             connections_max,
             buffers,
             replies,

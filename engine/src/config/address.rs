@@ -25,12 +25,27 @@ pub struct ListenerConfig {
     pub advertised_host: Option<String>,
     /// Defaults to the bound port.
     pub advertised_port: Option<u16>,
+    /// Turns TLS off in secure mode.
+    pub plaintext: bool,
+    /// Defaults to SASL in secure mode.
+    pub auth: Option<Auth>,
+}
+
+/// How a listener in secure mode identifies its clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Auth {
+    /// By a password, which they prove with SASL or `AUTH`.
+    Sasl,
+    /// By the subject of a certificate from `--client-ca`.
+    Certificate,
+    /// Not at all: every client is `User:ANONYMOUS`.
+    Anonymous,
 }
 
 impl FromStr for ListenerConfig {
     type Err = String;
 
-    /// Parses `NAME=HOST:PORT[,advertise=HOST:PORT]`.
+    /// Parses `NAME=HOST:PORT[,advertise=HOST:PORT][,plaintext][,auth=sasl|cert|none]`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split(',');
         let named = parts.next().and_then(|first| first.split_once('='));
@@ -40,21 +55,33 @@ impl FromStr for ListenerConfig {
         }
         let split = |address| split_address(address).ok_or_else(|| format!("`{address}` is not HOST:PORT"));
         let (host, port) = split(address)?;
-        let mut advertised = None;
+        let (mut advertised, mut plaintext, mut auth) = (None, false, None);
         for option in parts {
-            let address = option.strip_prefix("advertise=").filter(|_| advertised.is_none()).ok_or_else(|| {
-                format!("unexpected `{option}`; expected advertise=HOST:PORT, and each listener needs its own flag")
-            })?;
-            advertised = match split(address)? {
-                (host, _) if is_wildcard(host) => return Err(NOT_WILDCARD.into()),
-                (_, 0) => return Err("port 0 cannot be advertised; use the port that clients connect to".into()),
-                (host, port) => Some((host.to_owned(), port)),
-            };
+            match option.split_once('=') {
+                Some(("advertise", address)) if advertised.is_none() => match split(address)? {
+                    (host, _) if is_wildcard(host) => return Err(NOT_WILDCARD.into()),
+                    (_, 0) => return Err("port 0 cannot be advertised; use the port that clients connect to".into()),
+                    (host, port) => advertised = Some((host.to_owned(), port)),
+                },
+                Some(("auth", "sasl")) if auth.is_none() => auth = Some(Auth::Sasl),
+                Some(("auth", "cert")) if auth.is_none() => auth = Some(Auth::Certificate),
+                Some(("auth", "none")) if auth.is_none() => auth = Some(Auth::Anonymous),
+                None if option == "plaintext" && !plaintext => plaintext = true,
+                _ => {
+                    return Err(format!(
+                        "unexpected `{option}`; expected advertise=HOST:PORT, plaintext or auth=sasl|cert|none, each \
+                         at most once, and each listener needs its own flag"
+                    ));
+                }
+            }
+        }
+        if plaintext && auth == Some(Auth::Certificate) {
+            return Err("auth=cert needs TLS; remove `plaintext`".into());
         }
         let (advertised_host, advertised_port) = advertised.unzip();
         // A host name is advertised as it is, not as the address that it resolves to here.
         let advertised_host = advertised_host.or_else(|| (!is_wildcard(host)).then(|| host.to_owned()));
-        Ok(ListenerConfig { name: name.to_owned(), host: host.to_owned(), port, advertised_host, advertised_port })
+        Ok(ListenerConfig { name: name.to_owned(), host: host.to_owned(), port, advertised_host, advertised_port, plaintext, auth })
     }
 }
 
@@ -81,6 +108,8 @@ impl Config {
             port: self.client_port,
             advertised_host: self.client_advertise_host.clone(),
             advertised_port: None,
+            plaintext: false,
+            auth: None,
         }]
     }
 
@@ -197,6 +226,9 @@ mod tests {
             ("a=host:65536", "not HOST:PORT"),
             ("a=host:1,b=host:2", "its own flag"),
             ("a=host:1,advertise=x:1,advertise=y:1", "unexpected"),
+            ("a=host:1,auth=none,auth=cert", "at most once"),
+            ("a=host:1,auth=kerberos", "auth=sasl|cert|none"),
+            ("a=host:1,auth=cert,plaintext", "needs TLS"),
             ("a=host:1,advertise=host", "not HOST:PORT"),
             ("a=host:1,advertise=0.0.0.0:1", "cannot be advertised"),
             ("a=host:1,advertise=[::]:1", "cannot be advertised"),
@@ -210,7 +242,7 @@ mod tests {
     #[test]
     fn contradictory_listeners_and_seeds_are_rejected() {
         let is_accepted = |flags: &str| {
-            Config::try_parse_from(format!("walrus {flags}").split(' ')).is_ok_and(|config| config.validate().is_ok())
+            Config::try_parse_from(format!("walrus --insecure {flags}").split(' ')).is_ok_and(|config| config.validate().is_ok())
         };
         assert!(is_accepted("--listener a=h:1 --listener b=h:2,advertise=x:2 --seeds a:1,b:1"));
         for flags in [

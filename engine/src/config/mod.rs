@@ -9,6 +9,7 @@ mod command;
 mod environment;
 mod file;
 mod load;
+mod security;
 mod setting;
 mod validate;
 
@@ -21,7 +22,7 @@ use walrus_common::types::{Durability, NodeId};
 use walrus_metadata::Timeouts;
 use walrus_store::StoreConfig;
 
-pub use self::address::{ListenerConfig, host_port};
+pub use self::address::{Auth, ListenerConfig, host_port};
 pub use self::command::{CHECK_CONFIG, command};
 pub use self::load::{LoadError, Loaded, load};
 pub use self::validate::ConfigError;
@@ -34,6 +35,7 @@ const NODE: &str = "Node";
 const CLIENTS: &str = "Client port";
 const CLUSTER: &str = "Cluster";
 const ADMIN: &str = "Admin port";
+const SECURITY: &str = "Security";
 const TOPICS: &str = "Topics";
 const GROUPS: &str = "Consumer groups";
 const STORAGE: &str = "Storage";
@@ -73,7 +75,7 @@ pub struct Config {
     #[arg(long = "test-levels", hide = true, default_value_t = Levels::SUPPORTED, help_heading = NODE)]
     pub levels: Levels,
 
-    /// Address to listen on for clients. There is no authentication, so expose it only to a trusted network.
+    /// Address to listen on for clients. Any but loopback requires --security-dir or --insecure.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().client_host, help_heading = CLIENTS)]
     pub client_host: String,
     /// Port for clients of both protocols; 0 picks a free port.
@@ -84,8 +86,10 @@ pub struct Config {
     #[arg(long, value_name = "HOST", help_heading = CLIENTS)]
     pub client_advertise_host: Option<String>,
     /// A named client port, in place of the --client-* flags; may be repeated. Kafka clients receive the advertised
-    /// addresses of the listener that they connected to. List first the one that the other nodes can reach.
-    #[arg(long = "listener", value_name = "NAME=HOST:PORT[,advertise=HOST:PORT]", help_heading = CLIENTS)]
+    /// addresses of the listener that they connected to. List first the one that the other nodes can reach. The options
+    /// are `advertise=HOST:PORT` and, in secure mode, `plaintext` (no TLS), `auth=cert` (client certificates in place
+    /// of passwords) and `auth=none` (every client is `User:ANONYMOUS`).
+    #[arg(long = "listener", value_name = "NAME=HOST:PORT[,OPTION...]", help_heading = CLIENTS)]
     #[arg(conflicts_with_all = ["client_host", "client_port", "client_advertise_host"])]
     pub listeners: Vec<ListenerConfig>,
 
@@ -132,7 +136,7 @@ pub struct Config {
     #[arg(default_value_t = Config::default().balance_bytes_per_second)]
     pub balance_bytes_per_second: u64,
 
-    /// Address to listen on for the admin port. There is no authentication.
+    /// Address to listen on for the admin port.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().admin_host, help_heading = ADMIN)]
     pub admin_host: String,
     /// Port for the console, `/metrics`, `/healthz` and `/readyz`; 0 picks a free port. Defaults to 8xxx if the client
@@ -142,6 +146,23 @@ pub struct Config {
     /// Do not open the admin port.
     #[arg(long, conflicts_with_all = ["admin_host", "admin_port"], help_heading = ADMIN)]
     pub disable_admin: bool,
+
+    /// Run in secure mode, with TLS, logins and ACLs. The directory holds `ca.pem`, `node.pem`, `node.key` and
+    /// `admin.password`; `walrus-cli cert` creates it.
+    #[arg(long, value_name = "DIR", help_heading = SECURITY)]
+    pub security_dir: Option<PathBuf>,
+    /// Allow ports beyond loopback without secure mode. Anyone who can connect then has full control of the cluster.
+    #[arg(long, help_heading = SECURITY)]
+    pub insecure: bool,
+    /// PEM certificate chain that the listeners and the admin port present in place of `node.pem`.
+    #[arg(long, value_name = "FILE", help_heading = SECURITY)]
+    pub tls_cert: Option<PathBuf>,
+    /// PEM private key of --tls-cert.
+    #[arg(long, value_name = "FILE", help_heading = SECURITY)]
+    pub tls_key: Option<PathBuf>,
+    /// PEM certificates of the CAs that listeners with `auth=cert` trust.
+    #[arg(long, value_name = "FILE", help_heading = SECURITY)]
+    pub client_ca: Option<PathBuf>,
 
     /// Create an unknown topic when a `PUT` or `APPEND` writes to it.
     #[arg(long, help_heading = TOPICS)]
@@ -275,6 +296,11 @@ impl Default for Config {
             admin_host: "127.0.0.1".into(),
             admin_port: None,
             disable_admin: false,
+            security_dir: None,
+            insecure: false,
+            tls_cert: None,
+            tls_key: None,
+            client_ca: None,
             auto_create: false,
             kafka_auto_create: true,
             kafka_partitions: 1,
@@ -373,7 +399,7 @@ mod tests {
     #[test]
     fn a_wildcard_peer_host_requires_an_advertised_host() {
         for host in ["0.0.0.0", "::", "[::]"] {
-            let config = Config { raft_host: host.into(), ..Config::default() };
+            let config = Config { raft_host: host.into(), insecure: true, ..Config::default() };
             assert_eq!(config.validate().expect_err("cannot be advertised").flag, "--raft-advertise-host");
             let named = Config { raft_advertise_host: Some("node1".into()), client_host: host.into(), ..config };
             named.validate().expect("a host is advertised");

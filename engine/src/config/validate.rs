@@ -88,6 +88,7 @@ impl Config {
             "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
         )?;
         self.validate_addresses()?;
+        self.validate_security()?;
         require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
         require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
     }

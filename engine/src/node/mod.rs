@@ -25,12 +25,13 @@ use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_metadata::{Metadata, MetadataError, Setup};
 use walrus_peer::PeerListener;
+use walrus_security::SecurityError;
 use walrus_store::format::STORE_VERSION_LEVEL_1;
 use walrus_store::{Store, StoreError};
 
 pub use self::dev::TemporaryData;
 pub use self::process::run;
-use crate::broker::{Broker, status};
+use crate::broker::{Broker, Security, status};
 use crate::config::{Config, ConfigError, host_port};
 use crate::groups::cursors::checkpoint::{Committer, commit_moved};
 use crate::groups::cursors::expiry;
@@ -51,6 +52,9 @@ pub enum NodeError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// A certificate, a key or the password of `admin` is unusable.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// The data directory cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -99,6 +103,7 @@ impl Node {
     /// Like [`Node::start`], but with the given disk and clock, so that tests can inject faults.
     pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
         config.validate()?;
+        let security = Security::load(&config)?;
         // Bind before recovery, which may take long, so that a port conflict is reported at once. Early clients wait in
         // the listen backlog.
         let listeners = listeners::bind(&config).await?;
@@ -113,7 +118,7 @@ impl Node {
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, platform, &listeners, peer_listener) => opened?,
+            opened = open(config, security, platform, &listeners, peer_listener) => opened?,
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
@@ -297,6 +302,7 @@ async fn bind_peers(config: &Config) -> Result<Option<DetachedListener>, NodeErr
 
 async fn open(
     config: Config,
+    security: Option<Security>,
     platform: Platform,
     listeners: &[Listener],
     peer_listener: Option<DetachedListener>,
@@ -334,7 +340,7 @@ async fn open(
     let (metadata, data_connections) = Metadata::open(setup).await?;
     let (begun, member) = (store.clone(), metadata.member());
     exec::spawn_blocking(move || begun.begun(Some(member))).await.map_err(|_| NodeError::Aborted)?;
-    Ok((Broker::new(Log::new(config, store, metadata)), data_connections))
+    Ok((Broker::new(Log::new(config, store, metadata), security), data_connections))
 }
 
 /// Runs [`initialize`] and logs the result, unless the node is stopped first.
