@@ -40,7 +40,7 @@ fn start_brokers(dir: &Path) -> Processes {
         };
         let flags = format!("--node-id {node} --data-dir {node} --client-port 909{node} --raft-port 600{node} {more}");
         let mut command = Command::new(Path::new(env!("CARGO_BIN_EXE_harness")).with_file_name("walrus"));
-        command.args(flags.split_whitespace()).args(["--client-host", "10.0.0.2", "--log", "error"]);
+        command.args(flags.split_whitespace()).args(["--client-host", "10.0.0.2", "--insecure", "--log", "error"]);
         command.current_dir(dir).spawn().unwrap()
     };
     let brokers = Processes((1..=5).map(start).collect());

@@ -81,7 +81,15 @@ impl FromStr for ListenerConfig {
         let (advertised_host, advertised_port) = advertised.unzip();
         // A host name is advertised as it is, not as the address that it resolves to here.
         let advertised_host = advertised_host.or_else(|| (!is_wildcard(host)).then(|| host.to_owned()));
-        Ok(ListenerConfig { name: name.to_owned(), host: host.to_owned(), port, advertised_host, advertised_port, plaintext, auth })
+        Ok(ListenerConfig {
+            name: name.to_owned(),
+            host: host.to_owned(),
+            port,
+            advertised_host,
+            advertised_port,
+            plaintext,
+            auth,
+        })
     }
 }
 
@@ -242,7 +250,8 @@ mod tests {
     #[test]
     fn contradictory_listeners_and_seeds_are_rejected() {
         let is_accepted = |flags: &str| {
-            Config::try_parse_from(format!("walrus --insecure {flags}").split(' ')).is_ok_and(|config| config.validate().is_ok())
+            Config::try_parse_from(format!("walrus --insecure {flags}").split(' '))
+                .is_ok_and(|config| config.validate().is_ok())
         };
         assert!(is_accepted("--listener a=h:1 --listener b=h:2,advertise=x:2 --seeds a:1,b:1"));
         for flags in [

@@ -121,6 +121,7 @@ impl Host {
             node_id: self.id,
             data_dir: self.dir(),
             client_host: "0.0.0.0".into(),
+            insecure: true,
             client_port: PORT,
             client_advertise_host: Some(self.name()),
             raft_host: "0.0.0.0".into(),

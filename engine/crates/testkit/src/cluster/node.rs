@@ -122,6 +122,10 @@ impl Node {
         command.args(["--client-host", &self.host, "--client-port", &CLIENT_PORT.to_string()]);
         command.args(["--raft-host", &self.host, "--raft-port", &PEER_PORT.to_string()]);
         command.args(["--admin-host", &self.host, "--admin-port", &ADMIN_PORT.to_string()]);
+        // Only the addresses in a namespace are beyond loopback. Older releases lack the flag.
+        if self.namespace.is_some() {
+            command.arg("--insecure");
+        }
         if !join.is_empty() {
             command.args(["--join", &join.join(",")]);
         }
