@@ -5,11 +5,9 @@ mod topic_metrics;
 mod types;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
-use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, Offset};
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
 
@@ -144,13 +142,6 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
 pub fn node(broker: &Broker) -> NodeStatus {
     let raft = broker.log.metadata.raft_metrics();
     NodeStatus { raft, broker: broker_metrics(broker, &broker.log.metadata.view(Totals::of)) }
-}
-
-/// Runs [`node`] on a blocking thread, because it is slow with thousands of groups and partitions. Returns `None` if
-/// that task fails.
-pub async fn spawn_node(broker: &Arc<Broker>) -> Option<NodeStatus> {
-    let broker = Arc::clone(broker);
-    exec::spawn_blocking(move || node(&broker)).await.ok()
 }
 
 /// Cluster-wide totals from the metadata.
