@@ -12,11 +12,13 @@ use super::Api;
 use crate::admin::peers::{NodeSummary, Request, Response};
 use crate::broker::status;
 use crate::log::in_sync::ReplicaStates;
+use crate::log::partition::registry::PartitionRegistry;
 
 pub(super) struct Snapshot {
     /// Milliseconds since the Unix epoch.
     pub at_ms: u64,
     pub states: Arc<ReplicaStates>,
+    local: Arc<PartitionRegistry>,
     pub nodes: BTreeMap<NodeId, NodeTotals>,
     pub topics: BTreeMap<String, TopicTotals>,
 }
@@ -52,7 +54,8 @@ impl Snapshot {
         let members = api.members();
         let (mut responses, states) =
             tokio::join!(api.nodes.ask(members.clone(), Request::Node), api.broker.replica_states());
-        let mut snapshot = Snapshot { at_ms: now_ms(), states, nodes: BTreeMap::new(), topics: BTreeMap::new() };
+        let local = Arc::clone(&api.broker.log.partitions);
+        let mut snapshot = Snapshot { at_ms: now_ms(), states, local, nodes: BTreeMap::new(), topics: BTreeMap::new() };
         exec::block_in_place(|| {
             for node in members {
                 let summary =
@@ -94,9 +97,11 @@ impl Snapshot {
         }
     }
 
-    /// Returns the high watermark that the leader reported, or else the start of the open segment.
+    /// Returns the high watermark that the leader reported. During a rollover or a failover there is no report, and
+    /// the local replica's is the best estimate.
     pub(super) fn high_watermark(&self, info: &PartitionInfo) -> Offset {
-        self.states.high_watermark(info.id).unwrap_or_default().max(info.last().base_offset)
+        let local = || Some(self.local.by_id(info.id)?.acknowledged_bounds().1);
+        self.states.high_watermark(info.id).or_else(local).unwrap_or_default().max(info.last().base_offset)
     }
 
     /// Returns the size of the open segment, to within a byte per record.
