@@ -10,6 +10,7 @@ pub mod history;
 pub mod idempotent;
 pub mod process;
 pub mod runbook;
+pub mod secure;
 pub mod serial;
 mod skipped;
 pub mod text;

@@ -8,6 +8,7 @@ use std::sync::mpsc::{self, Receiver};
 
 use tempfile::TempDir;
 
+use crate::secure::SecurityFiles;
 use crate::{WAIT_TIMEOUT, eventually};
 
 /// Returns the path of the `walrus` binary that Cargo built for the running test program.
@@ -88,6 +89,12 @@ impl Broker {
         Broker { _temp_dir: Some(dir), ..broker }
     }
 
+    /// Like [`Broker::start_with`], in secure mode. `flags` may include `--listener`.
+    pub fn start_secure(files: &SecurityFiles, flags: &[&str]) -> Self {
+        let dir = files.node_dir(1, "127.0.0.1");
+        Self::start_with(&[&["--security-dir", dir.to_str().expect("the path is UTF-8")], flags].concat())
+    }
+
     /// Like [`Broker::start_with`], on the data directory `dir`.
     pub fn start_in(dir: &Path, flags: &[&str]) -> Self {
         Self::start_by(Command::new(binary()), dir, flags)
@@ -95,7 +102,10 @@ impl Broker {
 
     /// Like [`Broker::start_in`], but through a wrapper command that passes its arguments on to the binary.
     pub fn start_by(mut command: Command, dir: &Path, flags: &[&str]) -> Self {
-        command.args(["--node-id", "1", "--client-port", "0", "--raft-port", "0", "--data-dir"]).arg(dir).args(flags);
+        command.args(["--node-id", "1", "--raft-port", "0", "--data-dir"]).arg(dir).args(flags);
+        if !flags.iter().any(|flag| flag.starts_with("--listener")) {
+            command.args(["--client-port", "0"]);
+        }
         // Colors must be off even without `NO_COLOR`, because stderr is not a terminal.
         command.env("RUST_LOG", "info").env_remove("NO_COLOR").stderr(Stdio::piped());
         let mut process = Process::spawn(&mut command);
