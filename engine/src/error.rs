@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use walrus_common::types::Offset;
 use walrus_metadata::MetadataError;
+use walrus_security::acl::ResourceType;
 use walrus_store::StoreError;
 
 /// The reason why a request failed.
@@ -59,12 +60,19 @@ pub enum ErrorKind {
     Overloaded,
     /// An unexpected failure in the broker. The request may have taken effect.
     Internal,
+    /// The client has not logged in, or its login has failed. Nodes never send this to each other.
+    #[serde(skip)]
+    Unauthenticated,
+    /// No ACL allows the request on a resource of this type. Nodes never send this to each other.
+    #[serde(skip)]
+    Forbidden(ResourceType),
 }
 
 impl fmt::Display for ErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ErrorKind::OffsetOutOfRange { .. } => f.write_str("OffsetOutOfRange"),
+            ErrorKind::Forbidden(_) => f.write_str("Forbidden"),
             kind => write!(f, "{kind:?}"),
         }
     }

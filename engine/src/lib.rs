@@ -11,6 +11,7 @@
 //! `log::lifecycle` brings this node in line with that metadata. [`node`] starts and stops all the parts.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation does not use the thread shutdown code"))]
 
+pub mod access;
 pub mod admin;
 pub mod broker;
 pub mod config;

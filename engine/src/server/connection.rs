@@ -19,6 +19,7 @@ use walrus_common::platform::net::{TcpStream, reset_on_close};
 use super::input::{Filled, Input};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
+use crate::access::Session;
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::Blocked;
@@ -45,6 +46,8 @@ pub(super) enum Close {
     Rejected(BrokerError),
     /// This node is isolated, and the client must move to another one. See [`crate::server::gate`].
     Isolated,
+    /// The client's user has been deleted. It gets no further replies.
+    UserDeleted,
 }
 
 impl From<io::Error> for Close {
@@ -96,6 +99,7 @@ pub(super) struct Channel<O> {
     /// The name of the listener that accepted the connection.
     pub(super) listener: Arc<str>,
     pub(super) broker: Arc<Broker>,
+    pub(super) session: Session,
     input: Input,
     pub(super) output: Output,
     pub(super) pending_responses: O,
@@ -116,11 +120,12 @@ pub(super) struct Channel<O> {
 }
 
 impl<O: PendingResponses> Channel<O> {
-    pub(super) fn new(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>, initial: InitialBytes) -> Self {
+    pub(super) fn new(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>, session: Session, initial: InitialBytes) -> Self {
         let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
         Channel {
             stream,
             listener,
+            session,
             input: Input::of(initial.bytes),
             output: Output::default(),
             pending_responses: O::default(),

@@ -35,6 +35,7 @@ use walrus_common::platform::net::{TcpListener, TcpStream};
 
 use self::connection::{Channel, close_gracefully};
 use self::detect_protocol::Protocol;
+use crate::access::Session;
 use crate::broker::Broker;
 
 /// How long connections may take to send their pending replies during shutdown.
@@ -107,11 +108,11 @@ async fn serve(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>) {
         // Errors that matter were logged where they occurred.
         let _ = match protocol {
             Protocol::Text | Protocol::Lines => {
-                let connection = text::Connection::new(Channel::new(stream, listener, broker, initial));
+                let connection = text::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial));
                 connection.with_lines(protocol == Protocol::Lines).run().await
             }
             Protocol::Kafka => {
-                Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, initial)).run()).await
+                Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial)).run()).await
             }
         };
     }

@@ -14,6 +14,7 @@ const ENGINE: &[&str] = &[
     "server",
     "admin",
     "broker",
+    "access",
     "metrics",
     "groups",
     "log/state_log",

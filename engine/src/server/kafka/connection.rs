@@ -144,6 +144,7 @@ impl Connection {
         let served = tokio::select! {
             biased;
             () = lease.isolation_deadline() => Err(Close::Isolated),
+            () = self.channel.session.user_deleted() => Err(Close::UserDeleted),
             served = self.serve() => served,
         };
         match served {

@@ -3,6 +3,7 @@
 use walrus_common::records::kafka::BadBatch;
 
 use super::wire::{Encode, Writer};
+use crate::access::ResourceType;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka::GroupError;
 use crate::metrics::Label;
@@ -33,6 +34,9 @@ pub(super) enum Code {
     InvalidSessionTimeout = 26,
     RebalanceInProgress = 27,
     InvalidCommitOffsetSize = 28,
+    TopicAuthorizationFailed = 29,
+    GroupAuthorizationFailed = 30,
+    ClusterAuthorizationFailed = 31,
     InvalidTimestamp = 32,
     UnsupportedVersion = 35,
     TopicAlreadyExists = 36,
@@ -48,6 +52,7 @@ pub(super) enum Code {
     TransactionalIdAuthorizationFailed = 53,
     SecurityDisabled = 54,
     StorageError = 56,
+    SaslAuthenticationFailed = 58,
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,
     UnsupportedCompressionType = 76,
@@ -137,6 +142,11 @@ impl From<ErrorKind> for Code {
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
             // These are usually disk errors. Clients retry this code, whereas an unknown error is fatal to a producer.
             ErrorKind::DiskFull | ErrorKind::Corrupt | ErrorKind::Internal => Code::StorageError,
+            ErrorKind::Unauthenticated => Code::SaslAuthenticationFailed,
+            ErrorKind::Forbidden(ResourceType::Topic) => Code::TopicAuthorizationFailed,
+            ErrorKind::Forbidden(ResourceType::Group) => Code::GroupAuthorizationFailed,
+            ErrorKind::Forbidden(ResourceType::Cluster) => Code::ClusterAuthorizationFailed,
+            ErrorKind::Forbidden(ResourceType::TransactionalId) => Code::TransactionalIdAuthorizationFailed,
         }
     }
 }

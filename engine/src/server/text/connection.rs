@@ -50,7 +50,12 @@ impl Connection {
 
     /// Serves the client until it disconnects, violates the protocol or times out, or the broker shuts down.
     pub(in crate::server) async fn run(mut self) -> Result<(), Close> {
-        match self.serve().await {
+        let served = tokio::select! {
+            biased;
+            () = self.channel.session.user_deleted() => Err(Close::UserDeleted),
+            served = self.serve() => served,
+        };
+        match served {
             Ok(end) => self.channel.end(end).await,
             Err(Close::Rejected(rejection)) => {
                 self.channel.pending_responses.push_rejection(Started::now(None), rejection);

@@ -32,5 +32,7 @@ pub(super) fn code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::Corrupt => ErrorCode::Corrupt,
         ErrorKind::Overloaded => ErrorCode::Overloaded,
         ErrorKind::Internal => ErrorCode::Internal,
+        ErrorKind::Unauthenticated => ErrorCode::Unauthenticated,
+        ErrorKind::Forbidden(_) => ErrorCode::Forbidden,
     }
 }

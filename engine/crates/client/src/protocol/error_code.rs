@@ -50,11 +50,15 @@ pub enum ErrorCode {
     Overloaded,
     /// An internal error in the broker.
     Internal,
+    /// The client has not logged in, or its login has failed.
+    Unauthenticated,
+    /// No ACL allows the request.
+    Forbidden,
 }
 
 impl ErrorCode {
     /// All codes, in the order of the documentation.
-    pub const ALL: [ErrorCode; 11] = [
+    pub const ALL: [ErrorCode; 13] = [
         ErrorCode::BadRequest,
         ErrorCode::FrameTooLarge,
         ErrorCode::UnknownTopic,
@@ -66,6 +70,8 @@ impl ErrorCode {
         ErrorCode::Corrupt,
         ErrorCode::Overloaded,
         ErrorCode::Internal,
+        ErrorCode::Unauthenticated,
+        ErrorCode::Forbidden,
     ];
 
     /// Returns the code as it appears in a reply.
@@ -134,6 +140,8 @@ impl ErrorCode {
                 Retry::MayRepeat,
                 "An internal error; see the broker's log. A write *may* have been stored.",
             ),
+            ErrorCode::Unauthenticated => ("Unauthenticated", Retry::FailsAgain, "The client has not logged in, or `AUTH` has failed. Nothing was stored."),
+            ErrorCode::Forbidden => ("Forbidden", Retry::FailsAgain, "No ACL allows this user to make the request. Nothing was stored."),
         }
     }
 }
