@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use walrus_security::Principal;
 
 use super::{Operation, Resource, Session};
+use crate::error::{BrokerError, ErrorKind};
 
 /// Maximum number of characters of a client's text in an event.
 const TEXT_CHARS_MAX: usize = 255;
@@ -45,6 +46,17 @@ pub fn denied(session: &Session, operation: Operation, resource: Resource<'_>) {
 pub fn changed(session: &Session, action: &'static str, subject: impl Display) {
     let (Some(principal), Some(host)) = (session.principal(), session.host()) else { return };
     tracing::info!(target: "audit", user = ?principal.name(), %host, subject = ?subject.to_string(), "{action}");
+}
+
+/// Calls [`changed`] if a request has succeeded, or has timed out and may still take effect.
+pub fn outcome<T>(session: &Session, action: &'static str, subject: impl Display, result: &Result<T, BrokerError>) {
+    match result {
+        Ok(_) => changed(session, action, subject),
+        Err(rejection) if rejection.kind == ErrorKind::Timeout => {
+            changed(session, action, format_args!("{subject} (the request timed out, so its outcome is unknown)"));
+        }
+        Err(_) => {}
+    }
 }
 
 fn clip(text: &str) -> &str {

@@ -30,12 +30,15 @@ struct Login {
     principal: Principal,
     host: IpAddr,
     access: watch::Receiver<Arc<AccessSnapshot>>,
+    /// The version of the ACLs from which the rules were loaded.
+    version: u64,
 }
 
 impl Login {
     fn load_rules(&mut self) -> Rules {
         // The first caller compiles the ACLs, which must not happen under the lock that the Raft thread needs.
         let access = Arc::clone(&self.access.borrow_and_update());
+        self.version = access.version;
         access.rules(&self.principal, self.host)
     }
 }
@@ -48,7 +51,7 @@ impl Session {
 
     /// Returns the session of a client that has logged in from `host`.
     pub fn new(log: &Log, principal: Principal, host: IpAddr) -> Self {
-        let mut login = Login { principal, host: host.to_canonical(), access: log.metadata.access() };
+        let mut login = Login { principal, host: host.to_canonical(), access: log.metadata.access(), version: 0 };
         Session { rules: login.load_rules(), login: Some(login) }
     }
 
@@ -72,6 +75,11 @@ impl Session {
         }
     }
 
+    /// Returns a number that changes whenever [`Session::refresh`] loads other rules.
+    pub fn version(&self) -> u64 {
+        self.login.as_ref().map_or(0, |login| login.version)
+    }
+
     /// Completes when the client's user has been deleted. The caller must then close the connection.
     pub fn user_deleted(&self) -> impl Future<Output = ()> + use<> {
         let watched = self.login.clone().map(|Login { principal, mut access, .. }| {
@@ -83,7 +91,7 @@ impl Session {
             {
                 return;
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 
@@ -97,6 +105,26 @@ impl Session {
     #[inline]
     pub fn require(&self, operation: Operation, resource: Resource<'_>) -> Result<(), BrokerError> {
         if self.allows(operation, resource) { Ok(()) } else { Err(self.deny(operation, resource)) }
+    }
+
+    /// Returns true if the operation is allowed on at least one possible resource of the type.
+    pub fn allows_any(&self, operation: Operation, resource_type: ResourceType) -> bool {
+        self.rules.allows_any(operation, resource_type)
+    }
+
+    /// Returns the allowed operations as Kafka's `authorized_operations` bit field.
+    pub fn authorized_operations(&self, resource: Resource<'_>) -> i32 {
+        self.rules.authorized_operations(resource)
+    }
+
+    /// Returns true if Create is allowed on the topic or on the cluster.
+    pub fn may_create(&self, topic: &str) -> bool {
+        self.allows(Operation::Create, Resource::Cluster) || self.allows(Operation::Create, Resource::Topic(topic))
+    }
+
+    /// Like [`Session::require`], for [`Session::may_create`].
+    pub fn require_create(&self, topic: &str) -> Result<(), BrokerError> {
+        if self.may_create(topic) { Ok(()) } else { Err(self.deny(Operation::Create, Resource::Topic(topic))) }
     }
 
     #[cold]
@@ -113,4 +141,10 @@ impl Session {
         let text = format!("User:{user} lacks the permission {operation} on {what}; ask an administrator for an ACL");
         BrokerError::new(ErrorKind::Forbidden(resource.resource_type()), text)
     }
+}
+
+/// Returns the resource whose ACLs protect a topic or partition of the text protocol: `orders/3` belongs to `orders`.
+#[inline]
+pub fn topic_of(name: &str) -> Resource<'_> {
+    Resource::Topic(name.split_once('/').map_or(name, |(topic, _)| topic))
 }

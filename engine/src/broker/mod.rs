@@ -205,9 +205,6 @@ impl Broker {
         report: &mut FetchReport,
     ) -> Result<BrokerResponse, BrokerError> {
         let is_client = context.origin == Origin::Client;
-        if is_client && let BrokerRequest::Groups { topic } = request {
-            return Box::pin(self.groups_of(topic, context)).await;
-        }
         let is_topic_wide = is_client
             && matches!(
                 request,
@@ -345,7 +342,8 @@ impl Broker {
         }
     }
 
-    async fn state_of(&self, topic: &str, origin: Origin) -> Result<PartitionStatus, BrokerError> {
+    /// Handles `STATE`: describes a partition as its leader sees it, or else as this node does.
+    pub async fn state_of(&self, topic: &str, origin: Origin) -> Result<PartitionStatus, BrokerError> {
         self.describe(BrokerRequest::State { topic }, origin, |partition| status::partition(self, partition)).await
     }
 

@@ -19,6 +19,7 @@ use walrus_store::SplitPolicy;
 use super::forward::ForwardError;
 use super::forward::messages::{Remainder, WriteOutcome, put_group};
 use super::{Broker, RETRY_INTERVAL, forward, topics};
+use crate::access::Session;
 use crate::error::BrokerError;
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::{Partition, Route};
@@ -86,6 +87,12 @@ impl<'a> AppendRouter<'a> {
         });
     }
 
+    /// Adds records that the caller has already rejected, so that their outcome keeps its place among the others.
+    pub fn add_rejected(&mut self, records: &'a [&'a [u8]], rejection: BrokerError) {
+        self.add(Err(String::new()), records);
+        self.groups.last_mut().expect("a group was just added").reject(rejection);
+    }
+
     /// Adds records that must be stored atomically.
     pub fn add_atomic(&mut self, partition: &Arc<Partition>, records: &'a [&'a [u8]]) {
         let partition = Ok(Arc::clone(partition));
@@ -100,12 +107,13 @@ impl<'a> AppendRouter<'a> {
     }
 
     /// Appends or forwards all records until each has an outcome. Local appends may not be committed yet on return.
-    pub async fn store(&mut self, broker: &Arc<Broker>) {
+    /// The caller has checked that `session` may write them; it is needed here only to create a missing topic.
+    pub async fn store(&mut self, broker: &Arc<Broker>, session: &Session) {
         loop {
             let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
             let mut waiting = false;
             for (index, group) in self.groups.iter_mut().enumerate() {
-                match group.step(broker).await {
+                match group.step(broker, session).await {
                     Step::Done => {}
                     Step::Wait => waiting = true,
                     Step::Send(node_id) => by_node.entry(node_id).or_default().push(index),
@@ -215,10 +223,10 @@ impl<'a> AppendRouter<'a> {
 
 impl PartitionWrite<'_> {
     /// Appends as many records as possible locally, and returns what to do with the rest.
-    async fn step(&mut self, broker: &Arc<Broker>) -> Step {
+    async fn step(&mut self, broker: &Arc<Broker>, session: &Session) -> Step {
         while !self.rest.is_empty() {
             let Ok(partition) = self.partition.clone() else {
-                self.look_up(broker).await;
+                self.look_up(broker, session).await;
                 continue;
             };
             // The leader checks this too, but it would reject the records behind an oversized one along with it.
@@ -250,9 +258,9 @@ impl PartitionWrite<'_> {
         Step::Done
     }
 
-    async fn look_up(&mut self, broker: &Arc<Broker>) {
+    async fn look_up(&mut self, broker: &Arc<Broker>, session: &Session) {
         let Err(name) = &self.partition else { return };
-        match topics::find_or_create(broker, name).await {
+        match topics::find_or_create(broker, session, name).await {
             Ok(()) => {
                 if let Some(partition) = broker.log.partitions.get(name) {
                     self.partition = Ok(partition);

@@ -16,6 +16,7 @@ use walrus_metadata::state::{
 
 use super::Broker;
 use super::settings::{self, Change};
+use crate::access::{Operation, Session, audit, topic_of};
 use crate::config::Config;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
@@ -23,15 +24,38 @@ use crate::log::lifecycle::producer_replay;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-/// Handles `REGISTER`: creates a topic, or checks that the existing one has the given settings. `Ok` guarantees that
-/// the topic exists, so a topic found in the local metadata is confirmed by catching up first.
-pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<(), BrokerError> {
+/// Like [`register`], on behalf of a client. The client needs Create, or Describe if the topic exists.
+pub async fn register_for(
+    broker: &Broker,
+    session: &Session,
+    name: &str,
+    settings: TopicSettings,
+) -> Result<(), BrokerError> {
+    let topic = topic_of(name);
+    if !session.may_create(topic.name()) && session.allows(Operation::Describe, topic) {
+        broker.log.catch_up().await?;
+        if broker.log.partitions.get(name).is_some() {
+            return check_settings(broker, name, settings);
+        }
+    }
+    session.require_create(topic.name())?;
+    let registered = register(broker, name, settings).await;
+    if registered != Ok(false) {
+        audit::outcome(session, "created a topic", name, &registered);
+    }
+    registered.map(drop)
+}
+
+/// Creates a topic and returns true, or checks that the existing one has the given settings. `Ok` guarantees that the
+/// topic exists, so a topic found in the local metadata is confirmed by catching up first.
+pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> Result<bool, BrokerError> {
+    reject_reserved(name)?;
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
     let settings = if name == kafka::TOPIC { kafka::topic_settings(&broker.log.config) } else { settings };
     if broker.log.partitions.get(name).is_some() {
         broker.log.catch_up().await?;
         if broker.log.partitions.get(name).is_some() {
-            return check_settings(broker, name, settings);
+            return check_settings(broker, name, settings).map(|()| false);
         }
     }
     if settings.partitions.is_some_and(|partitions| partitions > PARTITIONS_MAX) {
@@ -51,7 +75,7 @@ pub async fn register(broker: &Broker, name: &str, settings: TopicSettings) -> R
         ));
     }
     let is_new = propose_creation(broker, name, config_of(&broker.log.config, settings)).await?;
-    if is_new { Ok(()) } else { check_settings(broker, name, settings) }
+    if is_new { Ok(true) } else { check_settings(broker, name, settings).map(|()| false) }
 }
 
 /// Creates a topic with Kafka's settings, or only validates the request. Unlike [`register`], this fails if the topic
@@ -63,6 +87,7 @@ pub async fn create(
     changes: &[Change<'_>],
     validate_only: bool,
 ) -> Result<TopicConfig, BrokerError> {
+    reject_reserved(name)?;
     let node = &broker.log.config;
     let requested = settings::alter(config_of(node, settings), changes, node)?;
     let config = if name == kafka::TOPIC { config_of(node, kafka::topic_settings(node)) } else { requested };
@@ -81,6 +106,10 @@ pub async fn create(
         }
     }
     Ok(config)
+}
+
+fn reject_reserved(name: &str) -> Result<(), BrokerError> {
+    if name == kafka::TRANSACTIONS_TOPIC { reject_internal(name) } else { Ok(()) }
 }
 
 /// Creates a topic, and returns false if one with this name exists.
@@ -168,11 +197,11 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
 }
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
-pub(super) fn reject_internal(name: &str) -> Result<(), BrokerError> {
+pub fn reject_internal(name: &str) -> Result<(), BrokerError> {
     if !kafka::is_internal(name) {
         return Ok(());
     }
-    let text = format!("{name} is an internal topic that holds committed offsets; clients can only read it");
+    let text = format!("{name} is an internal topic; clients can only read it");
     Err(BrokerError::new(ErrorKind::BadRequest, text))
 }
 
@@ -310,12 +339,12 @@ async fn wait_until_applied(broker: &Arc<Broker>, node_id: NodeId) -> bool {
 
 /// Resolves the target of a client's write that the local registry did not yield. The topic may have just been created
 /// on another node; otherwise `--auto-create` creates it with the defaults. Internal topics are rejected.
-pub async fn find_or_create(broker: &Broker, name: &str) -> Result<(), BrokerError> {
+pub async fn find_or_create(broker: &Broker, session: &Session, name: &str) -> Result<(), BrokerError> {
     reject_internal(name)?;
     match broker.log.partition(name).await {
         Ok(_) => Ok(()),
         Err(rejection) if rejection.kind == ErrorKind::UnknownTopic && broker.log.config.auto_create => {
-            register(broker, name, TopicSettings::default()).await
+            register_for(broker, session, name, TopicSettings::default()).await
         }
         Err(rejection) => Err(rejection),
     }

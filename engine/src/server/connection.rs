@@ -120,7 +120,13 @@ pub(super) struct Channel<O> {
 }
 
 impl<O: PendingResponses> Channel<O> {
-    pub(super) fn new(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>, session: Session, initial: InitialBytes) -> Self {
+    pub(super) fn new(
+        stream: TcpStream,
+        listener: Arc<str>,
+        broker: Arc<Broker>,
+        session: Session,
+        initial: InitialBytes,
+    ) -> Self {
         let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
         Channel {
             stream,

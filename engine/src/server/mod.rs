@@ -108,11 +108,13 @@ async fn serve(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>) {
         // Errors that matter were logged where they occurred.
         let _ = match protocol {
             Protocol::Text | Protocol::Lines => {
-                let connection = text::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial));
+                let connection =
+                    text::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial));
                 connection.with_lines(protocol == Protocol::Lines).run().await
             }
             Protocol::Kafka => {
-                Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial)).run()).await
+                Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial)).run())
+                    .await
             }
         };
     }

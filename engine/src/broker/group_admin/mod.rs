@@ -23,11 +23,11 @@ const SHOWN_MAX: usize = 1000;
 
 impl Broker {
     /// Handles `GROUPS`: returns the offset and lag of each group that reads the topic, with one row per partition.
-    pub(super) async fn groups_of(
+    pub async fn groups_of(
         self: &Arc<Self>,
         name: &str,
         context: RequestContext,
-    ) -> Result<BrokerResponse, BrokerError> {
+    ) -> Result<Vec<GroupStatus>, BrokerError> {
         let count = self.all_partitions(name).await?;
         let names: Vec<String> = match count {
             Some(count) => (0..count).map(|number| format!("{name}/{number}")).collect(),
@@ -43,7 +43,7 @@ impl Broker {
             }
             all.append(&mut rows);
         }
-        Ok(BrokerResponse::json(&all))
+        Ok(all)
     }
 
     async fn consumers_of(&self, name: &str, consumers: &[Positions]) -> Result<Vec<GroupStatus>, BrokerError> {

@@ -16,6 +16,7 @@ pub use self::types::{
     BalanceMetrics, BrokerMetrics, GroupLag, NodeShare, NodeStatus, PartitionPhase, PartitionStatus, ReplicationMetrics,
 };
 use super::Broker;
+use crate::access::{Operation, Resource, Session, topic_of};
 use crate::error::BrokerError;
 use crate::log::in_sync::ReplicaStates;
 use crate::log::partition::{AppendState, Chain, Partition, Route, producer_budget};
@@ -102,10 +103,12 @@ pub fn high_watermark(states: &ReplicaStates, partition: &Partition) -> Offset {
     partition.acknowledged_bounds().1.max(states.high_watermark(partition.id).unwrap_or_default())
 }
 
-/// Returns the `TOPICS` response: the offsets, leader and in-sync replicas of each partition, sorted by name.
-pub async fn topics(broker: &Broker) -> Vec<u8> {
+/// Returns the `TOPICS` response: the offsets, leader and in-sync replicas of each partition, sorted by name. Omits
+/// the topics and groups that `session` may not describe.
+pub async fn topics(broker: &Broker, session: &Session) -> Vec<u8> {
     let states = broker.replica_states().await;
     let mut partitions = broker.log.partitions.all();
+    partitions.retain(|partition| session.allows(Operation::Describe, topic_of(&partition.name)));
     partitions.sort_by(|a, b| a.name.cmp(&b.name));
     // An operator needs the names to read from a survivor, so a node without a lease still lists them.
     let is_stale = !broker.log.lease.is_valid();
@@ -115,7 +118,11 @@ pub async fn topics(broker: &Broker) -> Vec<u8> {
             let next_offset = high_watermark(&states, partition);
             let replication = broker.log.metadata.view(|state| {
                 let info = state.partition_by_id(partition.id)?;
-                let cursors: Value = info.cursors.iter().map(|(group, at)| (group.as_str(), at.offset.0)).collect();
+                let visible = info
+                    .cursors
+                    .iter()
+                    .filter(|(group, _)| session.allows(Operation::Describe, Resource::Group(group)));
+                let cursors: Value = visible.map(|(group, at)| (group.as_str(), at.offset.0)).collect();
                 Some((states.in_sync(state, info), states.is_under_replicated(state, info), info.lost.clone(), cursors))
             });
             let (in_sync, is_under_replicated, gaps, cursors) =

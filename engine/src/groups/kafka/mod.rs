@@ -43,6 +43,8 @@ use crate::memory::MemoryBudget;
 
 /// The internal topic that stores group state. Some clients rely on this name.
 pub const TOPIC: &str = "__consumer_offsets";
+/// The name of Kafka's other internal topic. It is reserved, so that no client can put records there.
+pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 /// Number of internal partitions, and thus the maximum number of coordinators. Changing it would rehash the groups.
 const PARTITIONS: u32 = 16;
 /// Replication factor of the internal topic, which is capped at the number of nodes. Every node is a Raft voter, so
@@ -56,7 +58,7 @@ const MEMBERS_BYTES_MAX: usize = 64 << 20;
 
 /// Returns whether `name` is an internal topic or one of its partitions. Clients may read those, but not change them.
 pub fn is_internal(name: &str) -> bool {
-    split_partition(name).0 == TOPIC
+    matches!(split_partition(name).0, TOPIC | TRANSACTIONS_TOPIC)
 }
 
 /// Returns the settings with which the internal topic is created.
@@ -101,6 +103,8 @@ pub enum GroupError {
     TooManyOffsets,
     /// The session timeout is outside the configured bounds.
     InvalidSessionTimeout,
+    /// No ACL allows the client's request on this group.
+    Forbidden,
 }
 
 impl From<NotLeader> for GroupError {

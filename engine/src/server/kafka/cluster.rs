@@ -9,13 +9,13 @@ use walrus_metadata::state::State;
 use walrus_metadata::{QuorumMember, QuorumStatus};
 
 use super::connection::{Connection, Request};
-use super::errors::Code;
+use super::errors::{ApiError, Code};
 use super::messages::cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeQuorumRequest,
     DescribeQuorumResponse, QuorumListener, QuorumNode, QuorumPartition, QuorumTopic, ReplicaState,
 };
 use super::messages::topics::MetadataResponseBroker;
-use super::metadata::{address_of, controller_id, nodes};
+use super::metadata::{address_of, cluster_operations, controller_id, nodes};
 use super::wire::{Uuid, broker_id};
 use crate::broker::RETRY_INTERVAL;
 use crate::log::Log;
@@ -31,7 +31,11 @@ const METADATA_TOPIC: &str = "__cluster_metadata";
 impl Connection {
     /// An unreachable node counts as fenced.
     pub(super) async fn describe_cluster(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeClusterRequest { endpoint_type, include_fenced_brokers, .. } = request.decode()?;
+        let DescribeClusterRequest {
+            include_cluster_authorized_operations: with_operations,
+            endpoint_type,
+            include_fenced_brokers,
+        } = request.decode()?;
         if endpoint_type != BROKERS {
             let response = DescribeClusterResponse {
                 error_code: Code::MismatchedEndpointType,
@@ -53,6 +57,7 @@ impl Connection {
             cluster_id: broker.log.metadata.member().cluster_id,
             controller_id: controller_id(&broker.log, &unreachable),
             brokers: brokers.filter(|node| include_fenced_brokers || !node.is_fenced).collect(),
+            cluster_authorized_operations: cluster_operations(&self.channel.session, with_operations),
             ..Default::default()
         };
         self.respond(request.header, &response);
@@ -82,6 +87,15 @@ impl Connection {
         };
         self.respond(request.header, &response);
         Ok(())
+    }
+
+    pub(super) fn reject_describe_quorum(
+        &mut self,
+        request: Request<'_>,
+        (error_code, text): ApiError,
+    ) -> Result<(), Close> {
+        let response = DescribeQuorumResponse { error_code, error_message: Some(&text), ..Default::default() };
+        self.reject_with::<DescribeQuorumRequest<'_>>(request, &response)
     }
 }
 

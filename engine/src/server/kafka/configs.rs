@@ -4,8 +4,9 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use walrus_metadata::state::{State, TopicConfig};
+use walrus_metadata::state::TopicConfig;
 
+use super::authorize::Guarded;
 use super::connection::{Connection, Header, Request};
 use super::errors::{ApiError, Code, api_error, code_and_message};
 use super::messages::configs::{
@@ -15,6 +16,8 @@ use super::messages::configs::{
 };
 use super::messages::topics::CreatableTopicConfigs;
 use super::wire::Malformed;
+use crate::access::Operation::{AlterConfigs, DescribeConfigs};
+use crate::access::{Session, audit};
 use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Value};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
@@ -27,7 +30,7 @@ const NODE: i8 = 4;
 /// The changes to one resource.
 struct Altered<'a> {
     resource_type: i8,
-    resource_name: &'a str,
+    resource_name: Guarded<'a>,
     changes: Vec<Change<'a>>,
     /// True if the settings that `changes` omits are reset to their defaults.
     replaces: bool,
@@ -39,15 +42,15 @@ impl Connection {
         // Repeating a resource must not multiply the size of the response.
         let mut seen = HashSet::new();
         resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name)));
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut results = Vec::with_capacity(resources.len());
         for resource in resources {
-            let found = self.channel.send_while(Box::pin(find_entries(&broker, &resource))).await?;
+            let found = self.channel.send_while(Box::pin(find_entries(&broker, &session, &resource))).await?;
             let mut configs = Vec::new();
             let (error_code, error_message) = code_and_message(found.map(|entries| {
                 configs.extend(entries.into_iter().map(|it| describe(it, include_synonyms, include_documentation)));
             }));
-            let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
+            let (resource_type, resource_name) = (resource.resource_type, resource.resource_name.echo());
             results.push(DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs });
         }
         self.respond(request.header, &DescribeConfigsResponse { results, ..Default::default() });
@@ -78,11 +81,11 @@ impl Connection {
     }
 
     async fn alter(&mut self, header: Header, all: Vec<Altered<'_>>, validate_only: bool) -> Result<(), Close> {
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut responses = Vec::with_capacity(all.len());
         for altered in all {
-            let (resource_type, resource_name) = (altered.resource_type, altered.resource_name);
-            let done = self.channel.send_while(Box::pin(alter_one(&broker, altered, validate_only))).await?;
+            let (resource_type, resource_name) = (altered.resource_type, altered.resource_name.echo());
+            let done = self.channel.send_while(Box::pin(alter_one(&broker, &session, altered, validate_only))).await?;
             let (error_code, error_message) = code_and_message(done);
             responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
         }
@@ -92,15 +95,22 @@ impl Connection {
 }
 
 /// Returns the requested settings of a resource. No keys stand for all of them.
-async fn find_entries(broker: &Broker, resource: &DescribeConfigsResource<'_>) -> Result<Vec<Entry>, ApiError> {
-    let name = resource.resource_name;
-    let is_node = |state: &State| state.nodes.keys().any(|node_id| node_id.to_string() == name);
+async fn find_entries(
+    broker: &Broker,
+    session: &Session,
+    resource: &DescribeConfigsResource<'_>,
+) -> Result<Vec<Entry>, ApiError> {
+    let is_node = |name: &str| {
+        name.is_empty()
+            || broker.log.metadata.view(|state| state.nodes.keys().any(|node_id| node_id.to_string() == name))
+    };
     let mut entries = match resource.resource_type {
         TOPIC => {
+            let name = resource.resource_name.topic(session, DescribeConfigs)?;
             let topic = broker.log.partition(name).await.map_err(|rejection| api_error(&rejection))?;
             settings::describe_topic(&topic.config(), broker.setting_defaults())
         }
-        NODE if name.is_empty() || broker.log.metadata.view(is_node) => {
+        NODE if is_node(resource.resource_name.node(session, DescribeConfigs)?) => {
             settings::describe_broker(broker.setting_defaults())
         }
         _ => return Err((Code::InvalidRequest, "only topics and the brokers of this cluster have configs".into())),
@@ -111,8 +121,16 @@ async fn find_entries(broker: &Broker, resource: &DescribeConfigsResource<'_>) -
     Ok(entries)
 }
 
-async fn alter_one(broker: &Arc<Broker>, altered: Altered<'_>, validate_only: bool) -> Result<(), ApiError> {
+async fn alter_one(
+    broker: &Arc<Broker>,
+    session: &Session,
+    altered: Altered<'_>,
+    validate_only: bool,
+) -> Result<(), ApiError> {
     let Altered { resource_type, resource_name, mut changes, replaces } = altered;
+    if resource_type == NODE {
+        resource_name.node(session, AlterConfigs)?;
+    }
     // A broker has no dynamic configs to delete. `kafka-reassign-partitions.sh --verify` does so to remove throttles.
     if resource_type == NODE && !replaces && changes.iter().all(|change| change.operation == Operation::Delete) {
         return Ok(());
@@ -121,10 +139,15 @@ async fn alter_one(broker: &Arc<Broker>, altered: Altered<'_>, validate_only: bo
         let text = "only topic configs can be altered; configure a broker with its command line flags";
         return Err((Code::InvalidRequest, text.into()));
     }
+    let name = resource_name.topic(session, AlterConfigs)?;
     if replaces {
         settings::reset_others(&mut changes);
     }
-    topics::configure(broker, resource_name, &changes, validate_only).await.map_err(|rejection| api_error(&rejection))
+    let done = topics::configure(broker, name, &changes, validate_only).await;
+    if !validate_only {
+        audit::outcome(session, "changed a topic's settings", name, &done);
+    }
+    done.map_err(|rejection| api_error(&rejection))
 }
 
 impl Connection {
@@ -134,6 +157,15 @@ impl Connection {
         let (error_code, error_message) = (Code::SecurityDisabled, "this broker has no access control lists");
         self.respond(request.header, &DescribeAclsResponse { error_code, error_message, ..Default::default() });
         Ok(())
+    }
+
+    pub(super) fn reject_describe_acls(
+        &mut self,
+        request: Request<'_>,
+        (error_code, text): ApiError,
+    ) -> Result<(), Close> {
+        let response = DescribeAclsResponse { error_code, error_message: &text, ..Default::default() };
+        self.reject_with::<DescribeAclsRequest<'_>>(request, &response)
     }
 }
 

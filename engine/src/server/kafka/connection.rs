@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use walrus_common::records::PREFIX_BYTES;
 
+use super::authorize::{Requirement, require, requirement};
 use super::errors::Code;
 use super::leader_wait::ProducedPartitions;
 use super::produce::PendingProduces;
@@ -15,6 +16,7 @@ use super::produce::validation::Validator;
 use super::versions::Api;
 use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
 use super::{frame_bytes, frame_bytes_max};
+use crate::access::Resource;
 use crate::error::{BrokerError, ErrorKind};
 use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event};
@@ -246,6 +248,12 @@ impl Connection {
     async fn dispatch(&mut self, request: Request<'_>) -> Result<(), Close> {
         if request.header.api != Api::Versions {
             self.pass_gate().await?;
+        }
+        self.channel.session.refresh();
+        if let Requirement::OnCluster(operation, reject) = requirement(request.header.api)
+            && let Err(denial) = require(&self.channel.session, operation, Resource::Cluster)
+        {
+            return reject(self, request, denial);
         }
         match request.header.api {
             Api::Versions => self.api_versions(request),

@@ -167,6 +167,7 @@ impl From<&GroupError> for Code {
             GroupError::TooManyMembers => Code::GroupMaxSizeReached,
             GroupError::TooManyOffsets => Code::InvalidCommitOffsetSize,
             GroupError::InvalidSessionTimeout => Code::InvalidSessionTimeout,
+            GroupError::Forbidden => Code::GroupAuthorizationFailed,
         }
     }
 }

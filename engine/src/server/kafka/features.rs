@@ -11,6 +11,7 @@ use super::messages::cluster::{
     ApiVersionsResponse, FeatureUpdateKey, FinalizedFeatureKey, SupportedFeatureKey, UpdatableFeatureResult,
     UpdateFeaturesRequest, UpdateFeaturesResponse,
 };
+use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::error::ErrorKind;
 use crate::log::Log;
@@ -41,8 +42,9 @@ impl Connection {
     /// Applies all updates or none.
     pub(super) async fn update_features(&mut self, request: Request<'_>) -> Result<(), Close> {
         let UpdateFeaturesRequest { feature_updates, validate_only, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
-        let done = self.channel.send_while(Box::pin(update(&broker, &feature_updates, validate_only))).await?;
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+        let done =
+            self.channel.send_while(Box::pin(update(&broker, &session, &feature_updates, validate_only))).await?;
         let (error_code, error_message) = code_and_message(done);
         let results = feature_updates.iter().map(|update| UpdatableFeatureResult {
             feature: update.feature,
@@ -56,9 +58,23 @@ impl Connection {
         );
         Ok(())
     }
+
+    pub(super) fn reject_update_features(
+        &mut self,
+        request: Request<'_>,
+        (error_code, text): ApiError,
+    ) -> Result<(), Close> {
+        let response = UpdateFeaturesResponse { error_code, error_message: Some(text), ..Default::default() };
+        self.reject_with::<UpdateFeaturesRequest<'_>>(request, &response)
+    }
 }
 
-async fn update(broker: &Broker, updates: &[FeatureUpdateKey<'_>], validate_only: bool) -> Result<(), ApiError> {
+async fn update(
+    broker: &Broker,
+    session: &Session,
+    updates: &[FeatureUpdateKey<'_>],
+    validate_only: bool,
+) -> Result<(), ApiError> {
     let invalid = |text: &str| (Code::InvalidUpdateVersion, text.to_owned());
     // Level 0 disables a feature, and all others are disabled already.
     let mut changes = updates.iter().filter(|update| update.feature == FEATURE || update.max_version_level != 0);
@@ -70,8 +86,13 @@ async fn update(broker: &Broker, updates: &[FeatureUpdateKey<'_>], validate_only
         return Err(invalid("a feature level cannot be lowered"));
     }
     let level = Level(update.max_version_level.max(0) as u32);
-    let done =
-        if validate_only { broker.check_level(level).await } else { broker.raise_level(Some(level)).await.map(drop) };
+    let done = if validate_only {
+        broker.check_level(level).await
+    } else {
+        let raised = broker.raise_level(Some(level)).await.map(drop);
+        audit::outcome(session, "set the feature level", level, &raised);
+        raised
+    };
     done.map_err(|rejection| match rejection.kind {
         ErrorKind::BadRequest => invalid(&rejection.text),
         _ => api_error(&rejection),

@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::Code;
-use super::init_producer_id::NO_TRANSACTIONS;
 use super::messages::groups::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, Coordinator, DeletableGroupResult,
     DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
@@ -15,7 +15,9 @@ use super::messages::groups::{
     ListGroupsRequest, ListGroupsResponse, ListedGroup, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use super::metadata::address_of;
+use super::produce::init_producer_id::NO_TRANSACTIONS;
 use super::wire::broker_id;
+use crate::access::{Operation, Resource, audit};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
@@ -36,22 +38,48 @@ pub(super) fn code<T>(result: &Result<T, GroupError>) -> Code {
 }
 
 impl Connection {
+    /// Returns a group's coordinator and name, if the operation is allowed on it and this node coordinates it.
+    pub(super) fn coordinator<'a>(
+        &self,
+        group: Guarded<'a>,
+        operation: Operation,
+    ) -> Result<(Arc<kafka::Coordinator>, &'a str), GroupError> {
+        let group = group.group(&self.channel.session, operation)?;
+        Ok((self.channel.broker.consumers.of(group)?, group))
+    }
+
+    /// Checks a member's permission again after it has waited for the other members, which can take minutes.
+    fn check_member_again(&mut self, group: Guarded<'_>) -> Result<(), GroupError> {
+        self.channel.session.refresh();
+        group.group(&self.channel.session, Operation::Read).map(drop)
+    }
+
     pub(super) async fn find_coordinator(&mut self, request: Request<'_>) -> Result<(), Close> {
         let FindCoordinatorRequest { key, key_type, coordinator_keys } = request.decode()?;
         let is_batched = request.header.version >= 4;
         let broker = Arc::clone(&self.channel.broker);
         let listener = Arc::clone(&self.channel.listener);
-        let (usable, error_message) = match key_type {
-            GROUP_KEY => (self.channel.send_while(Box::pin(create_offsets_topic(&broker))).await?, None),
-            TRANSACTION_KEY => (Err(NO_TRANSACTIONS), Some("Walrus has no transactions yet")),
-            _ => (Err(Code::InvalidRequest), Some("Walrus has coordinators only for consumer groups")),
-        };
         let mut coordinators = Vec::new();
+        // The outcome of creating the internal topic, which only a client with access to some group may trigger.
+        let mut usable = None;
         for key in if is_batched { coordinator_keys } else { vec![key] } {
-            let found = match usable {
-                Ok(()) => self.channel.send_while(Box::pin(coordinator_of(&broker, &listener, key))).await?,
-                Err(code) => Err(code),
+            let session = &self.channel.session;
+            let group = match key_type {
+                GROUP_KEY => key.group(session, Operation::Describe).map_err(|error| (Code::from(&error), None)),
+                TRANSACTION_KEY => Err(match key.transactional_id(session, Operation::Describe) {
+                    Ok(_) => (NO_TRANSACTIONS, Some("Walrus has no transactions yet")),
+                    Err((code, _)) => (code, None),
+                }),
+                _ => Err((Code::InvalidRequest, Some("Walrus has coordinators only for consumer groups"))),
             };
+            if group.is_ok() && usable.is_none() {
+                usable = Some(self.channel.send_while(Box::pin(create_offsets_topic(&broker))).await?);
+            }
+            let found = match (group, usable) {
+                (Err((code, _)), _) | (_, Some(Err(code))) => Err(code),
+                (Ok(group), _) => self.channel.send_while(Box::pin(coordinator_of(&broker, &listener, group))).await?,
+            };
+            let (key, error_message) = (key.echo(), group.err().and_then(|(_, text)| text));
             let error_code = found.as_ref().err().copied().unwrap_or_default();
             let (node_id, host, port) = found.unwrap_or((-1, String::new(), -1));
             coordinators.push(Coordinator { key, node_id, host, port, error_code, error_message });
@@ -80,9 +108,12 @@ impl Connection {
             protocols: sent.protocols.iter().map(|it| (it.name.to_owned(), it.metadata.to_vec())).collect(),
             needs_id: request.header.version >= 4,
         };
-        tracing::debug!(group = ?sent.group_id, member = ?sent.member_id, reason = ?sent.reason, "a member is joining");
-        let joined = match self.channel.broker.consumers.of(sent.group_id) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.join(sent.group_id, &joining))).await?,
+        let joined = match self.coordinator(sent.group_id, Operation::Read) {
+            Ok((coordinator, group)) => {
+                tracing::debug!(?group, member = ?sent.member_id, reason = ?sent.reason, "a member is joining");
+                let joined = self.channel.send_while(Box::pin(coordinator.join(group, &joining))).await?;
+                self.check_member_again(sent.group_id).and(joined)
+            }
             Err(error) => Err(error),
         };
         let response = match &joined {
@@ -118,10 +149,11 @@ impl Connection {
         let protocol = (sent.protocol_type, sent.protocol_name);
         let assignments: HashMap<String, Vec<u8>> =
             sent.assignments.iter().map(|it| (it.member_id.to_owned(), it.assignment.to_vec())).collect();
-        let synced = match self.channel.broker.consumers.of(sent.group_id) {
-            Ok(coordinator) => {
-                let syncing = coordinator.sync_group(sent.group_id, member, protocol, &assignments);
-                self.channel.send_while(Box::pin(syncing)).await?
+        let synced = match self.coordinator(sent.group_id, Operation::Read) {
+            Ok((coordinator, group)) => {
+                let syncing = coordinator.sync_group(group, member, protocol, &assignments);
+                let synced = self.channel.send_while(Box::pin(syncing)).await?;
+                self.check_member_again(sent.group_id).and(synced)
             }
             Err(error) => Err(error),
         };
@@ -141,8 +173,8 @@ impl Connection {
     pub(super) async fn heartbeat(&mut self, request: Request<'_>) -> Result<(), Close> {
         let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request.decode()?;
         let member = (member_id, group_instance_id, generation_id);
-        let alive = match self.channel.broker.consumers.of(group_id) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.heartbeat(group_id, member))).await?,
+        let alive = match self.coordinator(group_id, Operation::Read) {
+            Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.heartbeat(group, member))).await?,
             Err(error) => Err(error),
         };
         self.respond(request.header, &HeartbeatResponse { error_code: code(&alive), ..Default::default() });
@@ -151,11 +183,19 @@ impl Connection {
 
     /// Rejects the consumer group protocol of KIP-848, as Kafka does when only classic groups are enabled.
     pub(super) fn consumer_group_heartbeat(&mut self, request: Request<'_>) -> Result<(), Close> {
-        request.decode::<ConsumerGroupHeartbeatRequest<'_>>()?;
-        let response = ConsumerGroupHeartbeatResponse {
-            error_code: Code::UnsupportedVersion,
-            error_message: Some("Walrus does not support group.protocol=consumer; use group.protocol=classic"),
-            ..Default::default()
+        let ConsumerGroupHeartbeatRequest { group_id, subscribed_topic_names, .. } = request.decode()?;
+        let session = &self.channel.session;
+        let allowed = group_id.group(session, Operation::Read).map_err(|error| Code::from(&error)).and_then(|_| {
+            let mut topics = subscribed_topic_names.iter().flatten();
+            topics.try_for_each(|topic| topic.topic(session, Operation::Describe).map(drop).map_err(|(code, _)| code))
+        });
+        let response = match allowed {
+            Ok(()) => ConsumerGroupHeartbeatResponse {
+                error_code: Code::UnsupportedVersion,
+                error_message: Some("Walrus does not support group.protocol=consumer; use group.protocol=classic"),
+                ..Default::default()
+            },
+            Err(error_code) => ConsumerGroupHeartbeatResponse { error_code, ..Default::default() },
         };
         self.respond(request.header, &response);
         Ok(())
@@ -166,15 +206,16 @@ impl Connection {
         // Before version 3 a request has one member, whose error is the error of the whole response.
         let is_batched = request.header.version >= 3;
         for member in &members {
-            tracing::debug!(group = ?group_id, member = ?member.member_id, reason = ?member.reason, "a member is leaving");
+            let group = group_id.echo();
+            tracing::debug!(?group, member = ?member.member_id, reason = ?member.reason, "a member is leaving");
         }
         let members: Vec<(&str, Option<&str>)> = if is_batched {
             members.iter().map(|member| (member.member_id, member.group_instance_id)).collect()
         } else {
             vec![(member_id, None)]
         };
-        let left = match self.channel.broker.consumers.of(group_id) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.leave(group_id, &members))).await?,
+        let left = match self.coordinator(group_id, Operation::Read) {
+            Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.leave(group, &members))).await?,
             Err(error) => Err(error),
         };
         let left = left.and_then(|left| if is_batched || left[0] { Ok(left) } else { Err(GroupError::UnknownMember) });
@@ -205,6 +246,10 @@ impl Connection {
                 Err(_) => error_code = Code::CoordinatorNotAvailable,
             }
         }
+        let may_describe = |resource: Resource<'_>| self.channel.session.allows(Operation::Describe, resource);
+        if !may_describe(Resource::Cluster) {
+            all.retain(|(group, _)| may_describe(Resource::Group(group)));
+        }
         let passes = |filter: &[&str], value: &str| {
             filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
         };
@@ -223,18 +268,25 @@ impl Connection {
     }
 
     pub(super) async fn describe_groups(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let DescribeGroupsRequest { groups: mut names, .. } = request.decode()?;
+        let DescribeGroupsRequest { groups: mut names, include_authorized_operations } = request.decode()?;
         // Repeating a large group must not multiply the size of the response.
         let mut seen = HashSet::new();
         names.retain(|name| seen.insert(*name));
         let mut all = Vec::with_capacity(names.len());
         for name in &names {
-            all.push(match self.channel.broker.consumers.of(name) {
-                Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.describe(name))).await?,
+            all.push(match self.coordinator(*name, Operation::Describe) {
+                Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.describe(group))).await?,
                 Err(error) => Err(error),
             });
         }
-        let groups = names.iter().zip(&all).map(|(name, found)| describe(name, found, request.header.version));
+        let groups = names.iter().zip(&all).map(|(name, found)| {
+            let mut group = describe(name.echo(), found, request.header.version);
+            if include_authorized_operations && group.error_code == Code::None {
+                group.authorized_operations =
+                    self.channel.session.authorized_operations(Resource::Group(group.group_id));
+            }
+            group
+        });
         self.respond(request.header, &DescribeGroupsResponse { groups: groups.collect(), ..Default::default() });
         Ok(())
     }
@@ -243,11 +295,13 @@ impl Connection {
         let DeleteGroupsRequest { groups_names } = request.decode()?;
         let mut results = Vec::with_capacity(groups_names.len());
         for name in groups_names {
-            let deleted = match self.channel.broker.consumers.of(name) {
-                Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.delete(name))).await?,
+            let deleted = match self.coordinator(name, Operation::Delete) {
+                Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.delete(group))).await?,
                 Err(error) => Err(error),
             };
+            let name = name.echo();
             if deleted.is_ok() {
+                audit::changed(&self.channel.session, "deleted a group", name);
                 tracing::info!(group = ?name, "deleted a consumer group at a client's request");
             }
             results.push(DeletableGroupResult { group_id: name, error_code: code(&deleted), error_message: None });

@@ -10,6 +10,7 @@ use super::leader_wait::LeaderWait;
 use super::messages::records::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse,
 };
+use crate::access::{Operation, Session};
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::BrokerError;
 use crate::log::partition::{Partition, Route};
@@ -31,8 +32,8 @@ impl Connection {
     pub(super) async fn list_offsets(&mut self, request: Request<'_>) -> Result<(), Close> {
         // Without transactions, both isolation levels see the same records.
         let ListOffsetsRequest { topics, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
-        let topics = self.channel.send_while(Box::pin(find_all(&broker, &topics))).await?;
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+        let topics = self.channel.send_while(Box::pin(find_all(&broker, &session, &topics))).await?;
         self.respond(request.header, &ListOffsetsResponse { topics, ..Default::default() });
         Ok(())
     }
@@ -40,17 +41,23 @@ impl Connection {
 
 type OffsetLookup = Result<(i64, i64), Code>;
 
-async fn find_all<'a>(broker: &Arc<Broker>, requested: &[ListOffsetsTopic<'a>]) -> Vec<ListOffsetsTopicResponse<'a>> {
+async fn find_all<'a>(
+    broker: &Arc<Broker>,
+    session: &Session,
+    requested: &[ListOffsetsTopic<'a>],
+) -> Vec<ListOffsetsTopicResponse<'a>> {
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = Duration::from_millis(broker.log.config.request_timeout_ms);
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut all = Vec::new();
     for topic in requested {
+        let name = topic.name.topic(session, Operation::Describe).map_err(|(code, _)| code);
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
-            let found = match internal_name(topic.name, wanted.partition_index) {
-                Some(name) => find(broker, &name, wanted.timestamp, deadline).await,
-                None => Err(Code::UnknownTopicOrPartition),
+            let found = match name.map(|name| internal_name(name, wanted.partition_index)) {
+                Ok(Some(name)) => find(broker, &name, wanted.timestamp, deadline).await,
+                Ok(None) => Err(Code::UnknownTopicOrPartition),
+                Err(code) => Err(code),
             };
             let (timestamp, offset) = found.unwrap_or((-1, -1));
             partitions.push(ListOffsetsPartitionResponse {
@@ -61,7 +68,7 @@ async fn find_all<'a>(broker: &Arc<Broker>, requested: &[ListOffsetsTopic<'a>]) 
                 ..Default::default()
             });
         }
-        all.push(ListOffsetsTopicResponse { name: topic.name, partitions });
+        all.push(ListOffsetsTopicResponse { name: topic.name.echo(), partitions });
     }
     all
 }

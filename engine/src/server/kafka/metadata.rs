@@ -6,6 +6,7 @@ use std::sync::Arc;
 use walrus_common::types::{NodeId, Rotation, TopicSettings};
 use walrus_metadata::state::{PartitionInfo, State};
 
+use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::messages::topics::{
@@ -15,6 +16,7 @@ use super::messages::topics::{
 use super::topic_ids::{find_topic, topic_id};
 use super::topics::check_name;
 use super::wire::{Malformed, Uuid, broker_id};
+use crate::access::{Operation, Resource, Session};
 use crate::broker::{Broker, topics};
 use crate::error::ErrorKind;
 use crate::groups::kafka;
@@ -29,7 +31,7 @@ const TOPIC_ID_VERSION: i16 = 12;
 /// A topic of the request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Wanted<'a> {
-    Name(&'a str),
+    Name(Guarded<'a>),
     Id(Uuid),
 }
 
@@ -44,17 +46,26 @@ impl<'a> Wanted<'a> {
 
 impl Connection {
     pub(super) async fn metadata(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let MetadataRequest { topics, allow_auto_topic_creation: may_create, .. } = request.decode()?;
+        let sent: MetadataRequest<'_> = request.decode()?;
         let version = request.header.version;
         // In version 0, an empty list requests all topics.
-        let topics = topics.filter(|topics| version > 0 || !topics.is_empty());
+        let topics = sent.topics.filter(|topics| version > 0 || !topics.is_empty());
         let wanted =
             topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let listener = Arc::clone(&self.channel.listener);
         let unreachable =
             self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
-        let topics = self.channel.send_while(Box::pin(describe_all(&broker, wanted, may_create, &unreachable))).await?;
+        let describing =
+            Box::pin(describe_all(&broker, &session, wanted, sent.allow_auto_topic_creation, &unreachable));
+        let mut topics = self.channel.send_while(describing).await?;
+        if sent.include_topic_authorized_operations {
+            for topic in topics.iter_mut().filter(|topic| topic.error_code != Code::TopicAuthorizationFailed) {
+                if let Some(name) = &topic.name {
+                    topic.topic_authorized_operations = session.authorized_operations(Resource::Topic(name));
+                }
+            }
+        }
         let nodes = broker.log.metadata.view(|state| nodes(state, &listener)).into_iter();
         let response = MetadataResponse {
             // Omit unreachable nodes, so that clients do not try to connect to them.
@@ -62,6 +73,7 @@ impl Connection {
             cluster_id: broker.log.metadata.member().cluster_id,
             controller_id: controller_id(&broker.log, &unreachable),
             topics,
+            cluster_authorized_operations: cluster_operations(&session, sent.include_cluster_authorized_operations),
             ..Default::default()
         };
         self.respond(request.header, &response);
@@ -90,16 +102,29 @@ pub(super) fn controller_id(log: &Log, unreachable: &BTreeSet<NodeId>) -> i32 {
     log.metadata.leader().map(usable).map_or(-1, broker_id)
 }
 
-/// Describes the wanted topics, or all topics if `wanted` is `None`.
+/// Returns the `cluster_authorized_operations` field. As in Kafka, it is empty without Describe on the cluster.
+pub(super) fn cluster_operations(session: &Session, is_requested: bool) -> i32 {
+    if !is_requested {
+        i32::MIN
+    } else if session.allows(Operation::Describe, Resource::Cluster) {
+        session.authorized_operations(Resource::Cluster)
+    } else {
+        0
+    }
+}
+
+/// Describes the wanted topics, or all that the client may describe if `wanted` is `None`.
 async fn describe_all(
     broker: &Arc<Broker>,
+    session: &Session,
     wanted: Option<Vec<Wanted<'_>>>,
     may_create: bool,
     unreachable: &BTreeSet<NodeId>,
 ) -> Vec<MetadataResponseTopic> {
     let states = broker.recent_replica_states().await;
     let Some(mut wanted) = wanted else {
-        let all: Vec<String> = broker.log.metadata.view(|state| state.topics.keys().cloned().collect());
+        let mut all: Vec<String> = broker.log.metadata.view(|state| state.topics.keys().cloned().collect());
+        all.retain(|name| session.allows(Operation::Describe, Resource::Topic(name)));
         return all.iter().filter_map(|name| describe(broker, name, unreachable, &states)).collect();
     };
     // Repeating a large topic must not multiply the size of the response.
@@ -109,18 +134,21 @@ async fn describe_all(
     for topic in wanted {
         described.push(match topic {
             Wanted::Name(name) => {
-                let found = find_or_create(broker, name, may_create).await;
+                let found = find_or_create(broker, session, name, may_create).await;
                 let found = found
-                    .and_then(|()| describe(broker, name, unreachable, &states).ok_or(Code::UnknownTopicOrPartition));
+                    .and_then(|name| describe(broker, name, unreachable, &states).ok_or(Code::UnknownTopicOrPartition));
                 found.unwrap_or_else(|error_code| MetadataResponseTopic {
                     error_code,
-                    name: Some(name.to_owned()),
+                    name: Some(name.echo().to_owned()),
                     ..Default::default()
                 })
             }
             Wanted::Id(topic_id) => {
                 let found = match find_topic(&broker.log, topic_id).await {
-                    Ok(first) => Ok(describe(broker, &first.name, unreachable, &states)),
+                    Ok(first) => session
+                        .require(Operation::Describe, Resource::Topic(&first.name))
+                        .map(|()| describe(broker, &first.name, unreachable, &states))
+                        .map_err(|rejection| code_of(rejection.kind)),
                     Err(rejection) if rejection.kind == ErrorKind::UnknownTopic => Ok(None),
                     Err(rejection) => Err(code_of(rejection.kind)),
                 };
@@ -134,23 +162,30 @@ async fn describe_all(
     described
 }
 
-/// Checks that a topic exists. Creates it if both the client and the broker allow that.
-async fn find_or_create(broker: &Broker, name: &str, may_create: bool) -> Result<(), Code> {
-    check_name(name).map_err(|(code, _)| code)?;
+/// Checks that the client may describe a topic and that it exists. Creates it if the client, the broker and the ACLs
+/// allow that. Returns its name.
+async fn find_or_create<'a>(
+    broker: &Broker,
+    session: &Session,
+    name: Guarded<'a>,
+    may_create: bool,
+) -> Result<&'a str, Code> {
+    let name =
+        check_name(name.echo()).and_then(|()| name.topic(session, Operation::Describe)).map_err(|(code, _)| code)?;
     match broker.log.partition(name).await {
         Err(rejection)
             if rejection.kind == ErrorKind::UnknownTopic && may_create && broker.log.config.kafka_auto_create =>
         {
-            create(broker, name).await
+            create(broker, session, name).await.map(|()| name)
         }
-        found => found.map(drop).map_err(|rejection| code_of(rejection.kind)),
+        found => found.map(|_| name).map_err(|rejection| code_of(rejection.kind)),
     }
 }
 
-async fn create(broker: &Broker, name: &str) -> Result<(), Code> {
+async fn create(broker: &Broker, session: &Session, name: &str) -> Result<(), Code> {
     let (partitions, rotation) = (Some(broker.log.config.kafka_partitions), Some(Rotation::Balance));
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
-    match topics::register(broker, name, settings).await {
+    match topics::register_for(broker, session, name, settings).await {
         // Another client has just created the topic with different settings.
         Err(rejection) if rejection.kind == ErrorKind::TopicExists => Ok(()),
         created => created.map_err(|rejection| code_of(rejection.kind)),
@@ -161,7 +196,10 @@ async fn create(broker: &Broker, name: &str) -> Result<(), Code> {
 /// librdkafka treats other codes as permanent and fails all messages queued for the topic.
 fn code_of(kind: ErrorKind) -> Code {
     match kind.into() {
-        code @ (Code::UnknownTopicOrPartition | Code::InvalidTopic | Code::InvalidRequest) => code,
+        code @ (Code::UnknownTopicOrPartition
+        | Code::InvalidTopic
+        | Code::InvalidRequest
+        | Code::TopicAuthorizationFailed) => code,
         _ => Code::LeaderNotAvailable,
     }
 }
@@ -217,7 +255,7 @@ fn describe(
     Some(MetadataResponseTopic {
         name: Some(name.to_owned()),
         topic_id: topic_id(&broker.log, first),
-        is_internal: name == kafka::TOPIC,
+        is_internal: kafka::is_internal(name),
         partitions: partitions.collect(),
         ..Default::default()
     })

@@ -9,6 +9,7 @@
 //! request and fills in a response, and looks at the version only where the semantics differ. Walrus has no quotas, so
 //! `throttle_time_ms` is always 0.
 
+mod authorize;
 mod cluster;
 mod configs;
 mod connection;
@@ -16,7 +17,6 @@ mod errors;
 mod features;
 mod fetch;
 mod groups;
-mod init_producer_id;
 mod leader_wait;
 mod list_offsets;
 mod messages;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use walrus_common::types::{PartitionId, split_partition};
 
+use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::Code;
 use super::groups::code;
@@ -16,6 +17,7 @@ use super::messages::offsets::{
     OffsetFetchResponsePartition, OffsetFetchResponseTopic,
 };
 use super::wire::Reader;
+use crate::access::{Operation, Resource, audit};
 use crate::groups::kafka::{Committed, Description, GroupError};
 use crate::server::connection::Close;
 
@@ -27,27 +29,35 @@ impl Connection {
         // `retention_time_ms` is ignored: the broker's flags decide how long offsets are kept.
         let sent: OffsetCommitRequest<'_> = request.decode()?;
         let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+        let coordinator = self.coordinator(sent.group_id, Operation::Read);
         for topic in &sent.topics {
+            let name = match &coordinator {
+                Err(error @ GroupError::Forbidden) => Err(error.into()),
+                _ => self.check_topic(topic.name, Operation::Read),
+            };
             let partitions = topic.partitions.iter().map(|partition| {
                 let metadata = partition.committed_metadata.unwrap_or_default();
-                let error_code = match self.partition_id(topic.name, partition.partition_index) {
-                    None => Code::UnknownTopicOrPartition,
-                    Some(_) if metadata.len() > METADATA_BYTES_MAX => Code::OffsetMetadataTooLarge,
-                    Some(id) => {
+                let error_code = match name.map(|name| self.partition_id(name, partition.partition_index)) {
+                    Err(code) => code,
+                    Ok(None) => Code::UnknownTopicOrPartition,
+                    Ok(Some(_)) if metadata.len() > METADATA_BYTES_MAX => Code::OffsetMetadataTooLarge,
+                    Ok(Some(id)) => {
                         offsets.push((id, Committed { offset: partition.committed_offset, metadata: metadata.into() }));
                         Code::None
                     }
                 };
                 OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
             });
-            topics.push(OffsetCommitResponseTopic { name: topic.name, partitions: partitions.collect() });
+            topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
         }
-        let (group, member_id, generation) = (sent.group_id, sent.member_id, sent.generation_id_or_member_epoch);
+        let (member_id, generation) = (sent.member_id, sent.generation_id_or_member_epoch);
         // A consumer that assigns partitions manually commits without being a member.
         let member =
             (generation >= 0 || !member_id.is_empty()).then_some((member_id, sent.group_instance_id, generation));
-        let done = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.commit(group, member, &offsets))).await?,
+        let done = match coordinator {
+            Ok((coordinator, group)) => {
+                self.channel.send_while(Box::pin(coordinator.commit(group, member, &offsets))).await?
+            }
             Err(error) => Err(error),
         };
         let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
@@ -78,68 +88,94 @@ impl Connection {
     /// Returns a group's offsets in the requested partitions, or all its offsets.
     async fn offsets_of<'a>(
         &mut self,
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         requested: Option<Vec<OffsetFetchRequestTopic<'a>>>,
     ) -> Result<OffsetFetchResponseGroup<'a>, Close> {
-        let found = match self.channel.broker.consumers.of(group_id) {
-            Ok(coordinator) => self.channel.send_while(Box::pin(coordinator.offsets(group_id))).await?,
+        let found = match self.coordinator(group_id, Operation::Describe) {
+            Ok((coordinator, group)) => self.channel.send_while(Box::pin(coordinator.offsets(group))).await?,
+            Err(GroupError::Forbidden) => Err(GroupError::Forbidden),
             // Java consumers rediscover the coordinator after this error, but give up on `COORDINATOR_NOT_AVAILABLE`.
             Err(_) => Err(GroupError::NotCoordinator),
         };
         let error_code = code(&found);
         let found = found.unwrap_or_default();
-        let requested: Vec<(Cow<'a, str>, Vec<i32>)> = match requested {
-            Some(topics) => topics.into_iter().map(|topic| (topic.name.into(), topic.partition_indexes)).collect(),
-            None => self.partitions_in(&found).into_iter().map(|(name, indexes)| (name.into(), indexes)).collect(),
+        let check = |topic: OffsetFetchRequestTopic<'a>| {
+            let allowed = match error_code {
+                Code::None => self.check_topic(topic.name, Operation::Describe).map(drop),
+                code => Err(code),
+            };
+            (topic.name.echo().into(), topic.partition_indexes, allowed)
+        };
+        let requested: Vec<(Cow<'a, str>, Vec<i32>, _)> = match requested {
+            Some(topics) => topics.into_iter().map(check).collect(),
+            None => {
+                self.partitions_in(&found).into_iter().map(|(name, indexes)| (name.into(), indexes, Ok(()))).collect()
+            }
         };
         // Repeating a partition with large metadata must not multiply the size of the response.
         let mut seen = HashSet::new();
-        let topics = requested.into_iter().map(|(name, mut indexes)| {
-            indexes.retain(|index| self.partition_id(&name, *index).is_none_or(|id| seen.insert(id)));
+        let topics = requested.into_iter().map(|(name, mut indexes, allowed)| {
+            let partition_id = |index| allowed.ok().and_then(|()| self.partition_id(&name, index));
+            indexes.retain(|index| partition_id(*index).is_none_or(|id| seen.insert(id)));
             let partitions = indexes.into_iter().map(|partition_index| {
-                let committed = self.partition_id(&name, partition_index).and_then(|id| found.get(&id));
+                let committed = partition_id(partition_index).and_then(|id| found.get(&id));
                 OffsetFetchResponsePartition {
                     partition_index,
                     committed_offset: committed.map_or(-1, |committed| committed.offset),
                     metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
-                    error_code,
+                    error_code: allowed.err().unwrap_or_default(),
                     ..Default::default()
                 }
             });
             OffsetFetchResponseTopic { partitions: partitions.collect(), name }
         });
-        Ok(OffsetFetchResponseGroup { group_id, topics: topics.collect(), error_code })
+        Ok(OffsetFetchResponseGroup { group_id: group_id.echo(), topics: topics.collect(), error_code })
     }
 
     pub(super) async fn offset_delete(&mut self, request: Request<'_>) -> Result<(), Close> {
-        let OffsetDeleteRequest { group_id: group, topics } = request.decode()?;
-        let mut subscribed = None;
-        let deleted = match self.channel.broker.consumers.of(group) {
-            Ok(coordinator) => {
-                let described = self.channel.send_while(Box::pin(coordinator.describe(group))).await?;
-                subscribed = described.ok().and_then(|described| subscriptions(&described));
-                let mut ids = Vec::new();
-                for topic in topics.iter().filter(|topic| !is_subscribed(subscribed.as_ref(), topic.name)) {
-                    ids.extend(
-                        topic.partitions.iter().filter_map(|it| self.partition_id(topic.name, it.partition_index)),
-                    );
-                }
-                self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids, subscribed.is_some()))).await?
+        let OffsetDeleteRequest { group_id, topics: requested } = request.decode()?;
+        let (coordinator, group) = match self.coordinator(group_id, Operation::Delete) {
+            Ok(found) => found,
+            Err(error) => {
+                self.respond(
+                    request.header,
+                    &OffsetDeleteResponse { error_code: (&error).into(), ..Default::default() },
+                );
+                return Ok(());
             }
-            Err(error) => Err(error),
         };
-        let topics = topics.iter().map(|topic| {
-            let is_subscribed = is_subscribed(subscribed.as_ref(), topic.name);
-            let partitions = topic.partitions.iter().map(|partition| OffsetDeleteResponsePartition {
-                partition_index: partition.partition_index,
-                error_code: if is_subscribed { Code::GroupSubscribedToTopic } else { Code::None },
-            });
-            OffsetDeleteResponseTopic { name: topic.name, partitions: partitions.collect() }
-        });
-        let response =
-            OffsetDeleteResponse { error_code: code(&deleted), topics: topics.collect(), ..Default::default() };
-        self.respond(request.header, &response);
+        let described = self.channel.send_while(Box::pin(coordinator.describe(group))).await?;
+        let subscribed = described.ok().and_then(|described| subscriptions(&described));
+        let (mut ids, mut topics) = (Vec::new(), Vec::new());
+        for topic in &requested {
+            let error_code = match self.check_topic(topic.name, Operation::Read) {
+                Ok(name) if subscribed.as_ref().is_some_and(|all| all.contains(name)) => Code::GroupSubscribedToTopic,
+                Ok(name) => {
+                    ids.extend(topic.partitions.iter().filter_map(|it| self.partition_id(name, it.partition_index)));
+                    Code::None
+                }
+                Err(code) => code,
+            };
+            let partitions = topic
+                .partitions
+                .iter()
+                .map(|it| OffsetDeleteResponsePartition { partition_index: it.partition_index, error_code });
+            topics.push(OffsetDeleteResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
+        }
+        let deleted =
+            self.channel.send_while(Box::pin(coordinator.delete_offsets(group, &ids, subscribed.is_some()))).await?;
+        if deleted.is_ok() && !ids.is_empty() {
+            audit::changed(&self.channel.session, "deleted a group's offsets", group);
+        }
+        self.respond(
+            request.header,
+            &OffsetDeleteResponse { error_code: code(&deleted), topics, ..Default::default() },
+        );
         Ok(())
+    }
+
+    fn check_topic<'a>(&self, topic: Guarded<'a>, operation: Operation) -> Result<&'a str, Code> {
+        topic.topic(&self.channel.session, operation).map_err(|(code, _)| code)
     }
 
     /// Returns the internal id of a partition, or `None` if it does not exist.
@@ -147,7 +183,8 @@ impl Connection {
         self.channel.broker.log.partitions.get(&internal_name(topic, index)?).map(|found| found.id)
     }
 
-    /// Returns the partitions that have a committed offset in `offsets`, grouped by topic.
+    /// Returns the partitions that have a committed offset in `offsets`, grouped by topic. Omits the topics that the
+    /// client may not describe.
     fn partitions_in(&self, offsets: &HashMap<PartitionId, Committed>) -> Vec<(String, Vec<i32>)> {
         let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         for id in offsets.keys() {
@@ -156,6 +193,7 @@ impl Connection {
                 by_topic.entry(topic.to_owned()).or_default().push(number as i32);
             }
         }
+        by_topic.retain(|topic, _| self.channel.session.allows(Operation::Describe, Resource::Topic(topic)));
         by_topic.into_iter().collect()
     }
 }
@@ -174,8 +212,4 @@ fn subscriptions(group: &Description) -> Option<HashSet<String>> {
         all.extend(subscription.read::<Vec<&str>>().ok()?.into_iter().map(str::to_owned));
     }
     Some(all)
-}
-
-fn is_subscribed(subscribed: Option<&HashSet<String>>, topic: &str) -> bool {
-    subscribed.is_some_and(|subscribed| subscribed.contains(topic))
 }

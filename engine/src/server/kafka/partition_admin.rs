@@ -6,6 +6,7 @@ use std::sync::Arc;
 use walrus_common::types::{Offset, split_partition};
 use walrus_store::Segment;
 
+use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::{ApiError, Code, api_error, code_and_message};
 use super::internal_name;
@@ -15,6 +16,7 @@ use super::messages::partitions::{
     DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
     DescribeLogDirsTopic,
 };
+use crate::access::{Operation, Session, audit};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
 
@@ -24,20 +26,26 @@ const ALL: i64 = -1;
 impl Connection {
     pub(super) async fn delete_records(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DeleteRecordsRequest { topics: requested, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut topics = Vec::new();
         for topic in requested {
+            let name = topic.name.topic(&session, Operation::Delete).map_err(|(code, _)| code);
             let mut partitions = Vec::new();
             for wanted in topic.partitions {
-                let deleting = Box::pin(delete_before(&broker, topic.name, wanted.partition_index, wanted.offset));
-                let done = self.channel.send_while(deleting).await?;
+                let done = match name {
+                    Ok(name) => {
+                        let deleting = delete_before(&broker, &session, name, wanted.partition_index, wanted.offset);
+                        self.channel.send_while(Box::pin(deleting)).await?
+                    }
+                    Err(code) => Err(code),
+                };
                 partitions.push(DeleteRecordsPartitionResult {
                     partition_index: wanted.partition_index,
                     low_watermark: done.map_or(-1, |first| first.0 as i64),
                     error_code: done.err().unwrap_or_default(),
                 });
             }
-            topics.push(DeleteRecordsTopicResult { name: topic.name, partitions });
+            topics.push(DeleteRecordsTopicResult { name: topic.name.echo(), partitions });
         }
         self.respond(request.header, &DeleteRecordsResponse { topics, ..Default::default() });
         Ok(())
@@ -46,12 +54,12 @@ impl Connection {
     /// Replica assignments are ignored, because the cluster places replicas itself.
     pub(super) async fn create_partitions(&mut self, request: Request<'_>) -> Result<(), Close> {
         let CreatePartitionsRequest { topics, validate_only, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
-            let adding = Box::pin(add_partitions(&broker, topic.name, topic.count, validate_only));
+            let adding = Box::pin(add_partitions(&broker, &session, topic.name, topic.count, validate_only));
             let (error_code, error_message) = code_and_message(self.channel.send_while(adding).await?);
-            results.push(CreatePartitionsTopicResult { name: topic.name, error_code, error_message });
+            results.push(CreatePartitionsTopicResult { name: topic.name.echo(), error_code, error_message });
         }
         self.respond(request.header, &CreatePartitionsResponse { results, ..Default::default() });
         Ok(())
@@ -91,15 +99,35 @@ impl Connection {
         self.respond(request.header, &DescribeLogDirsResponse { results: vec![directory], ..Default::default() });
         Ok(())
     }
+
+    /// Before version 3 the response has no error code, so the client sees an empty list.
+    pub(super) fn reject_describe_log_dirs(
+        &mut self,
+        request: Request<'_>,
+        (error_code, _): ApiError,
+    ) -> Result<(), Close> {
+        let response = DescribeLogDirsResponse { error_code, ..Default::default() };
+        self.reject_with::<DescribeLogDirsRequest<'_>>(request, &response)
+    }
 }
 
-async fn delete_before(broker: &Broker, topic: &str, index: i32, upto: i64) -> Result<Offset, Code> {
+async fn delete_before(broker: &Broker, session: &Session, topic: &str, index: i32, upto: i64) -> Result<Offset, Code> {
     let name = internal_name(topic, index).ok_or(Code::UnknownTopicOrPartition)?;
     let upto = if upto == ALL { None } else { Some(Offset(u64::try_from(upto).map_err(|_| Code::OffsetOutOfRange)?)) };
-    topics::delete_records(broker, &name, upto).await.map_err(|rejection| rejection.kind.into())
+    let done = topics::delete_records(broker, &name, upto).await;
+    audit::outcome(session, "deleted records", format_args!("{topic}/{index}"), &done);
+    done.map_err(|rejection| rejection.kind.into())
 }
 
-async fn add_partitions(broker: &Broker, topic: &str, count: i32, validate_only: bool) -> Result<(), ApiError> {
+async fn add_partitions(
+    broker: &Broker,
+    session: &Session,
+    topic: Guarded<'_>,
+    count: i32,
+    validate_only: bool,
+) -> Result<(), ApiError> {
+    let topic = topic.topic(session, Operation::Alter)?;
+    topics::reject_internal(topic).map_err(|rejection| api_error(&rejection))?;
     let has = broker.log.partition(topic).await.map_err(|rejection| api_error(&rejection))?.partitions();
     let Some(count) = u32::try_from(count).ok().filter(|count| *count > has) else {
         return Err((Code::InvalidPartitions, format!("{topic} has {has} partitions; the new count must be higher")));
@@ -107,7 +135,9 @@ async fn add_partitions(broker: &Broker, topic: &str, count: i32, validate_only:
     let added = if validate_only {
         topics::check_partition_limit(broker, topic, count - has).await
     } else {
-        topics::add_partitions(broker, topic, count).await
+        let added = topics::add_partitions(broker, topic, count).await;
+        audit::outcome(session, "added partitions", topic, &added);
+        added
     };
     added.map_err(|rejection| api_error(&rejection))
 }

@@ -16,6 +16,7 @@ use super::messages::partitions::{
     ReassignablePartition, ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
     ReplicaElectionResult,
 };
+use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::reassign::{Assignment, reassign};
 use crate::error::ErrorKind;
@@ -75,11 +76,13 @@ impl Connection {
     /// The assignments of a topic succeed or fail together.
     pub(super) async fn alter_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
         let AlterPartitionReassignmentsRequest { allow_replication_factor_change, topics, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut responses = Vec::with_capacity(topics.len());
         for topic in &topics {
-            let done =
-                self.channel.send_while(Box::pin(alter(&broker, topic, allow_replication_factor_change))).await?;
+            let done = self
+                .channel
+                .send_while(Box::pin(alter(&broker, &session, topic, allow_replication_factor_change)))
+                .await?;
             let (error_code, error_message) = code_and_message(done);
             let partitions = topic.partitions.iter().map(|&ReassignablePartition { partition_index, ref replicas }| {
                 // Null cancels a reassignment.
@@ -104,13 +107,73 @@ impl Connection {
         self.respond(request.header, &ListPartitionReassignmentsResponse::default());
         Ok(())
     }
+
+    /// Version 0 has no error code of its own, so each partition gets the error too.
+    pub(super) fn reject_elect_leaders(
+        &mut self,
+        request: Request<'_>,
+        (error_code, _): ApiError,
+    ) -> Result<(), Close> {
+        let ElectLeadersRequest { topic_partitions, .. } = request.decode()?;
+        let result = |partition_id| ElectionResult { partition_id, error_code, error_message: None };
+        let topics =
+            topic_partitions.into_iter().flatten().map(|ElectionTopic { topic, partitions }| ReplicaElectionResult {
+                topic: topic.to_owned(),
+                partition_result: partitions.into_iter().map(result).collect(),
+            });
+        let response =
+            ElectLeadersResponse { error_code, replica_election_results: topics.collect(), ..Default::default() };
+        self.respond(request.header, &response);
+        Ok(())
+    }
+
+    /// Each partition gets the error too, because Kafka's admin client waits for a result for each.
+    pub(super) fn reject_alter_reassignments(
+        &mut self,
+        request: Request<'_>,
+        (error_code, text): ApiError,
+    ) -> Result<(), Close> {
+        let AlterPartitionReassignmentsRequest { topics, .. } = request.decode()?;
+        let result = |partition: &ReassignablePartition| ReassignablePartitionResponse {
+            partition_index: partition.partition_index,
+            error_code,
+            error_message: None,
+        };
+        let responses = topics.iter().map(|topic| ReassignableTopicResponse {
+            name: topic.name,
+            partitions: topic.partitions.iter().map(result).collect(),
+        });
+        let response = AlterPartitionReassignmentsResponse {
+            error_code,
+            error_message: Some(&text),
+            responses: responses.collect(),
+            ..Default::default()
+        };
+        self.respond(request.header, &response);
+        Ok(())
+    }
+
+    pub(super) fn reject_list_reassignments(
+        &mut self,
+        request: Request<'_>,
+        (error_code, text): ApiError,
+    ) -> Result<(), Close> {
+        let response =
+            ListPartitionReassignmentsResponse { error_code, error_message: Some(&text), ..Default::default() };
+        self.reject_with::<ListPartitionReassignmentsRequest<'_>>(request, &response)
+    }
 }
 
 fn find<'a>(state: &'a State, topic: &str, index: i32) -> Option<&'a PartitionInfo> {
     state.partition(topic, index.try_into().ok()?)
 }
 
-async fn alter(broker: &Broker, topic: &ReassignableTopic<'_>, may_resize: bool) -> Result<(), ApiError> {
+async fn alter(
+    broker: &Broker,
+    session: &Session,
+    topic: &ReassignableTopic<'_>,
+    may_resize: bool,
+) -> Result<(), ApiError> {
     let mut assignments = Vec::with_capacity(topic.partitions.len());
     for partition in &topic.partitions {
         let Some(replicas) = &partition.replicas else { continue };
@@ -118,7 +181,11 @@ async fn alter(broker: &Broker, topic: &ReassignableTopic<'_>, may_resize: bool)
         let replicas = replicas.iter().map(|id| NodeId(*id as u64)).collect();
         assignments.push(Assignment { index: partition.partition_index as u32, replicas });
     }
-    reassign(broker, topic.name, &assignments, may_resize).await.map_err(|rejection| match rejection.kind {
+    let done = reassign(broker, topic.name, &assignments, may_resize).await;
+    if !assignments.is_empty() {
+        audit::outcome(session, "reassigned a topic's partitions", topic.name, &done);
+    }
+    done.map_err(|rejection| match rejection.kind {
         ErrorKind::BadRequest => (Code::InvalidReplicaAssignment, rejection.text.to_string()),
         _ => api_error(&rejection),
     })

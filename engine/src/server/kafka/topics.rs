@@ -7,6 +7,7 @@ use walrus_client::protocol::valid_name;
 use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
 use walrus_metadata::state::TopicConfig;
 
+use super::authorize::{Guarded, require};
 use super::configs::created_configs;
 use super::connection::{Connection, Request};
 use super::errors::{ApiError, Code, api_error, code_and_message};
@@ -16,6 +17,7 @@ use super::messages::topics::{
 };
 use super::topic_ids::{find_topic, topic_id};
 use super::wire::Uuid;
+use crate::access::{Operation, Resource, Session, audit};
 use crate::broker::settings::Change;
 use crate::broker::{Broker, topics};
 use crate::error::{BrokerError, ErrorKind};
@@ -45,12 +47,18 @@ impl CreatableTopic<'_> {
 impl Connection {
     pub(super) async fn create_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
         let CreateTopicsRequest { topics: all, validate_only, .. } = request.decode()?;
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut topics = Vec::with_capacity(all.len());
         for wanted in &all {
-            topics.push(match self.channel.send_while(Box::pin(create(&broker, wanted, validate_only))).await? {
+            let name = wanted.name.echo();
+            let created = self.channel.send_while(Box::pin(create(&broker, &session, wanted, validate_only))).await?;
+            topics.push(match created {
+                Ok((topic_id, _)) if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) => {
+                    let topic_config_error_code = Code::TopicAuthorizationFailed;
+                    CreatableTopicResult { name, topic_id, topic_config_error_code, ..Default::default() }
+                }
                 Ok((topic_id, config)) => CreatableTopicResult {
-                    name: wanted.name,
+                    name,
                     topic_id,
                     num_partitions: config.partitions as i32,
                     // As in `Metadata`, the replication factor is capped at the number of nodes.
@@ -58,12 +66,9 @@ impl Connection {
                     configs: created_configs(&broker, &config),
                     ..Default::default()
                 },
-                Err((error_code, text)) => CreatableTopicResult {
-                    name: wanted.name,
-                    error_code,
-                    error_message: Some(text),
-                    ..Default::default()
-                },
+                Err((error_code, text)) => {
+                    CreatableTopicResult { name, error_code, error_message: Some(text), ..Default::default() }
+                }
             });
         }
         self.respond(request.header, &CreateTopicsResponse { topics, ..Default::default() });
@@ -73,19 +78,21 @@ impl Connection {
     pub(super) async fn delete_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DeleteTopicsRequest { mut topics, topic_names, .. } = request.decode()?;
         topics.extend(topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: 0 }));
-        let broker = Arc::clone(&self.channel.broker);
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut responses = Vec::with_capacity(topics.len());
         for DeleteTopicState { name, topic_id } in topics {
             let deleted = match (name, topic_id) {
-                (Some(name), 0) => {
-                    self.channel.send_while(Box::pin(delete(&broker, name))).await?.map(|()| name.into())
-                }
+                (Some(name), 0) => self
+                    .channel
+                    .send_while(Box::pin(delete(&broker, &session, name)))
+                    .await?
+                    .map(|()| name.echo().into()),
                 (None, 1..) => {
-                    self.channel.send_while(Box::pin(delete_by_id(&broker, topic_id))).await?.map(Cow::Owned)
+                    self.channel.send_while(Box::pin(delete_by_id(&broker, &session, topic_id))).await?.map(Cow::Owned)
                 }
                 _ => Err((Code::InvalidRequest, "give either the name or the id of a topic".into())),
             };
-            let name = deleted.as_ref().ok().cloned().or(name.map(Cow::Borrowed));
+            let name = deleted.as_ref().ok().cloned().or(name.map(|name| name.echo().into()));
             let (error_code, error_message) = code_and_message(deleted.map(drop));
             responses.push(DeletableTopicResult { name, topic_id, error_code, error_message });
         }
@@ -98,15 +105,20 @@ impl Connection {
 /// have.
 async fn create(
     broker: &Broker,
+    session: &Session,
     wanted: &CreatableTopic<'_>,
     validate_only: bool,
 ) -> Result<(Uuid, TopicConfig), ApiError> {
-    check_name(wanted.name)?;
+    let name = wanted.name.new_topic(session)?;
+    check_name(name)?;
     let settings = wanted.settings(broker)?;
     let changes: Vec<Change<'_>> = wanted.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
-    let created = topics::create(broker, wanted.name, settings, &changes, validate_only).await;
+    let created = topics::create(broker, name, settings, &changes, validate_only).await;
+    if !validate_only {
+        audit::outcome(session, "created a topic", name, &created);
+    }
     let config = created.map_err(|rejection| api_error(&rejection))?;
-    let first = broker.log.partitions.get(wanted.name).filter(|_| !validate_only);
+    let first = broker.log.partitions.get(name).filter(|_| !validate_only);
     Ok((first.map_or(0, |first| topic_id(&broker.log, first.id)), config))
 }
 
@@ -118,18 +130,29 @@ pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
     Err((Code::InvalidTopic, "a topic name must have 1 to 249 of the characters A-Z a-z 0-9 . _ -".into()))
 }
 
-async fn delete(broker: &Arc<Broker>, name: &str) -> Result<(), ApiError> {
+async fn delete(broker: &Arc<Broker>, session: &Session, name: Guarded<'_>) -> Result<(), ApiError> {
+    // As in Kafka, a client that may describe a topic learns that it does not exist.
+    let resource = Resource::Topic(name.echo());
+    if session.allows(Operation::Describe, resource) && !session.allows(Operation::Delete, resource) {
+        let name = name.topic(session, Operation::Describe)?;
+        broker.log.partition(name).await.map_err(|rejection| api_error(&rejection))?;
+    }
+    let name = name.topic(session, Operation::Delete)?;
     check_name(name).map_err(|(_, text)| (Code::UnknownTopicOrPartition, text))?;
-    topics::delete(broker, name).await.map_err(|rejection| api_error(&rejection))
+    let done = topics::delete(broker, name).await;
+    audit::outcome(session, "deleted a topic", name, &done);
+    done.map_err(|rejection| api_error(&rejection))
 }
 
 /// Deletes a topic and returns its name.
-async fn delete_by_id(broker: &Arc<Broker>, id: Uuid) -> Result<String, ApiError> {
+async fn delete_by_id(broker: &Arc<Broker>, session: &Session, id: Uuid) -> Result<String, ApiError> {
     let error = |rejection: BrokerError| match rejection.kind {
         ErrorKind::UnknownTopic => (Code::UnknownTopicId, rejection.text.to_string()),
         _ => api_error(&rejection),
     };
     let first = find_topic(&broker.log, id).await.map_err(error)?;
-    topics::delete_by_id(broker, &first.name, first.id).await.map_err(error)?;
-    Ok(first.name.to_string())
+    require(session, Operation::Delete, Resource::Topic(&first.name))?;
+    let done = topics::delete_by_id(broker, &first.name, first.id).await;
+    audit::outcome(session, "deleted a topic", &first.name, &done);
+    done.map(|()| first.name.to_string()).map_err(error)
 }

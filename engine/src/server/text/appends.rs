@@ -7,6 +7,7 @@ use walrus_client::protocol::Verb;
 use walrus_common::records::Records;
 use walrus_store::SplitPolicy;
 
+use super::authorize::authorize_write;
 use super::connection::Connection;
 use super::pending_acks::{Batch, Started};
 use crate::broker::route_appends::AppendRouter;
@@ -48,12 +49,16 @@ impl Connection {
     }
 
     async fn store_group(&mut self, group: usize, records: &[&[u8]], batch: &mut Batch) -> Result<Stored, Close> {
+        if let Err(rejection) = authorize_write(&self.channel.session, self.writes.name(group)) {
+            batch.rejected(records.len() as u32, rejection);
+            return Ok(Stored::Here);
+        }
         let mut rest = records;
         while !rest.is_empty() {
             let partition = match self.writes.partition(group) {
                 Ok(partition) => Arc::clone(partition),
                 Err(name) => {
-                    let found = Box::pin(find_or_create(&self.channel.broker, name)).await;
+                    let found = Box::pin(find_or_create(&self.channel.broker, &self.channel.session, name)).await;
                     if let Err(rejection) = found {
                         batch.rejected(rest.len() as u32, rejection);
                         return Ok(Stored::Here);
@@ -97,10 +102,13 @@ impl Connection {
         for index in group..self.writes.groups() {
             let records = &slices[self.writes.range(index)];
             let records = if index == group { &records[taken..] } else { records };
-            router.add(self.writes.partition(index).map(Arc::clone).map_err(str::to_owned), records);
+            match authorize_write(&self.channel.session, self.writes.name(index)) {
+                Ok(()) => router.add(self.writes.partition(index).map(Arc::clone).map_err(str::to_owned), records),
+                Err(rejection) => router.add_rejected(records, rejection),
+            }
         }
-        let broker = Arc::clone(&self.channel.broker);
-        self.channel.send_while(Box::pin(router.store(&broker))).await?;
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+        self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;
         batch.add_parts(router.into_parts());
         Ok(())
     }
@@ -109,9 +117,13 @@ impl Connection {
     pub(super) async fn append(&mut self, name: &str, records: Records<'_>) -> Result<(), Close> {
         self.gathered.appends += 1;
         let started = Started::now(Some(Verb::Append));
+        if let Err(rejection) = authorize_write(&self.channel.session, name) {
+            self.channel.pending_responses.push_rejection(started, rejection);
+            return Ok(());
+        }
         loop {
             let Some(partition) = self.writes.pick(&self.channel.broker.log.partitions, name) else {
-                match find_or_create(&self.channel.broker, name).await {
+                match find_or_create(&self.channel.broker, &self.channel.session, name).await {
                     Ok(()) => continue,
                     Err(rejection) => {
                         self.channel.pending_responses.push_rejection(started, rejection);
@@ -148,8 +160,8 @@ impl Connection {
         let slices: Vec<&[u8]> = records.iter().collect();
         let mut router = AppendRouter::new(Duration::from_millis(self.channel.broker.log.config.request_timeout_ms));
         router.add_atomic(partition, &slices);
-        let broker = Arc::clone(&self.channel.broker);
-        self.channel.send_while(Box::pin(router.store(&broker))).await?;
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+        self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;
         self.channel.broker.counters.add_records(router.stored_here());
         self.channel.pending_responses.push_routed_append(started, router.into_parts().next());
         Ok(())

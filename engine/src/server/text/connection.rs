@@ -5,6 +5,7 @@
 
 use walrus_client::protocol::{FrameError, Frames, Request, Verb, reply};
 
+use super::authorize::authorize;
 use super::metrics::count_requests;
 use super::pending_acks::{PendingAcks, Started};
 use super::put_batch::{Gathered, PutBatch};
@@ -100,6 +101,7 @@ impl Connection {
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
         loop {
+            self.channel.session.refresh();
             let bytes = input.bytes();
             let (consumed, next) =
                 if self.uses_lines() { self.collect_lines(bytes) } else { self.collect_writes(bytes) };
@@ -121,7 +123,9 @@ impl Connection {
                 }
                 Next::Request(request @ Request::Get { topic, group }) => {
                     self.channel.drain().await?;
-                    if !self.uses_lines()
+                    if let Err(rejection) = authorize(&self.channel.session, request) {
+                        self.channel.pending_responses.push_rejection(Started::now(Some(Verb::Get)), rejection);
+                    } else if !self.uses_lines()
                         && let Some(record) =
                             self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
                     {

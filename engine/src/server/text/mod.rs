@@ -7,6 +7,7 @@
 //! ```
 
 mod appends;
+mod authorize;
 mod connection;
 mod errors;
 mod lines;

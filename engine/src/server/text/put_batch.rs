@@ -136,6 +136,11 @@ impl PutBatch {
         self.entries.push(Entry { group, start: payload.start as u32, end: payload.end as u32 });
     }
 
+    /// Returns the topic or partition that a group's requests name.
+    pub fn name(&self, group: usize) -> &str {
+        &self.cached[self.groups[group].cached].name
+    }
+
     /// Returns a group's partition, or the topic name if the topic is unknown.
     pub fn partition(&self, group: usize) -> Result<&Arc<Partition>, &str> {
         let cached = &self.cached[self.groups[group].cached];

@@ -10,10 +10,12 @@ use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, put_prefix};
 use walrus_common::types::{Offset, partition_name, split_partition};
 
+use super::authorize::authorize;
 use super::connection::Connection;
 use super::errors::put_error;
 use super::lines::frames_to_lines;
 use super::metrics::{count_errors, count_requests};
+use crate::access::{Operation, Resource, Session, audit};
 use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, FetchReport, Origin, RequestContext, status, topics};
 use crate::error::{BrokerError, ErrorKind};
@@ -26,19 +28,20 @@ use crate::server::stored_reply::{Part, Source};
 /// Dispatches a request, behind the lease gate if its response depends on cluster metadata. See [`gate`].
 async fn dispatch_gated(
     broker: &Arc<Broker>,
+    session: &mut Session,
     request: Request<'_>,
     context: RequestContext,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
-        return dispatch(broker, request, context, report).await;
+        return dispatch_authorized(broker, session, request, context, report).await;
     }
     if !broker.log.lease.is_valid() && !gate::wait_for_lease(&broker.log).await {
         return Err(BrokerError::isolated());
     }
     tokio::select! {
         biased;
-        response = dispatch(broker, request, context, report) => response,
+        response = dispatch_authorized(broker, session, request, context, report) => response,
         () = broker.log.lease.isolated() => {
             let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
             Err(BrokerError::new(ErrorKind::Timeout, text))
@@ -46,16 +49,48 @@ async fn dispatch_gated(
     }
 }
 
-/// Translates a text request into the corresponding broker call.
-async fn dispatch(
+/// Checks a request against the current ACLs, dispatches it, and audits what it has changed.
+async fn dispatch_authorized(
     broker: &Arc<Broker>,
+    session: &mut Session,
     request: Request<'_>,
     context: RequestContext,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
+    session.refresh();
+    authorize(session, request)?;
+    let response = dispatch(broker, session, request, context, report).await;
+    match request {
+        Request::Fetch { .. } => {
+            // The permission may have been revoked while the request waited for records.
+            session.refresh();
+            authorize(session, request)?;
+        }
+        Request::Delete { topic } => audit::outcome(session, "deleted a topic", topic, &response),
+        Request::Seek { .. } => audit::outcome(session, "set a group's offset", request, &response),
+        Request::DeleteGroup { .. } => audit::outcome(session, "deleted a group's offsets", request, &response),
+        Request::Leave { .. } => audit::outcome(session, "decommissioned a node", request, &response),
+        Request::ClusterUpgrade { .. } => {
+            audit::outcome(session, "set the feature level", broker.log.metadata.level(), &response);
+        }
+        _ => {}
+    }
+    response
+}
+
+/// Translates a text request into the corresponding broker call. Descriptions omit the topics and groups that
+/// `session` may not describe.
+async fn dispatch(
+    broker: &Arc<Broker>,
+    session: &Session,
+    request: Request<'_>,
+    context: RequestContext,
+    report: &mut FetchReport,
+) -> Result<BrokerResponse, BrokerError> {
+    let shows = |resource: Resource<'_>| session.allows(Operation::Describe, resource);
     let broker_request = match request {
         Request::Register { topic, settings } => {
-            return topics::register(broker, topic, settings).await.map(|()| BrokerResponse::Done);
+            return topics::register_for(broker, session, topic, settings).await.map(|()| BrokerResponse::Done);
         }
         Request::Delete { topic } => return topics::delete(broker, topic).await.map(|()| BrokerResponse::Done),
         Request::Leave { node_id, lost } => {
@@ -65,8 +100,14 @@ async fn dispatch(
         Request::ClusterUpgrade { level } => {
             return broker.raise_level(level).await.map(|json| BrokerResponse::json(&json));
         }
-        Request::Metrics => return Ok(BrokerResponse::json(&status::node(broker))),
-        Request::Topics => return Ok(BrokerResponse::Json(Box::pin(status::topics(broker)).await.into())),
+        Request::Metrics => {
+            let mut node = status::node(broker);
+            node.broker
+                .consumers
+                .retain(|row| shows(Resource::Group(&row.group)) && shows(Resource::Topic(&row.topic)));
+            return Ok(BrokerResponse::json(&node));
+        }
+        Request::Topics => return Ok(BrokerResponse::Json(Box::pin(status::topics(broker, session)).await.into())),
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => BrokerRequest::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => BrokerRequest::DeleteGroup { topic, group },
@@ -81,8 +122,16 @@ async fn dispatch(
                 form: RecordFormat::Plain,
             }
         }
-        Request::State { topic } => BrokerRequest::State { topic },
-        Request::Groups { topic } => BrokerRequest::Groups { topic },
+        Request::State { topic } => {
+            let mut state = broker.state_of(topic, Origin::Client).await?;
+            state.cursors.retain(|group, _| shows(Resource::Group(group)));
+            return Ok(BrokerResponse::json(&state));
+        }
+        Request::Groups { topic } => {
+            let mut rows = Box::pin(broker.groups_of(topic, context)).await?;
+            rows.retain(|row| shows(Resource::Group(&row.group)));
+            return Ok(BrokerResponse::json(&rows));
+        }
         // The connection handles these itself.
         Request::Put { .. } | Request::Append { .. } | Request::Ping => return Ok(BrokerResponse::Done),
     };
@@ -152,14 +201,15 @@ impl Connection {
             let _ = memory.grow(&self.channel.broker, announced_bytes);
         }
         loop {
-            let broker = Arc::clone(&self.channel.broker);
+            let (broker, mut session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
             let context = RequestContext {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
                 leader_deadline: None,
                 zero_copy: CAN_SEND_FILES && matches!(request, Request::Fetch { .. }) && !self.uses_lines(),
             };
-            let response = self.channel.send_while(Box::pin(dispatch_gated(&broker, request, context, report))).await?;
+            let dispatching = Box::pin(dispatch_gated(&broker, &mut session, request, context, report));
+            let response = self.channel.send_while(dispatching).await?;
             let bytes = match &response {
                 Ok(BrokerResponse::TooLarge { bytes }) => announced_bytes.max(*bytes),
                 // These requests have no side effects, so the response can be dropped and read again.

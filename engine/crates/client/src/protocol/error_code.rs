@@ -140,8 +140,14 @@ impl ErrorCode {
                 Retry::MayRepeat,
                 "An internal error; see the broker's log. A write *may* have been stored.",
             ),
-            ErrorCode::Unauthenticated => ("Unauthenticated", Retry::FailsAgain, "The client has not logged in, or `AUTH` has failed. Nothing was stored."),
-            ErrorCode::Forbidden => ("Forbidden", Retry::FailsAgain, "No ACL allows this user to make the request. Nothing was stored."),
+            ErrorCode::Unauthenticated => (
+                "Unauthenticated",
+                Retry::FailsAgain,
+                "The client has not logged in, or `AUTH` has failed. Nothing was stored.",
+            ),
+            ErrorCode::Forbidden => {
+                ("Forbidden", Retry::FailsAgain, "No ACL allows this user to make the request. Nothing was stored.")
+            }
         }
     }
 }

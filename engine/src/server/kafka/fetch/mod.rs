@@ -14,6 +14,7 @@ use walrus_common::types::{Offset, PartitionId};
 use walrus_store::RecordBytes;
 
 use self::wait::{Unread, wait_for_bytes, wait_for_data};
+use super::authorize::require;
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
 use super::internal_name;
@@ -23,6 +24,7 @@ use super::messages::records::{
 };
 use super::topic_ids::{find_topic, first_partition_id};
 use super::wire::Records;
+use crate::access::{Operation, Resource, Session};
 use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
 use crate::error::ErrorKind;
@@ -43,7 +45,7 @@ const TOPIC_ID_VERSION: i16 = 13;
 
 /// One partition of the request.
 struct FetchPartition<'a> {
-    /// The topic's name, or the error for an id that could not be resolved.
+    /// The topic's name, or the error for a topic that the client may not read or an id that could not be resolved.
     topic: Result<&'a str, Code>,
     /// The id of the topic's partition 0, if the request names the topic by id.
     topic_id: Option<PartitionId>,
@@ -131,12 +133,15 @@ impl PartitionData {
 
 impl<'a> Fetch<'a> {
     /// `names` are the resolved topic ids. It is empty if the request has names itself.
-    fn new(request: &FetchRequest<'a>, names: &'a [Result<Arc<str>, Code>]) -> Self {
+    fn new(request: &FetchRequest<'a>, names: &'a [Result<Arc<str>, Code>], session: &Session) -> Self {
         let mut partitions = Vec::new();
         for (position, topic) in request.topics.iter().enumerate() {
             let (name, topic_id) = match names.get(position) {
-                None => (Ok(topic.topic), None),
-                Some(Ok(name)) => (Ok(&**name), Some(first_partition_id(topic.topic_id))),
+                None => (topic.topic.topic(session, Operation::Read).map_err(|(code, _)| code), None),
+                Some(Ok(name)) => match require(session, Operation::Read, Resource::Topic(name)) {
+                    Ok(()) => (Ok(&**name), Some(first_partition_id(topic.topic_id))),
+                    Err((code, _)) => (Err(code), None),
+                },
                 Some(Err(code)) => (Err(*code), None),
             };
             partitions.extend(topic.partitions.iter().map(|wanted| FetchPartition {
@@ -154,6 +159,18 @@ impl<'a> Fetch<'a> {
             partitions,
         }
     }
+
+    /// Replaces what was read from the topics that the client may no longer read.
+    #[cold]
+    fn check_again(&self, session: &Session, found: &mut [PartitionData]) {
+        for (wanted, found) in self.partitions.iter().zip(found) {
+            if let Ok(name) = wanted.topic
+                && let Err((code, _)) = require(session, Operation::Read, Resource::Topic(name))
+            {
+                *found = PartitionData::error(code);
+            }
+        }
+    }
 }
 
 impl Connection {
@@ -164,7 +181,8 @@ impl Connection {
         let broker = Arc::clone(&self.channel.broker);
         let by_id = if request.header.version >= TOPIC_ID_VERSION { &sent.topics[..] } else { &[] };
         let names = self.channel.send_while(pin!(names_of(&broker, by_id))).await?;
-        let fetch = Fetch::new(&sent, &names);
+        let fetch = Fetch::new(&sent, &names, &self.channel.session);
+        let checked_version = self.channel.session.version();
         let longest = Duration::from_millis(broker.log.config.max_fetch_wait_ms);
         let mut deadline = Instant::now() + fetch.wait.min(longest);
         // A request reserves no reply memory while it waits for records.
@@ -178,7 +196,13 @@ impl Connection {
             waited += since.elapsed();
         }
         loop {
-            let found = self.channel.send_while(Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory))).await?;
+            let reading = Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory));
+            let mut found = self.channel.send_while(reading).await?;
+            // The permission may have been revoked while the request waited for records.
+            self.channel.session.refresh();
+            if self.channel.session.version() != checked_version {
+                fetch.check_again(&self.channel.session, &mut found);
+            }
             let bytes = found.iter().map(PartitionData::bytes).sum::<usize>();
             // A closing Java consumer sends a fetch without partitions and waits for the response.
             let is_enough = found.is_empty()
@@ -248,7 +272,7 @@ fn encode(counters: &Counters, header: Header, topics: &[FetchTopic<'_>], found:
                 records: Records { bytes: found.bytes() },
                 ..Default::default()
             });
-        FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions: partitions.collect() }
+        FetchableTopicResponse { topic: topic.topic.echo(), topic_id: topic.topic_id, partitions: partitions.collect() }
     });
     let response = FetchResponse { responses: responses.collect(), ..Default::default() };
     // Usually enough for the fields, so that the buffer is allocated once.
@@ -320,13 +344,13 @@ async fn read(
     capacity: Option<usize>,
     leader_wait: LeaderWait,
 ) -> PartitionData {
-    let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
-        return PartitionData::error(Code::OffsetOutOfRange);
-    };
     let name = wanted.topic.and_then(|topic| internal_name(topic, wanted.index).ok_or(Code::UnknownTopicOrPartition));
     let name = match name {
         Ok(name) => name,
         Err(code) => return PartitionData::error(code),
+    };
+    let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
+        return PartitionData::error(Code::OffsetOutOfRange);
     };
     let partition = match broker.log.partition(&name).await {
         Ok(partition) => partition,

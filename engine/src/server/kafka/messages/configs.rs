@@ -1,5 +1,6 @@
 //! The messages for configs and ACLs.
 
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::message;
 
@@ -11,7 +12,7 @@ message! {
     }
     request DescribeConfigsResource<'a> {
         resource_type: i8,
-        resource_name: &'a str,
+        resource_name: Guarded<'a>,
         configuration_keys: Option<Vec<&'a str>>,
     }
     response DescribeConfigsResponse<'a> {
@@ -50,7 +51,7 @@ message! {
     }
     request AlterConfigsResource<'a> {
         resource_type: i8,
-        resource_name: &'a str,
+        resource_name: Guarded<'a>,
         configs: Vec<AlterableConfig<'a>>,
     }
     request AlterableConfig<'a> {
@@ -77,7 +78,7 @@ message! {
     }
     request IncrementalResource<'a> {
         resource_type: i8,
-        resource_name: &'a str,
+        resource_name: Guarded<'a>,
         configs: Vec<IncrementalConfig<'a>>,
     }
     request IncrementalConfig<'a> {

@@ -1,13 +1,14 @@
 //! The messages of consumer group membership and administration.
 
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::{Encode, Uuid, Writer, message};
 
 message! {
     request FindCoordinatorRequest<'a> {
-        key: &'a str [..=3],
+        key: Guarded<'a> [..=3],
         key_type: i8 [1..],
-        coordinator_keys: Vec<&'a str> [4..],
+        coordinator_keys: Vec<Guarded<'a>> [4..],
     }
     response FindCoordinatorResponse<'a> {
         throttle_time_ms: i32 [1..],
@@ -30,7 +31,7 @@ message! {
 
 message! {
     request JoinGroupRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         session_timeout_ms: i32,
         rebalance_timeout_ms: i32 [1..] = -1,
         member_id: &'a str,
@@ -63,7 +64,7 @@ message! {
 
 message! {
     request SyncGroupRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         generation_id: i32,
         member_id: &'a str,
         group_instance_id: Option<&'a str> [3..],
@@ -86,7 +87,7 @@ message! {
 
 message! {
     request HeartbeatRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         generation_id: i32,
         member_id: &'a str,
         group_instance_id: Option<&'a str> [3..],
@@ -99,7 +100,7 @@ message! {
 
 message! {
     request LeaveGroupRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         member_id: &'a str [..=2],
         members: Vec<MemberIdentity<'a>> [3..],
     }
@@ -122,13 +123,13 @@ message! {
 
 message! {
     request ConsumerGroupHeartbeatRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         member_id: &'a str,
         member_epoch: i32,
         instance_id: Option<&'a str>,
         rack_id: Option<&'a str>,
         rebalance_timeout_ms: i32 = -1,
-        subscribed_topic_names: Option<Vec<&'a str>>,
+        subscribed_topic_names: Option<Vec<Guarded<'a>>>,
         subscribed_topic_regex: Option<&'a str> [1..],
         server_assignor: Option<&'a str>,
         topic_partitions: Option<Vec<OwnedPartitions>>,
@@ -166,7 +167,7 @@ impl Encode for Option<Assignment> {
 
 message! {
     request DescribeGroupsRequest<'a> {
-        groups: Vec<&'a str>,
+        groups: Vec<Guarded<'a>>,
         include_authorized_operations: bool [3..],
     }
     response DescribeGroupsResponse<'a> {
@@ -213,7 +214,7 @@ message! {
 
 message! {
     request DeleteGroupsRequest<'a> {
-        groups_names: Vec<&'a str>,
+        groups_names: Vec<Guarded<'a>>,
     }
     response DeleteGroupsResponse<'a> {
         throttle_time_ms: i32,

@@ -2,12 +2,13 @@
 
 use std::borrow::Cow;
 
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::message;
 
 message! {
     request OffsetCommitRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         generation_id_or_member_epoch: i32 = -1,
         member_id: &'a str,
         group_instance_id: Option<&'a str> [7..],
@@ -15,7 +16,7 @@ message! {
         topics: Vec<OffsetCommitRequestTopic<'a>>,
     }
     request OffsetCommitRequestTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         partitions: Vec<OffsetCommitRequestPartition<'a>>,
     }
     request OffsetCommitRequestPartition<'a> {
@@ -41,17 +42,17 @@ message! {
 
 message! {
     request OffsetFetchRequest<'a> {
-        group_id: &'a str [..=7],
+        group_id: Guarded<'a> [..=7],
         topics: Option<Vec<OffsetFetchRequestTopic<'a>>> [..=7],
         groups: Vec<OffsetFetchRequestGroup<'a>> [8..],
         require_stable: bool [7..],
     }
     request OffsetFetchRequestTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         partition_indexes: Vec<i32>,
     }
     request OffsetFetchRequestGroup<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         member_id: Option<&'a str> [9..],
         member_epoch: i32 [9..] = -1,
         topics: Option<Vec<OffsetFetchRequestTopic<'a>>>,
@@ -82,11 +83,11 @@ message! {
 
 message! {
     request OffsetDeleteRequest<'a> {
-        group_id: &'a str,
+        group_id: Guarded<'a>,
         topics: Vec<OffsetDeleteRequestTopic<'a>>,
     }
     request OffsetDeleteRequestTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         partitions: Vec<OffsetDeleteRequestPartition>,
     }
     request OffsetDeleteRequestPartition {

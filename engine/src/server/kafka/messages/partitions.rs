@@ -1,5 +1,6 @@
 //! The messages that administer partitions.
 
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::message;
 
@@ -10,7 +11,7 @@ message! {
         validate_only: bool,
     }
     request CreatePartitionsTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         count: i32,
         assignments: Option<Vec<CreatePartitionsAssignment>>,
     }
@@ -34,7 +35,7 @@ message! {
         timeout_ms: i32,
     }
     request DeleteRecordsTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         partitions: Vec<DeleteRecordsPartition>,
     }
     request DeleteRecordsPartition {

@@ -1,17 +1,18 @@
 //! The messages that write and read records.
 
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::{Records, Uuid, message};
 
 message! {
     request ProduceRequest<'a> {
-        transactional_id: Option<&'a str> [3..],
+        transactional_id: Option<Guarded<'a>> [3..],
         acks: i16,
         timeout_ms: i32,
         topic_data: Vec<TopicProduceData<'a>>,
     }
     request TopicProduceData<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         partition_data: Vec<PartitionProduceData<'a>>,
     }
     request PartitionProduceData<'a> {
@@ -43,7 +44,7 @@ message! {
 
 message! {
     request InitProducerIdRequest<'a> {
-        transactional_id: Option<&'a str>,
+        transactional_id: Option<Guarded<'a>>,
         transaction_timeout_ms: i32,
         producer_id: i64 [3..] = -1,
         producer_epoch: i16 [3..] = -1,
@@ -70,7 +71,7 @@ message! {
         rack_id: &'a str [11..],
     }
     request FetchTopic<'a> {
-        topic: &'a str [..=12],
+        topic: Guarded<'a> [..=12],
         topic_id: Uuid [13..],
         partitions: Vec<FetchPartition>,
     }
@@ -122,7 +123,7 @@ message! {
         timeout_ms: i32 [10..],
     }
     request ListOffsetsTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         partitions: Vec<ListOffsetsPartition>,
     }
     request ListOffsetsPartition {

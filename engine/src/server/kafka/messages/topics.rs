@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 use crate::server::kafka::wire::{Uuid, message};
 
@@ -14,7 +15,7 @@ message! {
     }
     request MetadataRequestTopic<'a> {
         topic_id: Uuid [10..],
-        name: Option<&'a str>,
+        name: Option<Guarded<'a>>,
     }
     response MetadataResponse {
         throttle_time_ms: i32 [3..],
@@ -57,7 +58,7 @@ message! {
         validate_only: bool [1..],
     }
     request CreatableTopic<'a> {
-        name: &'a str,
+        name: Guarded<'a>,
         num_partitions: i32,
         replication_factor: i16,
         assignments: Vec<CreatableReplicaAssignment>,
@@ -80,6 +81,7 @@ message! {
         topic_id: Uuid [7..],
         error_code: Code,
         error_message: Option<String> [1..],
+        topic_config_error_code: Code [5.., tag 0],
         num_partitions: i32 [5..] = -1,
         replication_factor: i16 [5..] = -1,
         configs: Vec<CreatableTopicConfigs<'a>> [5..],
@@ -96,11 +98,11 @@ message! {
 message! {
     request DeleteTopicsRequest<'a> {
         topics: Vec<DeleteTopicState<'a>> [6..],
-        topic_names: Vec<&'a str> [..=5],
+        topic_names: Vec<Guarded<'a>> [..=5],
         timeout_ms: i32,
     }
     request DeleteTopicState<'a> {
-        name: Option<&'a str>,
+        name: Option<Guarded<'a>>,
         topic_id: Uuid,
     }
     response DeleteTopicsResponse<'a> {

@@ -2,6 +2,7 @@
 //!
 //! [`order`] explains how an idempotent producer's batches stay in order when one of them fails.
 
+pub(super) mod init_producer_id;
 pub(super) mod order;
 pub(super) mod validation;
 
@@ -19,7 +20,7 @@ use super::errors::Code;
 use super::internal_name;
 use super::leader_wait::ProducedPartitions;
 use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
-use super::wire::Malformed;
+use crate::access::Operation;
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
@@ -88,33 +89,42 @@ impl PartitionAppend {
 impl Connection {
     /// Appends the batches of one request and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>) -> Result<(), Close> {
-        // The transactional id is ignored. Transactions are not supported, and transactional batches are rejected.
-        let ProduceRequest { acks, topic_data, .. } = request.decode()?;
+        let ProduceRequest { transactional_id, acks, topic_data, .. } = request.decode()?;
+        self.channel.session.refresh();
+        // The transactional id is only checked. Transactions are not supported, and transactional batches are rejected.
+        let transaction = transactional_id.map(|id| id.transactional_id(&self.channel.session, Operation::Write));
+        let transaction = transaction.transpose().map_err(|(code, _)| code);
         let now = Instant::now();
         self.leader_deadline.begin_request(now);
         self.pending_retries.begin_request(now);
         self.channel.pending_responses.failed_at.take_if(|failed| now >= *failed + FAILURE_WINDOW);
         for topic in &topic_data {
-            topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name, sent.index));
+            topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name.echo(), sent.index));
         }
         let mut partitions = Vec::new();
         for topic in &topic_data {
+            let name = transaction
+                .and_then(|_| topic.name.topic(&self.channel.session, Operation::Write).map_err(|(code, _)| code));
             for sent in &topic.partition_data {
-                let partition = if (-1..=1).contains(&acks) {
-                    let (batch, version) = (sent.records.unwrap_or_default(), request.header.version);
-                    self.append(topic.name, sent.index, batch, version, acks == -1).await?
-                } else {
-                    PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks)
-                };
-                partitions.push(partition);
+                partitions.push(match name {
+                    Ok(name) if (-1..=1).contains(&acks) => {
+                        let (batch, version) = (sent.records.unwrap_or_default(), request.header.version);
+                        self.append(name, sent.index, batch, version, acks == -1).await?
+                    }
+                    Ok(_) => PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks),
+                    Err(code) => PartitionAppend::rejected(sent.index, code),
+                });
             }
         }
-        if acks == 0 && partitions.iter().any(|partition| partition.code != Code::None) {
+        if acks == 0
+            && let Some(failed) = partitions.iter().find(|partition| partition.code != Code::None)
+        {
             request.header.count(&self.channel.broker.counters, partitions.iter().map(|partition| partition.code));
             // With `acks=0`, closing the connection is the only way to make the client refresh its metadata.
-            return Err(Malformed.into());
+            let text = format!("a Produce request with acks=0 has failed with {:?}", failed.code);
+            return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
         }
-        let topics = topic_data.iter().map(|topic| (topic.name.into(), topic.partition_data.len())).collect();
+        let topics = topic_data.iter().map(|topic| (topic.name.echo().into(), topic.partition_data.len())).collect();
         self.channel.pending_responses.push(Reply {
             header: request.header,
             started: now,

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use super::{Records, Uuid};
+use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
 
 pub(in crate::server::kafka) enum Type {
@@ -47,6 +48,7 @@ named! {
     i64 => "int64",
     Uuid => "uuid",
     &str => "string",
+    Guarded<'_> => "string",
     String => "string",
     Cow<'_, str> => "string",
     &[u8] => "bytes",

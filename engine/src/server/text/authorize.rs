@@ -1,0 +1,38 @@
+//! The permissions that each text request needs. `docs/acls.md` lists them.
+
+use walrus_client::protocol::Request;
+
+use crate::access::Operation::{Alter, Delete, Describe, Read, Write};
+use crate::access::Resource::{Cluster, Group};
+use crate::access::{Session, topic_of};
+use crate::error::BrokerError;
+use crate::log::partition::cursors::SHARED_GROUP;
+
+/// Checks a request against the ACLs. It looks at no topic or group, so a denial does not reveal whether they exist.
+pub(super) fn authorize(session: &Session, request: Request<'_>) -> Result<(), BrokerError> {
+    let on_topic = |operation, name| session.require(operation, topic_of(name));
+    let on_group = |operation, name| session.require(operation, Group(name));
+    // Do not add a wildcard arm: a new request must not compile until it names its check.
+    match request {
+        Request::Put { topic, .. } | Request::Append { topic, .. } => authorize_write(session, topic),
+        Request::Fetch { topic, .. } => on_topic(Read, topic),
+        Request::Get { topic, group } => {
+            on_topic(Read, topic).and_then(|()| on_group(Read, group.unwrap_or(SHARED_GROUP)))
+        }
+        Request::Seek { topic, group, .. } => on_topic(Read, topic).and_then(|()| on_group(Read, group)),
+        Request::DeleteGroup { topic, group } => on_topic(Read, topic).and_then(|()| on_group(Delete, group)),
+        Request::State { topic } | Request::Groups { topic } => on_topic(Describe, topic),
+        Request::Delete { topic } => on_topic(Delete, topic),
+        Request::Metrics | Request::ClusterStatus => session.require(Describe, Cluster),
+        Request::Leave { .. } | Request::ClusterUpgrade { .. } => session.require(Alter, Cluster),
+        // `register_for` checks `REGISTER`, whose requirement depends on whether the topic exists. `TOPICS` omits what
+        // the client may not describe.
+        Request::Register { .. } | Request::Topics | Request::Ping => Ok(()),
+    }
+}
+
+/// Checks an `APPEND`, or all `PUT`s of one socket read for one topic or partition.
+#[inline]
+pub(super) fn authorize_write(session: &Session, name: &str) -> Result<(), BrokerError> {
+    session.require(Write, topic_of(name))
+}
