@@ -128,6 +128,7 @@ fn render(broker: &Broker, replication: &ReplicationMetrics) -> String {
     node(&mut out, &status.broker);
     requests(&mut out, &broker.counters);
     connections(&mut out, &status.broker);
+    certificates(&mut out, broker);
     topics(&mut out, &broker.log);
     lags(&mut out, &status.broker.consumers);
     partitions(&mut out, &status.broker, replication);
@@ -185,6 +186,16 @@ fn connections(out: &mut Scrape, broker: &BrokerMetrics) {
     out.gauge("walrus_connections_max", "Maximum number of client connections", broker.connections_max);
     out.counter("walrus_connections_refused_total", "Connections rejected at the limit", broker.connections_refused);
     out.counter("walrus_connection_timeouts_total", "Client connections that timed out", broker.connection_timeouts);
+}
+
+fn certificates(out: &mut Scrape, broker: &Broker) {
+    let expiries = broker.security.as_ref().map(|security| security.tls.expiries()).unwrap_or_default();
+    let now = std::time::SystemTime::now();
+    let rows = expiries.iter().map(|expiry| {
+        let left = expiry.not_after.duration_since(now).unwrap_or_default();
+        (vec![("certificate", expiry.name.to_owned())], ConstGauge::new(left.as_secs()))
+    });
+    out.series("walrus_certificate_expiry_seconds", "Time until a certificate of secure mode expires", rows);
 }
 
 fn topics(out: &mut Scrape, log: &Log) {

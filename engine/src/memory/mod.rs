@@ -31,6 +31,10 @@ impl MemoryBudget {
         MemoryBudget { read_bytes, limit_bytes, used_bytes, overdraft_bytes, free: Mutex::new(Vec::new()) }
     }
 
+    pub fn limit_bytes(&self) -> usize {
+        self.limit_bytes
+    }
+
     /// Returns the bytes in use, including the overdraft.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed) + self.overdraft_bytes.load(Ordering::Relaxed)

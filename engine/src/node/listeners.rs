@@ -8,7 +8,7 @@ use walrus_common::platform::net::{self, TcpListener};
 
 use super::NodeError;
 use crate::admin;
-use crate::config::{Config, host_port};
+use crate::config::{Config, ListenerConfig, host_port};
 use crate::server::Listener;
 
 /// Binds every listener of the configuration. There is at least one.
@@ -21,7 +21,8 @@ pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
         let socket = net::bind(&address).await.map_err(listen_error)?;
         let bound = socket.local_addr().map_err(listen_error)?;
         let advertised = listener.advertised(bound, config.peer_host());
-        listeners.push(Listener { name: listener.name.into(), socket, bound, advertised });
+        let ListenerConfig { name, plaintext, auth, .. } = listener;
+        listeners.push(Listener { name: name.into(), socket, bound, advertised, plaintext, auth });
     }
     Ok(listeners)
 }

@@ -6,6 +6,7 @@
 //!         → stop serving peers → stop the metadata → fsync the store
 //! ```
 
+mod certificates;
 mod dev;
 mod listeners;
 #[cfg(feature = "sim")]
@@ -15,7 +16,9 @@ mod systemd;
 #[cfg(all(test, not(feature = "sim")))]
 pub(crate) mod test_nodes;
 
+use std::fs::{self, Permissions};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,7 +42,7 @@ use crate::log::Log;
 use crate::log::lifecycle::{
     balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
 };
-use crate::server::{Listener, peers};
+use crate::server::{Listener, LoginThread, peers};
 use crate::{admin, broker, server};
 
 /// How long a stopping node waits for other nodes to take over its partitions.
@@ -70,6 +73,9 @@ pub enum NodeError {
         address: String,
         error: std::io::Error,
     },
+    /// The operating system refused a thread.
+    #[error("failed to start the login thread: {0}; check the limits on threads and open files")]
+    LoginThread(std::io::Error),
     /// Start-up was interrupted.
     #[error("start-up was aborted")]
     Aborted,
@@ -104,6 +110,7 @@ impl Node {
     pub async fn start_on(config: Config, platform: Platform) -> Result<Node, NodeError> {
         config.validate()?;
         let security = Security::load(&config)?;
+        let login_thread = security.is_some().then(LoginThread::start).transpose().map_err(NodeError::LoginThread)?;
         // Bind before recovery, which may take long, so that a port conflict is reported at once. Early clients wait in
         // the listen backlog.
         let listeners = listeners::bind(&config).await?;
@@ -131,6 +138,7 @@ impl Node {
             tokio::spawn(repair::run(Arc::clone(&broker.log))),
             tokio::spawn(balancer::run(Arc::clone(&broker.log))),
             tokio::spawn(readiness::run(Arc::clone(&broker.log))),
+            tokio::spawn(certificates::run(Arc::clone(&broker))),
             tokio::spawn(status::history::run(Arc::clone(&broker))),
             tokio::spawn(peers::run(data_connections, Arc::clone(&broker))),
         ];
@@ -156,7 +164,7 @@ impl Node {
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
-            tokio::spawn(server::run(listeners, Arc::clone(&broker))),
+            tokio::spawn(server::run(listeners, Arc::clone(&broker), login_thread)),
             tokio::spawn(Committer::run(Arc::clone(&broker.groups))),
             tokio::spawn(retention::run(Arc::clone(&broker.log))),
             tokio::spawn(expiry::run(Arc::clone(&broker.log))),
@@ -308,12 +316,17 @@ async fn open(
     peer_listener: Option<DetachedListener>,
 ) -> Result<(Broker, PeerListener), NodeError> {
     let store_config = config.store_config();
+    // The metadata of secure mode holds credentials. In open mode an existing directory keeps the mode that it has.
+    let must_be_private = security.is_some() || !config.data_dir.exists();
     let store = exec::spawn_blocking(move || {
         let store = Store::begin(store_config, platform.disk)?;
         // The node is about to register itself, which no release from before feature levels can read.
         store.raise_version(STORE_VERSION_LEVEL_1).map(|()| store)
     });
     let store = store.await.map_err(|_| NodeError::Aborted)??;
+    if must_be_private && let Err(error) = fs::set_permissions(&config.data_dir, Permissions::from_mode(0o700)) {
+        tracing::warn!(%error, "failed to make the data directory private; let this user own it, or run `chmod o-rwx`");
+    }
     if config.has_peers() && store.member().is_none() {
         systemd::ready("waiting for the other nodes, to join or found a cluster");
     }

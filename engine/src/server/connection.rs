@@ -13,10 +13,13 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
-use walrus_common::platform::net::{TcpStream, reset_on_close};
+use walrus_common::platform::net::{CAN_SEND_FILES, reset_on_close};
+use walrus_security::Stream;
 
 use super::input::{Filled, Input};
+use super::login::{Admitted, Port, Seat};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::access::Session;
@@ -28,6 +31,8 @@ use crate::log::partition::Partition;
 
 /// Delay before retrying when a memory budget is exhausted.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
+/// The same delay for a connection's first request, so that a crowd of new connections costs little CPU time.
+const FIRST_REQUEST_PAUSE: Duration = Duration::from_millis(200);
 /// The frame timeout restarts after this many bytes, so that a large frame can arrive over a slow link.
 const STRIDE_BYTES: usize = 4 << 20;
 /// A connection lets other tasks run after it has read this many bytes. A fast client's socket is never empty.
@@ -86,18 +91,12 @@ pub(super) trait PendingResponses: Default {
     fn release_memory(&mut self);
 }
 
-/// The bytes that were read to detect the protocol.
-pub(super) struct InitialBytes {
-    pub bytes: Vec<u8>,
-    /// When the first byte arrived.
-    pub since: Instant,
-}
-
 /// The socket, buffers and timers of one connection, owned by its task.
 pub(super) struct Channel<O> {
-    stream: TcpStream,
-    /// The name of the listener that accepted the connection.
-    pub(super) listener: Arc<str>,
+    stream: Stream,
+    _seat: Seat,
+    /// The listener that accepted the connection.
+    pub(super) port: Arc<Port>,
     pub(super) broker: Arc<Broker>,
     pub(super) session: Session,
     input: Input,
@@ -120,23 +119,19 @@ pub(super) struct Channel<O> {
 }
 
 impl<O: PendingResponses> Channel<O> {
-    pub(super) fn new(
-        stream: TcpStream,
-        listener: Arc<str>,
-        broker: Arc<Broker>,
-        session: Session,
-        initial: InitialBytes,
-    ) -> Self {
+    pub(super) fn new(Admitted { stream, session, seat, port, bytes, since, .. }: Admitted) -> Self {
+        let broker = Arc::clone(&port.broker);
         let idle = Duration::from_millis(broker.log.config.idle_timeout_ms);
         Channel {
             stream,
-            listener,
+            _seat: seat,
+            port,
             session,
-            input: Input::of(initial.bytes),
+            input: Input::of(bytes),
             output: Output::default(),
             pending_responses: O::default(),
             missing: 0,
-            frame_since: Some(initial.since),
+            frame_since: Some(since),
             frame_bytes: 0,
             last_request: Instant::now(),
             bytes_since_yield: 0,
@@ -150,6 +145,11 @@ impl<O: PendingResponses> Channel<O> {
     /// Returns the client's IP address, or `None` if it has disconnected.
     pub(super) fn client_address(&self) -> Option<IpAddr> {
         self.stream.peer_addr().ok().map(|address| address.ip().to_canonical())
+    }
+
+    /// Returns true if records can be sent from their files. TLS has to encrypt them first.
+    pub(super) fn can_send_files(&self) -> bool {
+        CAN_SEND_FILES && !self.stream.is_tls()
     }
 
     /// Waits for the next input event, and sends replies meanwhile.
@@ -182,9 +182,13 @@ impl<O: PendingResponses> Channel<O> {
                     return Ok(Event::Idle);
                 }
                 Filled::NoMemory => {
-                    self.reset_frame_timer();
+                    // A first request keeps its deadline, or strangers could hold their connections indefinitely.
+                    let is_first = self.input.is_at_first_request();
+                    if !is_first {
+                        self.reset_frame_timer();
+                    }
                     self.send_while(Box::pin(tokio::time::sleep(pause))).await?;
-                    pause = (2 * pause).min(MEMORY_PAUSE);
+                    pause = (2 * pause).min(if is_first { FIRST_REQUEST_PAUSE } else { MEMORY_PAUSE });
                 }
                 Filled::End => return Ok(Event::End(End::Client)),
             }
@@ -448,13 +452,16 @@ impl<O: PendingResponses> Channel<O> {
         match end {
             // An idle client has already read its replies, so there is nothing to wait for.
             End::Stop if self.last_request.elapsed() < LINGER_TIMEOUT => close_gracefully(&mut self.stream).await,
-            End::Stop | End::Client => Ok(()),
+            // TLS libraries report an end without `close_notify` as an error. The socket is closed either way.
+            _ if self.stream.is_tls() => drop(tokio::time::timeout(LINGER_TIMEOUT, self.stream.shutdown()).await),
+            End::Stop | End::Client => {}
         }
+        Ok(())
     }
 
     /// Ends the connection with a TCP reset. Unsent responses are discarded.
     pub(super) fn reset(self) {
-        reset_on_close(&self.stream);
+        reset_on_close(self.stream.socket());
     }
 
     /// Ends the connection after a protocol violation, once the client has had a chance to read its pending replies.
@@ -462,18 +469,21 @@ impl<O: PendingResponses> Channel<O> {
         self.frame_since = None;
         self.last_request = Instant::now();
         self.drain_and_send().await?;
-        close_gracefully(&mut self.stream).await
+        close_gracefully(&mut self.stream).await;
+        Ok(())
     }
 }
 
 /// Shuts down the write side and discards input until the client closes or [`LINGER_TIMEOUT`] passes. Closing a socket
 /// with unread input sends a TCP reset, which can destroy replies that the client has not read yet.
-pub(super) async fn close_gracefully(stream: &mut TcpStream) -> Result<(), Close> {
-    tokio::io::AsyncWriteExt::shutdown(stream).await?;
+pub(super) async fn close_gracefully(stream: &mut Stream) {
     let mut scratch = vec![0; 4096];
-    let read_out =
-        async { while tokio::io::AsyncReadExt::read(stream, &mut scratch).await.is_ok_and(|bytes| bytes > 0) {} };
+    let read_out = async {
+        // With TLS this waits for the client too, if it has stopped reading.
+        if stream.shutdown().await.is_ok() {
+            while stream.read(&mut scratch).await.is_ok_and(|bytes| bytes > 0) {}
+        }
+    };
     // The socket is closed either way.
     let _ = tokio::time::timeout(LINGER_TIMEOUT, read_out).await;
-    Ok(())
 }

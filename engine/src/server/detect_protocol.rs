@@ -7,23 +7,10 @@
 //! ```
 //! Read as a length, four printable characters or line endings exceed the largest frame.
 
-use std::future::poll_fn;
-use std::io;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-use tokio::time::Instant;
-use walrus_common::platform::net::TcpStream;
 use walrus_common::records::PREFIX_BYTES;
 
-use super::connection::InitialBytes;
 use super::kafka;
-use crate::broker::Broker;
 use crate::config::CLIENT_FRAME_BYTES_MAX;
-
-/// Number of bytes that always suffices to detect the protocol.
-const DETECT_BYTES: usize = PREFIX_BYTES + 1;
 
 const _: () = assert!(CLIENT_FRAME_BYTES_MAX < (b'\n' as usize) << 24, "a line must not pass for a frame");
 
@@ -36,9 +23,29 @@ pub(super) enum Protocol {
     Kafka,
 }
 
+impl Protocol {
+    /// Returns where the first request in `bytes` ends, as soon as that is known. The end may not have arrived yet.
+    pub(super) fn request_end(self, bytes: &[u8]) -> Option<usize> {
+        let length = match self {
+            Protocol::Lines => return bytes.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1),
+            Protocol::Text => u32::from_le_bytes(*bytes.first_chunk()?),
+            Protocol::Kafka => u32::from_be_bytes(*bytes.first_chunk()?),
+        };
+        Some(PREFIX_BYTES.saturating_add(length as usize))
+    }
+
+    /// Strips the length or the line ending from a complete request.
+    pub(super) fn body(self, request: &[u8]) -> &[u8] {
+        match self {
+            Protocol::Lines => request.strip_suffix(b"\r\n").unwrap_or(&request[..request.len() - 1]),
+            Protocol::Text | Protocol::Kafka => &request[PREFIX_BYTES..],
+        }
+    }
+}
+
 /// Returns the protocol that begins with these bytes, or `None` if more are needed. A length that is invalid in both
 /// protocols counts as text, because that protocol can report the error.
-fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
+pub(super) fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
     let length = first.first_chunk::<PREFIX_BYTES>()?;
     if kafka::frame_bytes(*length, kafka_bytes_max).is_none() {
         let is_typed = length.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\r' | b'\n'));
@@ -50,41 +57,10 @@ fn classify(first: &[u8], kafka_bytes_max: usize) -> Option<Protocol> {
     }
 }
 
-/// Reads until the protocol is known. Returns `None` on end of stream, error, timeout or shutdown.
-pub(super) async fn detect(stream: &TcpStream, broker: &Arc<Broker>) -> Option<(Protocol, InitialBytes)> {
-    let config = &broker.log.config;
-    let (mut bytes, mut since) = (Vec::new(), Instant::now());
-    let stopping = broker.log.shutdown.stopping();
-    tokio::pin!(stopping);
-    loop {
-        if let Some(protocol) = classify(&bytes, kafka::frame_bytes_max(config)) {
-            return Some((protocol, InitialBytes { bytes, since }));
-        }
-        let timeout_ms = if bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
-        let readable = poll_fn(|cx| stream.poll_read_ready(cx));
-        tokio::select! {
-            ready = readable => ready.ok()?,
-            () = tokio::time::sleep_until(since + Duration::from_millis(timeout_ms)) => {
-                broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
-                return None;
-            }
-            () = &mut stopping => return None,
-        }
-        let mut more = [0; DETECT_BYTES];
-        let remaining = DETECT_BYTES - bytes.len();
-        match stream.try_read(&mut more[..remaining]) {
-            Ok(0) => return None,
-            Ok(read) => {
-                if bytes.is_empty() {
-                    since = Instant::now();
-                }
-                broker.counters.bytes_in.fetch_add(read as u64, Ordering::Relaxed);
-                bytes.extend_from_slice(&more[..read]);
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(_) => return None,
-        }
-    }
+/// Returns true if these bytes begin a TLS `ClientHello`. Its header can pass for the length of a text frame, but no
+/// verb has the message type as its second letter.
+pub(super) fn is_tls(first: &[u8]) -> bool {
+    matches!(first, [0x16, 3, 0..=4, _, _, 1, ..])
 }
 
 #[cfg(test)]

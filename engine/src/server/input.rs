@@ -9,13 +9,12 @@
 //!
 //! Invariant: buffers of frames that are still arriving grow only within half of the budget. Beyond that a frame stays
 //! in the kernel's receive buffer until it is complete, so slow senders cannot take the memory that other requests
-//! need.
+//! need. A connection's first request grows only within a quarter, which leaves the other quarter to known clients.
 
 use std::io;
 use std::sync::Arc;
 
-use walrus_common::platform::net;
-use walrus_common::platform::net::TcpStream;
+use walrus_security::Stream;
 
 use crate::memory::{Buffer, MemoryBudget};
 
@@ -49,12 +48,14 @@ pub struct Input {
     is_for_one_frame: bool,
     /// Holds the unhandled bytes while there is no buffer: a partial frame, or a few requests behind one that waits.
     stash: Vec<u8>,
+    /// True until a request has been handled.
+    is_at_first_request: bool,
 }
 
 impl Input {
     /// Creates an input that starts with bytes that were already read.
     pub fn of(bytes: Vec<u8>) -> Self {
-        Input { stash: bytes, ..Input::default() }
+        Input { stash: bytes, is_at_first_request: true, ..Input::default() }
     }
 
     /// Returns the unhandled bytes.
@@ -64,6 +65,7 @@ impl Input {
 
     /// Marks bytes at the front as handled.
     pub fn consume(&mut self, bytes: usize) {
+        self.is_at_first_request &= bytes == 0;
         if self.buffer.is_none() {
             self.stash.drain(..bytes);
             return;
@@ -72,13 +74,18 @@ impl Input {
         assert!(self.start <= self.end, "cannot consume more than was read");
     }
 
+    /// Returns true until a request has been handled.
+    pub fn is_at_first_request(&self) -> bool {
+        self.is_at_first_request
+    }
+
     /// Returns true if the last read emptied the socket.
     pub fn socket_drained(&self) -> bool {
         self.socket_drained
     }
 
     /// Reads from the socket once. `missing` is the number of bytes that the partial frame still needs.
-    pub fn fill(&mut self, stream: &TcpStream, buffers: &Arc<MemoryBudget>, missing: usize) -> io::Result<Filled> {
+    pub fn fill(&mut self, stream: &Stream, buffers: &Arc<MemoryBudget>, missing: usize) -> io::Result<Filled> {
         if std::mem::take(&mut self.socket_drained) {
             return Ok(Filled::WouldBlock);
         }
@@ -87,7 +94,7 @@ impl Input {
             return Ok(Filled::NoMemory);
         }
         let Some(buffer) = &mut self.buffer else { return Ok(Filled::NoMemory) };
-        match net::read_into(stream, &mut &mut buffer[self.end..]) {
+        match stream.read_into(&mut &mut buffer[self.end..]) {
             Ok((0, _)) => Ok(Filled::End),
             Ok((bytes, all)) => {
                 self.end += bytes;
@@ -116,7 +123,7 @@ impl Input {
     ///
     /// The buffer of a large frame grows as the frame arrives, so a declared length alone reserves no memory. The
     /// exception is the single overdraft buffer.
-    fn ensure_capacity(&mut self, stream: &TcpStream, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
+    fn ensure_capacity(&mut self, stream: &Stream, buffers: &Arc<MemoryBudget>, missing: usize) -> bool {
         if self.start == self.end && self.is_for_one_frame {
             // The frame has been handled, and other connections may be waiting for this memory.
             self.release_memory();
@@ -126,13 +133,14 @@ impl Input {
         if self.buffer.is_none() || rest + wanted > length {
             let bytes = (2 * length.max(rest)).min(rest + missing).max(rest + wanted);
             let is_small = rest == 0 || rest + missing <= STASH_BYTES_MAX;
-            if (is_small || buffers.has_spare(bytes)) && self.move_to(buffers.try_take(bytes), false) {
+            let kept_free = if self.is_at_first_request { buffers.limit_bytes() / 4 } else { 0 };
+            if (is_small || buffers.has_spare(bytes + kept_free)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;
             }
             // These buffers end with the frame, so that the next one does not begin there. If all connections wait in
             // the middle of a frame that the kernel cannot hold, one of them continues beyond the budget.
             let bytes = rest + missing.max(wanted);
-            let complete = net::has_received(stream, missing).then(|| buffers.try_take_exact(bytes)).flatten();
+            let complete = stream.has_received(missing).then(|| buffers.try_take_exact(bytes)).flatten();
             let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_overdraft(bytes) });
             return self.move_to(buffer, true);
         }

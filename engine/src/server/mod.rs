@@ -1,8 +1,8 @@
 //! The network front end: the client ports, which speak two protocols, and the data connections from other nodes.
 //!
 //! ```text
-//! client ──▶ accept ──▶ detect_protocol ─┬─▶ text::Connection ───┬─▶ broker, log
-//!                                        └─▶ kafka::Connection ──┘
+//! client ──▶ accept ──▶ login ─┬─▶ text::Connection ───┬─▶ broker, log
+//!                              └─▶ kafka::Connection ──┘
 //! node ────▶ peers ─┬─▶ forwarded client requests ──▶ broker
 //!                   └─▶ replication, recovery, repair ──▶ log
 //! ```
@@ -10,42 +10,39 @@
 //! Both protocols share the socket handling in `connection`, which builds on `input`, `output`, `reply_memory` and
 //! `stored_reply`.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 
 mod connection;
 mod detect_protocol;
 mod gate;
 mod input;
 mod kafka;
+mod login;
 mod output;
 pub mod peers;
 mod reply_memory;
 mod stored_reply;
 mod text;
 
-use walrus_client::protocol::{ErrorCode, reply};
 use walrus_common::platform::net::{TcpListener, TcpStream};
+use walrus_security::login_slots::LoginSlot;
 
-use self::connection::{Channel, close_gracefully};
+use self::connection::Channel;
 use self::detect_protocol::Protocol;
-use crate::access::Session;
+pub use self::login::LoginThread;
+use self::login::Port;
 use crate::broker::Broker;
+use crate::config::Auth;
 
 /// How long connections may take to send their pending replies during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of rejected connections that are kept open to detect their protocol.
-const REJECTING_MAX: usize = 8;
-/// A rejected client that sends nothing for this long is not a Kafka client, because those always send first.
-const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A bound client port.
 pub struct Listener {
@@ -54,97 +51,67 @@ pub struct Listener {
     pub bound: SocketAddr,
     /// The `host:port` that the clients of this listener connect to.
     pub advertised: String,
+    /// The listener's options in secure mode.
+    pub plaintext: bool,
+    pub auth: Option<Auth>,
 }
 
-/// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.
-pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>) {
-    // One slot per listener, because each holds one while it waits for a connection.
+/// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies. `login_thread` is
+/// `None` in open mode.
+pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_thread: Option<LoginThread>) {
+    // One place per listener, because each holds one while it waits for a connection.
     let (accepted, mut incoming) = mpsc::channel(listeners.len());
-    let mut acceptors: JoinSet<()> = listeners.into_iter().map(|listener| accept(listener, accepted.clone())).collect();
-    let (mut connections, mut rejecting) = (JoinSet::new(), VecDeque::new());
+    let ports = Port::of_all(&listeners, &broker, login_thread.as_ref()).into_iter().zip(listeners);
+    let mut acceptors: JoinSet<()> =
+        ports.map(|(port, listener)| accept(listener.socket, port, accepted.clone())).collect();
+    let mut connections = JoinSet::new();
     let stopping = broker.log.shutdown.stopping();
     tokio::pin!(stopping);
     loop {
         tokio::select! {
-            Some((stream, listener)) = incoming.recv() => {
-                if connections.len() < broker.connections_max {
-                    connections.spawn(serve(stream, listener, Arc::clone(&broker)));
-                } else {
-                    reject_connection(&mut rejecting, stream, &broker);
-                }
+            Some((socket, slot, port)) = incoming.recv() => {
+                connections.spawn(serve(socket, slot, port));
             }
-            // Reap finished tasks, so that the size of the set is the number of open connections.
+            // Reap finished tasks.
             Some(_) = connections.join_next() => {}
             () = &mut stopping => break,
         }
     }
     acceptors.shutdown().await;
-    drop(incoming);
+    drop((incoming, login_thread));
     let drained = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!("timed out sending the last replies to some clients");
     }
 }
 
-/// Hands the connections of one listener to [`run`], which applies one connection limit to all listeners.
-async fn accept(listener: Listener, accepted: mpsc::Sender<(TcpStream, Arc<str>)>) {
-    while let Ok(slot) = accepted.reserve().await {
-        match listener.socket.accept().await {
-            Ok((stream, _)) => slot.send((stream, Arc::clone(&listener.name))),
+/// Hands the connections of one listener to [`run`]. While it waits for a slot, further ones stay in the kernel's queue.
+async fn accept(listener: TcpListener, port: Arc<Port>, accepted: mpsc::Sender<(TcpStream, LoginSlot, Arc<Port>)>) {
+    while let Ok(place) = accepted.reserve().await {
+        match listener.accept().await {
+            Ok((socket, _)) => place.send((socket, port.wait_for_slot().await, Arc::clone(&port))),
             Err(error) => {
-                tracing::warn!(%error, listener = %listener.name, "failed to accept a connection");
+                tracing::warn!(%error, listener = %port.name, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
     }
 }
 
-async fn serve(stream: TcpStream, listener: Arc<str>, broker: Arc<Broker>) {
-    broker.counters.connections.fetch_add(1, Ordering::Relaxed);
-    // A failure only adds latency.
-    let _ = stream.set_nodelay(true);
-    if let Some((protocol, initial)) = detect_protocol::detect(&stream, &broker).await {
-        let broker = Arc::clone(&broker);
-        // Errors that matter were logged where they occurred.
-        let _ = match protocol {
-            Protocol::Text | Protocol::Lines => {
-                let connection =
-                    text::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial));
-                connection.with_lines(protocol == Protocol::Lines).run().await
-            }
-            Protocol::Kafka => {
-                Box::pin(kafka::Connection::new(Channel::new(stream, listener, broker, Session::open(), initial)).run())
-                    .await
-            }
-        };
-    }
-    broker.counters.connections.fetch_sub(1, Ordering::Relaxed);
-}
-
-/// Rejects a connection that exceeds the connection limit.
-///
-/// Only a text client gets an error reply. A Kafka client would misread the reply's little-endian length and might
-/// allocate that much memory. If too many rejections are in progress, the oldest connection is closed without a reply.
-fn reject_connection(rejecting: &mut VecDeque<AbortHandle>, mut stream: TcpStream, broker: &Arc<Broker>) {
-    broker.counters.connections_rejected.fetch_add(1, Ordering::Relaxed);
-    if rejecting.len() == REJECTING_MAX
-        && let Some(oldest) = rejecting.pop_front()
-    {
-        oldest.abort();
-    }
-    let broker = Arc::clone(broker);
-    let task = tokio::spawn(async move {
-        let detected = tokio::time::timeout(DETECT_TIMEOUT, detect_protocol::detect(&stream, &broker)).await;
-        if matches!(detected, Err(_) | Ok(Some((Protocol::Text | Protocol::Lines, _)))) {
-            let mut frame = Vec::new();
-            reply::put_err(&mut frame, ErrorCode::Overloaded, "too many connections");
-            if matches!(detected, Ok(Some((Protocol::Lines, _)))) {
-                text::frames_to_lines(&mut frame, 0);
-            }
-            // Best effort: the send buffer of a new socket is empty, so the reply fits.
-            let _ = stream.try_write(&frame);
-            let _ = close_gracefully(&mut stream).await;
+async fn serve(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) {
+    let stopping = port.broker.log.shutdown.stopping();
+    let admitted = tokio::select! {
+        biased;
+        () = stopping => None,
+        // Boxed, so that the connection does not keep the memory of this phase.
+        admitted = Box::pin(login::admit(socket, slot, Arc::clone(&port))) => admitted,
+    };
+    let Some(admitted) = admitted else { return };
+    // Errors that matter were logged where they occurred.
+    let _ = match admitted.protocol {
+        protocol @ (Protocol::Text | Protocol::Lines) => {
+            text::Connection::new(Channel::new(admitted)).with_lines(protocol == Protocol::Lines).run().await
         }
-    });
-    rejecting.push_back(task.abort_handle());
+        Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(admitted)).run()).await,
+    };
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
-use walrus_common::platform::net::{TcpStream, set_cork, try_send_file};
+use walrus_common::platform::net::{set_cork, try_send_file};
+use walrus_security::Stream;
 use walrus_store::{OpenLoan, RecordBytes};
 
 use crate::memory::{MemoryBudget, Reservation};
@@ -48,11 +49,18 @@ pub struct Output {
     progress_bytes: usize,
     /// Bytes sent since the last [`Output::take_sent`].
     sent_bytes: u64,
+    /// True while TLS holds bytes that it has accepted and the socket has not.
+    is_unflushed: bool,
 }
 
 impl Output {
     /// Returns true if everything is sent.
     pub fn is_empty(&self) -> bool {
+        self.is_accepted() && !self.is_unflushed
+    }
+
+    /// Returns true if the stream has accepted everything.
+    fn is_accepted(&self) -> bool {
         self.start == self.small.len() && self.next_record == self.records.len()
     }
 
@@ -123,7 +131,7 @@ impl Output {
     /// Sends as much as the socket accepts. Ready when all is sent. Output that stays blocked is charged to `budget`.
     pub fn poll_send(
         &mut self,
-        stream: &TcpStream,
+        stream: &Stream,
         cx: &mut Context<'_>,
         budget: &Arc<MemoryBudget>,
     ) -> Poll<io::Result<()>> {
@@ -131,22 +139,24 @@ impl Output {
             return self.poll_send_all(stream, cx, budget);
         }
         // Each range is a system call of its own, and would otherwise end with a partial packet.
-        set_cork(stream, true)?;
+        set_cork(stream.socket(), true)?;
         let sent = self.poll_send_all(stream, cx, budget);
-        set_cork(stream, false)?;
+        set_cork(stream.socket(), false)?;
         sent
     }
 
     fn poll_send_all(
         &mut self,
-        stream: &TcpStream,
+        stream: &Stream,
         cx: &mut Context<'_>,
         budget: &Arc<MemoryBudget>,
     ) -> Poll<io::Result<()>> {
         let mut open = OpenLoan::default();
         while !self.is_empty() {
-            match self.try_send(stream, &mut open) {
-                // The loan of a file range has lapsed.
+            let sent = if self.is_accepted() { stream.try_flush().map(|()| 0) } else { self.try_send(stream, &mut open) };
+            self.is_unflushed = stream.has_unsent();
+            match sent {
+                // The flush is complete, or the loan of a file range has lapsed.
                 Ok(0) if self.unsent_bytes() == 0 => self.next_record = self.records.len(),
                 Ok(bytes) => {
                     self.sent_bytes += bytes as u64;
@@ -161,7 +171,8 @@ impl Output {
                         self.blocked_since = Some(Instant::now());
                         self.progress_bytes = 0;
                     }
-                    if self.memory.is_none() && (self.unsent_bytes() >= UNCOUNTED_BYTES || !self.records.is_empty()) {
+                    let is_large = self.unsent_bytes() >= UNCOUNTED_BYTES || !self.records.is_empty();
+                    if self.memory.is_none() && (is_large || self.is_unflushed) {
                         // Without a reservation the connection stops reading requests earlier.
                         let bytes = self.unsent_bytes().max(BLOCKED_BYTES);
                         if bytes > FULL_BYTES || budget.has_spare(bytes) {
@@ -188,7 +199,7 @@ impl Output {
         }
     }
 
-    fn try_send(&self, stream: &TcpStream, open: &mut OpenLoan) -> io::Result<usize> {
+    fn try_send(&self, stream: &Stream, open: &mut OpenLoan) -> io::Result<usize> {
         if self.records.is_empty() {
             return stream.try_write(&self.small[self.start..]);
         }
@@ -196,7 +207,8 @@ impl Output {
         if self.unsent_bytes() == 0
             && let [piece @ RecordBytes::File(range), ..] = records
         {
-            return try_send_file(stream, move || open.file_of(range), range.position(), piece.len());
+            assert!(!stream.is_tls(), "a file range would bypass the encryption");
+            return try_send_file(stream.socket(), move || open.file_of(range), range.position(), piece.len());
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         slices[0] = IoSlice::new(&self.small[self.start..]);

@@ -103,9 +103,19 @@ impl LoginSlot {
     pub async fn lost(&self) -> SlotLost {
         tokio::select! {
             biased;
-            () = self.holder.evicted.wait() => SlotLost::Evicted,
+            () = self.evicted() => SlotLost::Evicted,
             () = sleep_until(self.holder.since + TIMEOUT) => SlotLost::TimedOut,
         }
+    }
+
+    /// Completes when a newer connection needs the slot. Unlike [`LoginSlot::lost`], it has no timeout.
+    pub async fn evicted(&self) {
+        self.holder.evicted.wait().await;
+    }
+
+    /// Exempts the slot from eviction. It stays taken until it is dropped.
+    pub fn protect(&self) {
+        self.holders.lock().by_number.remove(&self.number);
     }
 
     /// Runs `login` until it completes or the slot is lost, and then frees the slot.
@@ -120,7 +130,7 @@ impl LoginSlot {
 
 impl Drop for LoginSlot {
     fn drop(&mut self) {
-        self.holders.lock().by_number.remove(&self.number);
+        self.protect();
     }
 }
 

@@ -46,7 +46,7 @@ impl Connection {
             return Ok(());
         }
         let broker = Arc::clone(&self.channel.broker);
-        let listener = Arc::clone(&self.channel.listener);
+        let listener = Arc::clone(&self.channel.port.name);
         let unreachable =
             self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
         let brokers = broker.log.metadata.view(|state| nodes(state, &listener)).into_iter().map(|(id, node)| {

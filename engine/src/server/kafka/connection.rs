@@ -30,7 +30,7 @@ const NON_PRODUCE_BYTES_MAX: usize = 1 << 20;
 /// The part of a request's header that its response depends on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
-    api: Api,
+    pub(super) api: Api,
     pub(super) version: i16,
     encoding: Encoding,
     correlation_id: i32,
@@ -84,7 +84,7 @@ pub(super) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    fn parse(bytes: &'a [u8]) -> Result<Self, Close> {
+    pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, Close> {
         let mut body = Reader::new(bytes);
         let (key, version, correlation_id): (i16, i16, i32) = (body.read()?, body.read()?, body.read()?);
         // Every version of `ApiVersions` gets a response.
@@ -257,6 +257,10 @@ impl Connection {
         }
         match request.header.api {
             Api::Versions => self.api_versions(request),
+            Api::SaslHandshake | Api::SaslAuthenticate => {
+                self.late_sasl(request.header);
+                Ok(())
+            }
             Api::Metadata => self.metadata(request).await,
             Api::ListOffsets => self.list_offsets(request).await,
             Api::CreateTopics => self.create_topics(request).await,

@@ -58,7 +58,7 @@ impl Connection {
         let FindCoordinatorRequest { key, key_type, coordinator_keys } = request.decode()?;
         let is_batched = request.header.version >= 4;
         let broker = Arc::clone(&self.channel.broker);
-        let listener = Arc::clone(&self.channel.listener);
+        let listener = Arc::clone(&self.channel.port.name);
         let mut coordinators = Vec::new();
         // The outcome of creating the internal topic, which only a client with access to some group may trigger.
         let mut usable = None;

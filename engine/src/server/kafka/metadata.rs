@@ -53,7 +53,7 @@ impl Connection {
         let wanted =
             topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
-        let listener = Arc::clone(&self.channel.listener);
+        let listener = Arc::clone(&self.channel.port.name);
         let unreachable =
             self.channel.send_while(Box::pin(broker.unreachable.for_listener(&broker.log, &listener))).await?;
         let describing =

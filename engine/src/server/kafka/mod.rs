@@ -25,6 +25,7 @@ mod offset_commit;
 mod partition_admin;
 mod produce;
 mod reassignments;
+mod sasl;
 mod topic_ids;
 mod topics;
 mod versions;
@@ -33,6 +34,7 @@ mod wire;
 use walrus_common::types::partition_name;
 
 pub(super) use self::connection::Connection;
+pub(super) use self::sasl::log_in;
 use crate::config::Config;
 
 /// Returns the broker's name for a Kafka topic and partition index, or `None` if no such partition can exist.

@@ -5,11 +5,12 @@
 
 use std::ops::RangeInclusive;
 
-use super::connection::{Connection, Request};
+use super::connection::{Connection, Header, Request};
 use super::errors::Code;
 use super::features;
 use super::messages::cluster::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
-use super::wire::{Encoding, broker_id};
+use super::wire::{Encoding, Malformed, broker_id};
+use crate::log::Log;
 use crate::metrics::Label;
 use crate::server::connection::Close;
 
@@ -51,6 +52,8 @@ apis! {
     SyncGroup = 14, versions 0..=5, flexible from 4;
     DescribeGroups = 15, versions 0..=6, flexible from 5;
     ListGroups = 16, versions 0..=5, flexible from 3;
+    /// Version 0 is rejected, but librdkafka does not use SASL unless it is listed.
+    SaslHandshake = 17, versions 0..=1, flexible from i16::MAX;
     /// `ApiVersions`.
     Versions = 18, versions 0..=5, flexible from 3;
     CreateTopics = 19, versions 0..=7, flexible from 5;
@@ -61,6 +64,7 @@ apis! {
     DescribeConfigs = 32, versions 0..=4, flexible from 4;
     AlterConfigs = 33, versions 0..=2, flexible from 2;
     DescribeLogDirs = 35, versions 0..=5, flexible from 2;
+    SaslAuthenticate = 36, versions 0..=2, flexible from 2;
     CreatePartitions = 37, versions 0..=3, flexible from 2;
     DeleteGroups = 42, versions 0..=3, flexible from 2;
     ElectLeaders = 43, versions 0..=2, flexible from 2;
@@ -94,31 +98,34 @@ impl Label for Api {
 }
 
 impl Connection {
-    /// Lists the APIs. A request that is too new gets a version 0 response with `UNSUPPORTED_VERSION` and the same
-    /// list, so that the client can retry with a supported version.
-    pub(super) fn api_versions(&mut self, mut request: Request<'_>) -> Result<(), Close> {
-        let error_code = if Api::find(Api::Versions as i16, request.header.version).is_some() {
-            self.check_address(&request.decode()?)
-        } else {
-            request.header.version = 0;
-            Code::UnsupportedVersion
-        };
-        let describe = |served: &Served| ApiVersion {
-            api_key: served.api as i16,
-            min_version: *served.versions.start(),
-            max_version: *served.versions.end(),
-        };
-        let api_keys = SERVED.iter().map(describe).collect();
-        let response = ApiVersionsResponse { error_code, api_keys, ..features::describe(&self.channel.broker.log) };
-        self.respond(request.header, &response);
+    pub(super) fn api_versions(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let (header, response) = describe(&self.channel.broker.log, request)?;
+        self.respond(header, &response);
         Ok(())
     }
+}
 
-    /// Checks that the client has reached the node that it expects. Another one may have taken over the address.
-    fn check_address(&self, request: &ApiVersionsRequest<'_>) -> Code {
-        let log = &self.channel.broker.log;
-        let is_other_cluster = request.cluster_id.is_some_and(|id| id != log.metadata.member().cluster_id);
-        let is_other_node = request.node_id >= 0 && request.node_id != broker_id(log.config.node_id);
-        if is_other_cluster || is_other_node { Code::RebootstrapRequired } else { Code::None }
-    }
+/// Lists the APIs. A request that is too new gets a version 0 response with `UNSUPPORTED_VERSION` and the same list, so
+/// that the client can retry with a supported version.
+pub(super) fn describe(log: &Log, mut request: Request<'_>) -> Result<(Header, ApiVersionsResponse<'static>), Malformed> {
+    let error_code = if Api::find(Api::Versions as i16, request.header.version).is_some() {
+        check_address(log, &request.decode()?)
+    } else {
+        request.header.version = 0;
+        Code::UnsupportedVersion
+    };
+    let describe = |served: &Served| ApiVersion {
+        api_key: served.api as i16,
+        min_version: *served.versions.start(),
+        max_version: *served.versions.end(),
+    };
+    let api_keys = SERVED.iter().map(describe).collect();
+    Ok((request.header, ApiVersionsResponse { error_code, api_keys, ..features::describe(log) }))
+}
+
+/// Checks that the client has reached the node that it expects. Another one may have taken over the address.
+fn check_address(log: &Log, request: &ApiVersionsRequest<'_>) -> Code {
+    let is_other_cluster = request.cluster_id.is_some_and(|id| id != log.metadata.member().cluster_id);
+    let is_other_node = request.node_id >= 0 && request.node_id != broker_id(log.config.node_id);
+    if is_other_cluster || is_other_node { Code::RebootstrapRequired } else { Code::None }
 }

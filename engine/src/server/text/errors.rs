@@ -2,11 +2,25 @@
 
 use walrus_client::protocol::{ErrorCode, reply};
 
+use super::lines::frames_to_lines;
 use crate::error::{BrokerError, ErrorKind};
 
 /// Writes the `ERR` reply for an error.
 pub(super) fn put_error(out: &mut Vec<u8>, rejection: &BrokerError) {
     reply::put_err(out, code(rejection.kind), &rejection.text);
+}
+
+/// Returns the `OK` or `ERR` reply to a client in the login phase.
+pub(in crate::server) fn lone_reply(outcome: Result<(), &BrokerError>, uses_lines: bool) -> Vec<u8> {
+    let mut out = Vec::new();
+    match outcome {
+        Ok(()) => reply::put_ok(&mut out),
+        Err(rejection) => put_error(&mut out, rejection),
+    }
+    if uses_lines {
+        frames_to_lines(&mut out, 0);
+    }
+    out
 }
 
 /// Returns the code that a client sees for an error.

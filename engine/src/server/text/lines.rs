@@ -110,7 +110,7 @@ fn reject(line: &[u8], error: &RequestError) -> Next<'static> {
 }
 
 /// Rewrites the reply frames in `out[start..]` as lines.
-pub(in crate::server) fn frames_to_lines(out: &mut Vec<u8>, start: usize) {
+pub(super) fn frames_to_lines(out: &mut Vec<u8>, start: usize) {
     let frames = out.split_off(start);
     for body in Frames::new(&frames, usize::MAX) {
         put_escaped(out, body.expect("a reply is never empty"), usize::MAX);

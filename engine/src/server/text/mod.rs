@@ -17,4 +17,4 @@ mod put_batch;
 mod requests;
 
 pub(super) use self::connection::Connection;
-pub(super) use self::lines::frames_to_lines;
+pub(super) use self::errors::lone_reply;

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_client::protocol::command::DEFAULT_FETCH_BYTES;
 use walrus_client::protocol::{Request, reply};
-use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, put_prefix};
 use walrus_common::types::{Offset, partition_name, split_partition};
 
@@ -206,7 +205,7 @@ impl Connection {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
                 leader_deadline: None,
-                zero_copy: CAN_SEND_FILES && matches!(request, Request::Fetch { .. }) && !self.uses_lines(),
+                zero_copy: self.channel.can_send_files() && matches!(request, Request::Fetch { .. }) && !self.uses_lines(),
             };
             let dispatching = Box::pin(dispatch_gated(&broker, &mut session, request, context, report));
             let response = self.channel.send_while(dispatching).await?;

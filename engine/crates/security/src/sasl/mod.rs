@@ -9,7 +9,7 @@ mod tests;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 use walrus_common::platform::exec;
@@ -25,6 +25,8 @@ pub const FAILURE_TEXT: &str = "Authentication failed: invalid user name or pass
 pub const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of passwords that are hashed at a time, so that strangers cannot occupy every core.
 const CHECKS_MAX: usize = 2;
+/// A failed check rests this many times as long as it has hashed, so wrong passwords get at most half a core.
+const REST_FACTOR: u32 = 3;
 /// Maximum number of characters of a claimed name that an error keeps.
 const CLAIMED_CHARS_MAX: usize = 255;
 
@@ -119,11 +121,16 @@ impl Logins {
         password: Password,
         access: &Access,
     ) -> Result<Principal, LoginError> {
-        let candidate = self.candidate(user, None, access);
+        // Both credentials of `admin` come from one password, so the cheaper one decides.
+        let candidate = self.candidate(user, (user == Principal::ADMIN).then_some(Scram::Sha256), access);
         // The permit moves to the pool, because the work continues there if the connection is dropped.
         let permit = Arc::clone(&self.checks).acquire_owned().await.expect("the semaphore is never closed");
         let checked = exec::spawn_blocking(move || {
+            let began = Instant::now();
             let is_proven = candidate.credentials.iter().any(|credential| credential.matches(&password));
+            if !is_proven {
+                std::thread::sleep(began.elapsed() * REST_FACTOR);
+            }
             drop(permit);
             candidate.conclude(is_proven)
         });

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
-use walrus_common::platform::net::CAN_SEND_FILES;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_store::RecordBytes;
@@ -196,7 +195,7 @@ impl Connection {
             waited += since.elapsed();
         }
         loop {
-            let reading = Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory));
+            let reading = Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory, zero_copy));
             let mut found = self.channel.send_while(reading).await?;
             // The permission may have been revoked while the request waited for records.
             self.channel.session.refresh();
@@ -298,6 +297,7 @@ async fn read_all(
     fetch: &Fetch<'_>,
     mut has_capacity: bool,
     memory: &mut ReplyMemory,
+    zero_copy: bool,
 ) -> Vec<PartitionData> {
     // Regardless of the client's limit, a response exceeds `--max-frame-bytes` by at most one batch.
     let mut bytes_left = fetch.max_bytes.min(broker.log.config.max_frame_bytes);
@@ -305,7 +305,7 @@ async fn read_all(
     let mut all = Vec::with_capacity(fetch.partitions.len());
     let mut bytes = 0;
     for wanted in &fetch.partitions {
-        let mut found = read(broker, wanted, has_capacity.then_some(bytes_left), leader_wait).await;
+        let mut found = read(broker, wanted, has_capacity.then_some(bytes_left), leader_wait, zero_copy).await;
         let is_idle = found.code == Code::None && found.records.is_empty();
         if !is_idle && wanted.topic_id.is_some_and(|id| !is_from_topic(broker, id, &found)) {
             found = PartitionData::error(Code::UnknownTopicId);
@@ -318,7 +318,7 @@ async fn read_all(
             if bytes > 0 {
                 // A failed `grow` has released the reservation for the earlier records.
                 let _ = memory.grow(broker, bytes);
-                found = read(broker, wanted, None, leader_wait).await;
+                found = read(broker, wanted, None, leader_wait, zero_copy).await;
             }
         }
         bytes += found.bytes();
@@ -343,6 +343,7 @@ async fn read(
     wanted: &FetchPartition<'_>,
     capacity: Option<usize>,
     leader_wait: LeaderWait,
+    zero_copy: bool,
 ) -> PartitionData {
     let name = wanted.topic.and_then(|topic| internal_name(topic, wanted.index).ok_or(Code::UnknownTopicOrPartition));
     let name = match name {
@@ -372,7 +373,7 @@ async fn read(
     // Another node sends the records in Kafka format, in which short text records are larger.
     let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
     let context =
-        RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy: CAN_SEND_FILES };
+        RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy };
     let read = match broker.handle(request, context).await {
         Ok(BrokerResponse::Records(read)) => read,
         Ok(_) => return PartitionData::error(Code::NotLeaderOrFollower),

@@ -7,6 +7,7 @@ pub(super) mod groups;
 pub(super) mod offsets;
 pub(super) mod partitions;
 pub(super) mod records;
+pub(super) mod sasl;
 #[cfg(test)]
 mod tests;
 pub(super) mod topics;

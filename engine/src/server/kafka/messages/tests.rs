@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{cluster, configs, groups, offsets, partitions, records, topics};
+use super::{cluster, configs, groups, offsets, partitions, records, sasl, topics};
 use crate::server::kafka::versions::{Api, SERVED};
 use crate::server::kafka::wire::declared::{Declared, Field, Type};
 
@@ -64,6 +64,8 @@ fn declarations(api: Api) -> [Type; 2] {
             pair::<configs::IncrementalAlterConfigsRequest<'_>, configs::AlterConfigsResponse<'_>>()
         }
         Api::DescribeAcls => pair::<configs::DescribeAclsRequest<'_>, configs::DescribeAclsResponse<'_>>(),
+        Api::SaslHandshake => pair::<sasl::SaslHandshakeRequest<'_>, sasl::SaslHandshakeResponse<'_>>(),
+        Api::SaslAuthenticate => pair::<sasl::SaslAuthenticateRequest<'_>, sasl::SaslAuthenticateResponse<'_>>(),
         Api::Versions => pair::<cluster::ApiVersionsRequest<'_>, cluster::ApiVersionsResponse<'_>>(),
         Api::UpdateFeatures => pair::<cluster::UpdateFeaturesRequest<'_>, cluster::UpdateFeaturesResponse<'_>>(),
         Api::DescribeCluster => pair::<cluster::DescribeClusterRequest, cluster::DescribeClusterResponse<'_>>(),

@@ -1,0 +1,131 @@
+//! The login of the Kafka protocol: `ApiVersions`, `SaslHandshake`, and then one or two `SaslAuthenticate`.
+
+use tokio::time::Instant;
+use walrus_security::sasl::{Logins, Mechanism, Step};
+
+use super::connection::{Connection, Header, Request};
+use super::errors::Code;
+use super::messages::sasl::{
+    SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+};
+use super::versions::{self, Api};
+use super::wire::Encode;
+use crate::error::ErrorKind;
+use crate::server::detect_protocol::Protocol;
+use crate::server::login::{Admission, Attempt, Stranger};
+
+/// Serves the client until it has logged in. Returns `None` if the connection has ended instead.
+pub(in crate::server) async fn log_in(stranger: &mut Stranger<'_>, logins: &Logins) -> Option<Admission> {
+    let mechanism = negotiate(stranger).await?;
+    let (mut server, attempt) = (logins.start(mechanism), Attempt::begin(stranger.port));
+    loop {
+        let bytes = stranger.next_request(Protocol::Kafka).await?;
+        let Ok(request) = Request::parse(&bytes) else { return stranger.demand_login(Protocol::Kafka).await };
+        let (header, received) = (request.header, Instant::now());
+        if header.api != Api::SaslAuthenticate {
+            return reject(stranger, header).await;
+        }
+        let SaslAuthenticateRequest { auth_bytes } = request.decode().ok()?;
+        let (reply, checked) = match server.step(auth_bytes, &attempt.access).await {
+            Ok(Step { reply, principal }) => (reply, principal.map(Ok)),
+            Err(error) => (Vec::new(), Some(Err(error))),
+        };
+        let admission = match checked {
+            None => None,
+            Some(checked) => match stranger.conclude(&attempt, checked, mechanism.name(), received).await {
+                Ok(admission) => Some(admission),
+                Err(refusal) if refusal.kind == ErrorKind::Unauthenticated => {
+                    let frame = encode(stranger, header, &failure(Code::SaslAuthenticationFailed, &refusal.text));
+                    return stranger.close_with(&frame).await;
+                }
+                Err(refusal) => return stranger.refuse(Protocol::Kafka, &refusal).await,
+            },
+        };
+        let frame = encode(stranger, header, &SaslAuthenticateResponse { auth_bytes: &reply, ..Default::default() });
+        stranger.send(&frame).await?;
+        if admission.is_some() {
+            return admission;
+        }
+    }
+}
+
+/// Serves the client until it has chosen a mechanism.
+async fn negotiate(stranger: &mut Stranger<'_>) -> Option<Mechanism> {
+    loop {
+        let bytes = stranger.next_request(Protocol::Kafka).await?;
+        let Ok(request) = Request::parse(&bytes) else { return stranger.demand_login(Protocol::Kafka).await };
+        match request.header.api {
+            Api::Versions => {
+                let (header, response) = versions::describe(&stranger.port.broker.log, request).ok()?;
+                let frame = encode(stranger, header, &response);
+                stranger.send(&frame).await?;
+            }
+            Api::SaslHandshake => return handshake(stranger, request).await,
+            _ => return reject(stranger, request.header).await,
+        }
+    }
+}
+
+async fn handshake(stranger: &mut Stranger<'_>, request: Request<'_>) -> Option<Mechanism> {
+    let SaslHandshakeRequest { mechanism } = request.decode().ok()?;
+    let is_confidential = stranger.port.is_confidential;
+    let is_offered = |mechanism: &Mechanism| is_confidential || *mechanism != Mechanism::Plain;
+    let chosen = match Mechanism::from_name(mechanism) {
+        _ if request.header.version == 0 => {
+            Err((Code::UnsupportedVersion, "the client uses SaslHandshake version 0; configure it to use version 1"))
+        }
+        Some(mechanism) if is_offered(&mechanism) => Ok(mechanism),
+        Some(_) => Err((Code::UnsupportedSaslMechanism, "PLAIN needs TLS or a loopback listener; use SCRAM, or TLS")),
+        None => Err((
+            Code::UnsupportedSaslMechanism,
+            "the client's SASL mechanism is not supported; use SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN",
+        )),
+    };
+    let error_code = chosen.err().map_or(Code::None, |(code, _)| code);
+    let mechanisms = Mechanism::ALL.into_iter().filter(is_offered).map(Mechanism::name).collect();
+    let frame = encode(stranger, request.header, &SaslHandshakeResponse { error_code, mechanisms });
+    match chosen {
+        Ok(mechanism) => stranger.send(&frame).await.map(|()| mechanism),
+        Err((_, reason)) => {
+            stranger.log_failure(reason);
+            stranger.close_with(&frame).await
+        }
+    }
+}
+
+/// Ends the connection after a request that does not belong at this point of the login.
+async fn reject<T>(stranger: &mut Stranger<'_>, header: Header) -> Option<T> {
+    if !matches!(header.api, Api::SaslHandshake | Api::SaslAuthenticate) {
+        return stranger.demand_login(Protocol::Kafka).await;
+    }
+    let text = "the SASL requests are out of order; send one SaslHandshake, and then SaslAuthenticate";
+    stranger.log_failure(text);
+    let frame = encode(stranger, header, &*illegal_state(header.api, text));
+    stranger.close_with(&frame).await
+}
+
+fn encode(stranger: &Stranger<'_>, header: Header, response: &dyn Encode) -> Vec<u8> {
+    let mut frame = Vec::new();
+    header.put_response(&stranger.port.broker.counters, &mut frame, response);
+    frame
+}
+
+fn failure(error_code: Code, text: &str) -> SaslAuthenticateResponse<'_> {
+    SaslAuthenticateResponse { error_code, error_message: Some(text), ..Default::default() }
+}
+
+fn illegal_state(api: Api, text: &'static str) -> Box<dyn Encode> {
+    if api == Api::SaslHandshake {
+        Box::new(SaslHandshakeResponse { error_code: Code::IllegalSaslState, mechanisms: Vec::new() })
+    } else {
+        Box::new(failure(Code::IllegalSaslState, text))
+    }
+}
+
+impl Connection {
+    /// Answers a SASL request outside the login phase. The connection keeps its principal.
+    pub(super) fn late_sasl(&mut self, header: Header) {
+        let text = "this connection has already logged in, or its listener does not use SASL";
+        self.respond(header, &*illegal_state(header.api, text));
+    }
+}

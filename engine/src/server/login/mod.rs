@@ -1,0 +1,173 @@
+//! The login phase, which turns an accepted socket into an [`Admitted`] client. Until then the client is a stranger: it
+//! holds an evictable slot and a small buffer, and does not count against `--max-connections`.
+//!
+//! ```text
+//!              │ on the login thread, within 10 s │ on the request threads
+//! ─────────────┼──────────────────────────────────┼───────────────────────────────────────
+//!  open mode   │                                  │ first request ──▶ admission
+//!  auth=none   │ TLS                              │ first request ──▶ admission
+//!  auth=cert   │ TLS                              │ admission ──▶ first request
+//!  auth=sasl   │ TLS ──▶ SASL or AUTH ──▶ admission
+//! ```
+//! The wait for a first request has the usual idle and frame timeouts, because clients may connect long before they
+//! send. A request that exceeds the buffer counts as arrived once it has filled it.
+
+mod port;
+mod stranger;
+mod text;
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::time::Instant;
+use walrus_common::platform::net::{self, TcpStream};
+use walrus_security::login_slots::{LoginSlot, SlotLost};
+use walrus_security::tls::DetachedStream;
+use walrus_security::{Principal, Stream};
+
+pub use self::port::LoginThread;
+pub(super) use self::port::{Admission, Port, Seat};
+pub(super) use self::stranger::{Attempt, Stranger};
+use super::detect_protocol::Protocol;
+use super::kafka;
+use crate::access::{Session, audit};
+use crate::broker::Security;
+use crate::config::Auth;
+
+/// A client that may send requests. Only the login phase creates one, and a connection cannot be built without it.
+pub(super) struct Admitted {
+    pub stream: Stream,
+    pub session: Session,
+    pub seat: Seat,
+    pub port: Arc<Port>,
+    pub protocol: Protocol,
+    /// Input that has been read but not handled.
+    pub bytes: Vec<u8>,
+    /// When the first of `bytes` arrived.
+    pub since: Instant,
+}
+
+/// What the login thread has found out about a client.
+enum Identity {
+    /// The listener takes no passwords, so only the TLS handshake has been read.
+    Given(Principal),
+    /// The client has proved its password, and may have sent `bytes` behind it.
+    Proven { admission: Admission, protocol: Protocol, bytes: Vec<u8> },
+}
+
+/// Runs the login phase. Returns `None` if the connection has ended in it.
+pub(super) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -> Option<Admitted> {
+    let host = socket.peer_addr().ok()?.ip().to_canonical();
+    // A failure only adds latency.
+    let _ = socket.set_nodelay(true);
+    let Some(thread) = &port.thread else {
+        return admit_without_password(Stranger::new(socket.into(), host, &port), None, slot).await;
+    };
+    let identified = thread.spawn(identify(net::detach(socket).ok()?, host, slot, Arc::clone(&port)));
+    let (stream, identity, slot) = identified.await.ok()??;
+    let stream = stream.attach().ok()?;
+    match identity {
+        Identity::Given(principal) => {
+            admit_without_password(Stranger::new(stream, host, &port), Some(principal), slot).await
+        }
+        Identity::Proven { admission: Admission { session, seat }, protocol, bytes } => {
+            Some(Admitted { stream, session, seat, port, protocol, bytes, since: Instant::now() })
+        }
+    }
+}
+
+/// Does the part of the phase that needs cryptography. Runs on the login thread.
+async fn identify(
+    socket: net::DetachedStream,
+    host: IpAddr,
+    slot: LoginSlot,
+    port: Arc<Port>,
+) -> Option<(DetachedStream, Identity, LoginSlot)> {
+    let security = port.broker.security.as_ref().expect("the login thread exists only in secure mode");
+    let identified = async {
+        let (stream, principal) = secure(net::attach(socket).ok()?, host, &port, security).await?;
+        if let Some(principal) = principal {
+            return Some((stream, Identity::Given(principal)));
+        }
+        let mut stranger = Stranger::new(stream, host, &port);
+        let protocol = stranger.detect().await?;
+        let admission = match protocol {
+            Protocol::Kafka => kafka::log_in(&mut stranger, &security.logins).await,
+            Protocol::Text | Protocol::Lines => text::log_in(&mut stranger, protocol, &security.logins).await,
+        }?;
+        Some((stranger.stream, Identity::Proven { admission, protocol, bytes: stranger.bytes }))
+    };
+    let (stream, identity) = tokio::select! {
+        biased;
+        lost = slot.lost() => {
+            if lost == SlotLost::TimedOut {
+                port.broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
+            }
+            audit::login_failed(None, host, lost);
+            return None;
+        }
+        identified = identified => identified?,
+    };
+    Some((stream.detach().ok()?, identity, slot))
+}
+
+/// Does the TLS handshake, if the listener has one. Returns the principal unless the client must log in.
+async fn secure(
+    socket: TcpStream,
+    host: IpAddr,
+    port: &Port,
+    security: &Security,
+) -> Option<(Stream, Option<Principal>)> {
+    let anonymous = (port.auth == Auth::Anonymous).then(Principal::anonymous);
+    if port.is_plaintext {
+        return Some((socket.into(), anonymous));
+    }
+    socket.readable().await.ok()?;
+    // Health checks connect and close without a word, which is not worth a log line.
+    let has_spoken = net::has_received(&socket, 1);
+    let secured: io::Result<_> = if port.auth == Auth::Certificate {
+        security.tls.accept_certified_client(socket).await.map(|(stream, principal)| (stream, Some(principal)))
+    } else {
+        security.tls.accept_client(socket).await.map(|stream| (stream, anonymous))
+    };
+    if has_spoken && let Err(error) = &secured {
+        audit::login_failed(None, host, format_args!("the TLS handshake on listener {} failed: {error}", port.name));
+    }
+    secured.ok()
+}
+
+/// Waits for the first request of a client whose `principal` is known, or is `None` in open mode.
+async fn admit_without_password(
+    mut stranger: Stranger<'_>,
+    principal: Option<Principal>,
+    slot: LoginSlot,
+) -> Option<Admitted> {
+    let (port, host) = (stranger.port, stranger.host);
+    let is_certified = port.auth == Auth::Certificate;
+    let admit = || port.admit(principal.clone(), host, if is_certified { "certificate" } else { "none" });
+    // The holder of a certificate is no stranger, even while it is silent.
+    let early = is_certified.then(admit);
+    let slot = (!matches!(early, Some(Ok(_)))).then_some(slot);
+    let admitted = async {
+        let protocol = stranger.wait_for_first_request().await?;
+        match early.unwrap_or_else(admit) {
+            Ok(admission) => Some((protocol, admission)),
+            Err(refusal) => stranger.refuse(protocol, &refusal).await,
+        }
+    };
+    let (protocol, Admission { session, mut seat }) = match &slot {
+        None => admitted.await?,
+        Some(slot) => tokio::select! {
+            biased;
+            admitted = admitted => admitted?,
+            () = slot.evicted() => return None,
+        },
+    };
+    if principal.is_none() {
+        seat.keep(slot?);
+    }
+    let Stranger { stream, bytes, since, .. } = stranger;
+    Some(Admitted { stream, session, seat, port: Arc::clone(port), protocol, bytes, since })
+}

@@ -1,0 +1,166 @@
+//! What the connections of one listener share: its rules for logins, and the limits on strangers.
+//!
+//! Three things keep strangers from slowing down the clients that have logged in. Slots bound their number, the pace
+//! bounds how often they may try, and the [`LoginThread`] keeps their handshakes out of the request threads' queues.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::time::Instant;
+use walrus_common::platform::fd_limit;
+use walrus_security::Principal;
+use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
+
+use crate::access::{Session, audit};
+use crate::broker::Broker;
+use crate::config::Auth;
+use crate::error::{BrokerError, ErrorKind};
+use crate::server::Listener;
+
+/// A listener in secure mode accepts one connection per this time that then fails to log in. A shorter time gives
+/// strangers more CPU, and a longer one makes clients wait longer behind them in the kernel's queue.
+const PACE: Duration = Duration::from_millis(2);
+/// How much unused pace a listener saves up for a burst of connections.
+const BURST: Duration = Duration::from_millis(500);
+
+/// The thread that runs TLS handshakes and logins. Dropping it ends them.
+pub struct LoginThread(Option<Runtime>);
+
+impl LoginThread {
+    pub fn start() -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("walrus-login").enable_all().build()?;
+        Ok(LoginThread(Some(runtime)))
+    }
+}
+
+impl Drop for LoginThread {
+    fn drop(&mut self) {
+        // A task must not wait for a runtime to end.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// The login rules and limits of one listener.
+pub struct Port {
+    pub name: Arc<str>,
+    pub broker: Arc<Broker>,
+    /// True if passwords may be sent, because the listener uses TLS or is on loopback.
+    pub is_confidential: bool,
+    pub(super) is_plaintext: bool,
+    pub(super) auth: Auth,
+    /// `None` in open mode.
+    pub(super) thread: Option<Handle>,
+    slots: LoginSlots,
+    /// When the pace allows the next connection.
+    next_turn: Mutex<Instant>,
+}
+
+/// The permission to become a normal connection.
+pub struct Admission {
+    pub(super) session: Session,
+    pub(super) seat: Seat,
+}
+
+/// One connection's share of `--max-connections`, released on drop.
+pub struct Seat {
+    broker: Arc<Broker>,
+    slot: Option<LoginSlot>,
+}
+
+impl Seat {
+    /// Holds on to a slot of open mode, where slots stand for all descriptors of clients.
+    pub(super) fn keep(&mut self, slot: LoginSlot) {
+        slot.protect();
+        self.slot = Some(slot);
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.broker.counters.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Port {
+    /// Returns the port of each listener. `thread` is `None` in open mode.
+    pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, thread: Option<&LoginThread>) -> Vec<Arc<Port>> {
+        assert_eq!(thread.is_some(), broker.security.is_some(), "secure mode needs the login thread");
+        let thread = thread.map(|thread| thread.0.as_ref().expect("the thread is running").handle());
+        let spare = fd_limit::for_strangers(fd_limit::limit());
+        // In open mode a silent client may be a good one, so strangers can also use what admitted clients leave unused.
+        let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)));
+        let own = (spare / listeners.len()).clamp(1, SLOTS);
+        let port = |listener: &Listener| {
+            let is_plaintext = thread.is_none() || listener.plaintext;
+            Arc::new(Port {
+                name: Arc::clone(&listener.name),
+                broker: Arc::clone(broker),
+                is_confidential: !is_plaintext || listener.bound.ip().to_canonical().is_loopback(),
+                is_plaintext,
+                auth: listener.auth.unwrap_or(Auth::Sasl),
+                thread: thread.cloned(),
+                slots: if thread.is_some() { LoginSlots::new(own) } else { shared.clone() },
+                next_turn: Mutex::new(Instant::now()),
+            })
+        };
+        listeners.iter().map(port).collect()
+    }
+
+    /// Waits until a connection that was just accepted may begin its login phase.
+    pub async fn wait_for_slot(&self) -> LoginSlot {
+        if self.thread.is_some() {
+            let now = Instant::now();
+            let turn = {
+                let mut next_turn = self.next_turn.lock();
+                *next_turn = (*next_turn + PACE).max(now);
+                *next_turn
+            };
+            if turn > now + BURST {
+                tokio::time::sleep_until(turn - BURST).await;
+            }
+        }
+        self.slots.acquire().await
+    }
+
+    /// Admits a client as `principal`, which is `None` in open mode. `mechanism` says how it was identified. Fails with
+    /// `NotReady` while the ACLs may be out of date, and with `Overloaded` at the connection limit.
+    pub(super) fn admit(
+        &self,
+        principal: Option<Principal>,
+        host: IpAddr,
+        mechanism: &str,
+    ) -> Result<Admission, BrokerError> {
+        let broker = &self.broker;
+        if let Some(principal) = &principal
+            && !principal.is_admin()
+            && broker.log.metadata.caught_up().is_none()
+        {
+            return Err(not_caught_up(Some(principal.name()), host));
+        }
+        let take = |count: usize| (count < broker.connections_max).then_some(count + 1);
+        if broker.counters.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+            broker.counters.connections_rejected.fetch_add(1, Ordering::Relaxed);
+            return Err(BrokerError::new(ErrorKind::Overloaded, "too many connections"));
+        }
+        let seat = Seat { broker: Arc::clone(broker), slot: None };
+        let Some(principal) = principal else { return Ok(Admission { session: Session::open(), seat }) };
+        // The pace limits only the connections that fail.
+        *self.next_turn.lock() -= PACE;
+        audit::login(&principal, host, mechanism);
+        Ok(Admission { session: Session::new(&broker.log, principal, host), seat })
+    }
+}
+
+/// Logs and returns the refusal of a node whose users and ACLs may be out of date.
+pub(super) fn not_caught_up(user: Option<&str>, host: IpAddr) -> BrokerError {
+    let text = "this node serves only admin until it has caught up with the cluster; retry, or use another node";
+    audit::login_failed(user, host, text);
+    BrokerError::new(ErrorKind::NotReady, text)
+}

@@ -1,0 +1,210 @@
+//! The socket and the buffer of a client that has not been admitted, and the steps that both protocols share.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind::WouldBlock};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use walrus_common::platform::net::reset_on_close;
+use walrus_common::records::PREFIX_BYTES;
+use walrus_security::access::AccessSnapshot;
+use walrus_security::sasl::{FAILURE_DELAY, FAILURE_TEXT, LoginError};
+use walrus_security::{Principal, Stream};
+
+use super::port::{Admission, Port, not_caught_up};
+use crate::access::audit;
+use crate::error::{BrokerError, ErrorKind};
+use crate::server::connection::close_gracefully;
+use crate::server::detect_protocol::{Protocol, classify, is_tls};
+use crate::server::{kafka, text};
+
+/// Maximum size of the buffer, and so of a request before the login.
+const BUFFER_BYTES: usize = 16 << 10;
+/// Maximum size of one read. The buffer grows only as bytes arrive.
+const READ_BYTES: usize = 4 << 10;
+/// Maximum number of requests before the login, which needs five. It bounds the CPU time of a connection.
+const REQUESTS_MAX: usize = 32;
+
+/// A client that has not been admitted. A method that returns `None` has ended the connection.
+pub struct Stranger<'a> {
+    pub port: &'a Arc<Port>,
+    pub(super) host: IpAddr,
+    pub(super) stream: Stream,
+    /// The unhandled input.
+    pub(super) bytes: Vec<u8>,
+    /// When the first byte arrived, or until then when the wait for it began.
+    pub(super) since: Instant,
+    requests: usize,
+}
+
+/// The users that one login is checked against.
+pub struct Attempt {
+    pub access: Arc<AccessSnapshot>,
+    /// False if `access` may be from before the node caught up with the cluster.
+    is_current: bool,
+}
+
+impl Attempt {
+    pub fn begin(port: &Port) -> Self {
+        let metadata = &port.broker.log.metadata;
+        // In this order, or the node could catch up between the two.
+        let is_current = metadata.caught_up().is_some();
+        let access = Arc::clone(&metadata.access().borrow());
+        Attempt { access, is_current }
+    }
+}
+
+impl<'a> Stranger<'a> {
+    pub(super) fn new(stream: Stream, host: IpAddr, port: &'a Arc<Port>) -> Self {
+        Stranger { port, host, stream, bytes: Vec::new(), since: Instant::now(), requests: 0 }
+    }
+
+    /// Reads more input. Returns `None` at its end.
+    async fn read(&mut self) -> Option<()> {
+        loop {
+            self.stream.readable().await.ok()?;
+            match self.try_read() {
+                Ok(bytes) => return (bytes > 0).then_some(()),
+                Err(error) if error.kind() == WouldBlock => {}
+                Err(_) => return None,
+            }
+        }
+    }
+
+    fn try_read(&mut self) -> io::Result<usize> {
+        let room = READ_BYTES.min(BUFFER_BYTES - self.bytes.len());
+        assert!(room > 0, "a full buffer ends the wait for a request");
+        let mut chunk = [0; READ_BYTES];
+        let bytes = self.stream.try_read(&mut chunk[..room])?;
+        if self.bytes.is_empty() {
+            self.since = Instant::now();
+        }
+        self.bytes.extend_from_slice(&chunk[..bytes]);
+        self.port.broker.counters.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
+        Ok(bytes)
+    }
+
+    /// Like [`Stranger::read`], within the idle timeout, or within the frame timeout once a request has begun.
+    async fn read_in_time(&mut self) -> Result<Option<()>, tokio::time::error::Elapsed> {
+        let config = &self.port.broker.log.config;
+        let timeout_ms = if self.bytes.is_empty() { config.idle_timeout_ms } else { config.frame_timeout_ms };
+        tokio::time::timeout_at(self.since + Duration::from_millis(timeout_ms), self.read()).await
+    }
+
+    /// Reads until the protocol is known.
+    pub(super) async fn detect(&mut self) -> Option<Protocol> {
+        let port = self.port;
+        loop {
+            if port.is_plaintext && is_tls(&self.bytes) {
+                self.log_failure(format_args!(
+                    "the client uses TLS, but listener {} does not; turn TLS off in the client, or use a listener with \
+                     TLS, which needs --security-dir",
+                    port.name
+                ));
+                return None;
+            }
+            if let Some(protocol) = classify(&self.bytes, kafka::frame_bytes_max(&port.broker.log.config)) {
+                return Some(protocol);
+            }
+            let Ok(read) = self.read_in_time().await else {
+                port.broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
+                return None;
+            };
+            read?;
+        }
+    }
+
+    /// Reads until the first request is complete, has filled the buffer or has failed. The normal connection reports
+    /// such a failure, as it does for any later request.
+    pub(super) async fn wait_for_first_request(&mut self) -> Option<Protocol> {
+        let protocol = self.detect().await?;
+        let frame_bytes_max = self.port.broker.log.config.max_frame_bytes;
+        let is_too_large = |end: usize| protocol == Protocol::Text && end - PREFIX_BYTES > frame_bytes_max;
+        while self.bytes.len() < BUFFER_BYTES.min(frame_bytes_max)
+            && !protocol.request_end(&self.bytes).is_some_and(|end| end <= self.bytes.len() || is_too_large(end))
+            && self.read_in_time().await == Ok(Some(()))
+        {}
+        Some(protocol)
+    }
+
+    /// Returns the next request, without its length or line ending.
+    pub async fn next_request(&mut self, protocol: Protocol) -> Option<Vec<u8>> {
+        self.requests += 1;
+        while self.requests <= REQUESTS_MAX {
+            match protocol.request_end(&self.bytes) {
+                Some(end) if end <= self.bytes.len() => {
+                    let body = protocol.body(&self.bytes[..end]).to_vec();
+                    self.bytes.drain(..end);
+                    return Some(body);
+                }
+                end if end.unwrap_or(self.bytes.len() + 1) > BUFFER_BYTES => break,
+                _ => self.read().await?,
+            }
+        }
+        self.demand_login(protocol).await
+    }
+
+    pub async fn send(&mut self, reply: &[u8]) -> Option<()> {
+        self.port.broker.counters.bytes_out.fetch_add(reply.len() as u64, Ordering::Relaxed);
+        self.stream.send(reply).await.ok()
+    }
+
+    /// Sends a last reply, and gives the client time to read it.
+    pub async fn close_with<T>(&mut self, reply: &[u8]) -> Option<T> {
+        self.send(reply).await?;
+        close_gracefully(&mut self.stream).await;
+        None
+    }
+
+    /// Tells the operator why the client cannot log in. `reason` must not quote the client, which may send a password.
+    pub fn log_failure(&self, reason: impl Display) {
+        audit::login_failed(None, self.host, reason);
+    }
+
+    /// Ends the connection of a client that has sent something other than a login.
+    pub async fn demand_login<T>(&mut self, protocol: Protocol) -> Option<T> {
+        self.log_failure("the client sent a request without logging in; configure it with SASL, a user and a password");
+        if protocol == Protocol::Kafka {
+            // As in Kafka. Clients take an orderly close at this point for a SASL mismatch, and say so.
+            return self.close_with(&[]).await;
+        }
+        let refusal = BrokerError::new(ErrorKind::Unauthenticated, "log in first, with AUTH <user> <password>");
+        self.refuse(protocol, &refusal).await
+    }
+
+    /// Ends the connection. Kafka has no response for this, and a reset makes its clients try another node.
+    pub async fn refuse<T>(&mut self, protocol: Protocol, refusal: &BrokerError) -> Option<T> {
+        if protocol == Protocol::Kafka {
+            reset_on_close(self.stream.socket());
+            return None;
+        }
+        self.close_with(&text::lone_reply(Err(refusal), protocol == Protocol::Lines)).await
+    }
+
+    /// Admits the client if its password was right. `received` is when its last message arrived. Only the error
+    /// `Unauthenticated` is final; the client should retry after any other.
+    pub async fn conclude(
+        &self,
+        attempt: &Attempt,
+        checked: Result<Principal, LoginError>,
+        mechanism: &str,
+        received: Instant,
+    ) -> Result<Admission, BrokerError> {
+        let user = checked.as_ref().map_or_else(|error| error.user.as_deref(), |principal| Some(principal.name()));
+        // Right and wrong passwords get the same answer, because either verdict could be out of date.
+        if !attempt.is_current && user != Some(Principal::ADMIN) {
+            return Err(not_caught_up(user, self.host));
+        }
+        match checked {
+            Ok(principal) => self.port.admit(Some(principal), self.host, mechanism),
+            Err(error) => {
+                audit::login_failed(error.user.as_deref(), self.host, error.reason);
+                sleep_until(received + FAILURE_DELAY).await;
+                Err(BrokerError::new(ErrorKind::Unauthenticated, FAILURE_TEXT))
+            }
+        }
+    }
+}
