@@ -10,6 +10,7 @@ mod layers;
 mod lifecycle;
 mod limits;
 mod metrics;
+mod security;
 mod status;
 mod storage;
 mod text;

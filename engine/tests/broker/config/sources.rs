@@ -152,7 +152,7 @@ fn dev_changes_only_defaults() {
 #[test]
 fn the_printed_settings_name_their_sources_and_load_again() {
     let file = "rack = 'a \"b\"'\nlistener = ['a=h:1,advertise=x:1', 'b=h:2']";
-    let (loaded, _) = load("--dev --node-id 7", "WALRUS_MAX_FRAME_BYTES=1MiB", file).expect("is valid");
+    let (loaded, _) = load("--dev --insecure --node-id 7", "WALRUS_MAX_FRAME_BYTES=1MiB", file).expect("is valid");
     let printed = loaded.to_string();
     for (start, end) in [
         ("node-id = 7 ", "# command line"),

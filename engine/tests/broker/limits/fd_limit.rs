@@ -47,9 +47,18 @@ fn clients_beyond_a_hard_limit_are_rejected_and_the_others_are_served() {
     let broker = start_limited("", dir.path());
     assert!(broker.startup_log.contains("the open file limit allows fewer clients"), "{}", broker.startup_log);
     let mut early = RawClient::connect(broker.address);
-    let idle: Vec<TcpStream> = (0..CLIENTS).map(|_| TcpStream::connect(broker.address).expect("connects")).collect();
-    let mut late = RawClient::connect(broker.address);
-    assert_eq!(late.receive_text(), "ERR Overloaded too many connections");
+    assert_eq!(early.call("PING"), "OK");
+    // Silent connections make room for those that send a request, until the latter reach the limit.
+    let mut idle: Vec<RawClient> = (0..CLIENTS).map(|_| RawClient::connect(broker.address)).collect();
+    let refusal = loop {
+        let mut client = RawClient::connect(broker.address);
+        match client.call("PING") {
+            reply if reply == "OK" => idle.push(client),
+            reply => break reply,
+        }
+    };
+    assert_eq!(refusal, "ERR Overloaded too many connections");
+    assert!(idle.len() > CLIENTS);
     assert_operational(&broker, &mut early);
     assert!(early.json("METRICS")["walrus"]["connections_max"].as_u64().expect("a number") < 160);
     drop(idle);

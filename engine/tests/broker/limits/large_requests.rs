@@ -25,6 +25,8 @@ fn partially_received_requests_do_not_deadlock() {
     let request = |n: u8| frame(&[b"PUT t ".as_slice(), &vec![n; RECORD_BYTES]].concat());
     let mut clients: Vec<RawClient> = (0..CLIENTS).map(|_| broker.client()).collect();
     for (n, client) in (0..).zip(&mut clients) {
+        // A first request would get less memory.
+        assert_eq!(client.call("PING"), "OK");
         client.send_bytes(&request(n)[..FIRST_PART]);
     }
     let mut used = || observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number");

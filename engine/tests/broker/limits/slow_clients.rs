@@ -91,7 +91,7 @@ fn a_connection_beyond_the_limit_gets_overloaded() {
     assert_eq!(first.call("PING"), "OK");
     assert_eq!(second.call("PING"), "OK");
     let mut third = broker.client();
-    assert!(third.receive_text().starts_with("ERR Overloaded "));
+    assert!(third.call("PING").starts_with("ERR Overloaded "));
     third.expect_closed();
     drop(second);
     eventually("a new connection is accepted again", || {

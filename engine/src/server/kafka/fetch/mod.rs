@@ -194,6 +194,7 @@ impl Connection {
             self.channel.send_while(Box::pin(wait_for_bytes(&broker, unread, min_bytes, deadline))).await?;
             waited += since.elapsed();
         }
+        let zero_copy = self.channel.can_send_files();
         loop {
             let reading = Box::pin(read_all(&broker, &fetch, has_capacity, &mut memory, zero_copy));
             let mut found = self.channel.send_while(reading).await?;
