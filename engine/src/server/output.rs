@@ -153,7 +153,8 @@ impl Output {
     ) -> Poll<io::Result<()>> {
         let mut open = OpenLoan::default();
         while !self.is_empty() {
-            let sent = if self.is_accepted() { stream.try_flush().map(|()| 0) } else { self.try_send(stream, &mut open) };
+            let sent =
+                if self.is_accepted() { stream.try_flush().map(|()| 0) } else { self.try_send(stream, &mut open) };
             self.is_unflushed = stream.has_unsent();
             match sent {
                 // The flush is complete, or the loan of a file range has lapsed.

@@ -29,7 +29,7 @@ pub(super) fn requirement(api: Api) -> Requirement {
     use Requirement::{Login, OnCluster, PerResource};
     // Do not add a wildcard arm: a new API must not compile until it names its check.
     match api {
-        Api::Versions | Api::DescribeCluster => Login,
+        Api::Versions | Api::SaslHandshake | Api::SaslAuthenticate | Api::DescribeCluster => Login,
         Api::Produce
         | Api::InitProducerId
         | Api::Fetch

@@ -107,7 +107,10 @@ impl Connection {
 
 /// Lists the APIs. A request that is too new gets a version 0 response with `UNSUPPORTED_VERSION` and the same list, so
 /// that the client can retry with a supported version.
-pub(super) fn describe(log: &Log, mut request: Request<'_>) -> Result<(Header, ApiVersionsResponse<'static>), Malformed> {
+pub(super) fn describe(
+    log: &Log,
+    mut request: Request<'_>,
+) -> Result<(Header, ApiVersionsResponse<'static>), Malformed> {
     let error_code = if Api::find(Api::Versions as i16, request.header.version).is_some() {
         check_address(log, &request.decode()?)
     } else {

@@ -205,7 +205,9 @@ impl Connection {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
                 leader_deadline: None,
-                zero_copy: self.channel.can_send_files() && matches!(request, Request::Fetch { .. }) && !self.uses_lines(),
+                zero_copy: self.channel.can_send_files()
+                    && matches!(request, Request::Fetch { .. })
+                    && !self.uses_lines(),
             };
             let dispatching = Box::pin(dispatch_gated(&broker, &mut session, request, context, report));
             let response = self.channel.send_while(dispatching).await?;

@@ -126,7 +126,8 @@ fn passwords_travel_in_plaintext_only_on_loopback() {
 
 #[test]
 fn a_listener_without_logins_serves_the_anonymous_user() {
-    let (files, broker) = start(&["--listener=a=127.0.0.1:0,auth=none", "--listener=b=127.0.0.1:0,plaintext,auth=none"]);
+    let (files, broker) =
+        start(&["--listener=a=127.0.0.1:0,auth=none", "--listener=b=127.0.0.1:0,plaintext,auth=none"]);
     for mut wire in [Wire::tls(broker.address, &files.client_tls()), Wire::plain(listener(&broker, "b"))] {
         assert!(wire.text("REGISTER t").starts_with("ERR Forbidden User:ANONYMOUS "));
     }

@@ -31,7 +31,8 @@ fn a_client_certificate_names_the_user_unless_it_is_foreign_or_expired() {
     expired.write(&alice).expect("is written");
     let other_cluster = SecurityFiles::generate();
     let foreign = other_cluster.client_certificate("alice");
-    for (own, reason) in [(Some(&alice), "has expired"), (Some(&foreign), "trusted CA"), (None, "sent no certificate")] {
+    for (own, reason) in [(Some(&alice), "has expired"), (Some(&foreign), "trusted CA"), (None, "sent no certificate")]
+    {
         assert!(connect(own).0.read(&mut [0]).is_err(), "{reason}");
         broker.logged(reason);
     }

@@ -373,8 +373,7 @@ async fn read(
         BrokerRequest::Fetch { topic: &name, offset, max_records, max_bytes, wait_ms: None, form: RecordFormat::Kafka };
     // Another node sends the records in Kafka format, in which short text records are larger.
     let reply_bytes_max = 2 * broker.log.config.max_frame_bytes;
-    let context =
-        RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy };
+    let context = RequestContext { origin: Origin::Client, reply_bytes_max, leader_deadline: None, zero_copy };
     let read = match broker.handle(request, context).await {
         Ok(BrokerResponse::Records(read)) => read,
         Ok(_) => return PartitionData::error(Code::NotLeaderOrFollower),
