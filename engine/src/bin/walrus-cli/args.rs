@@ -27,7 +27,7 @@ Examples:
 The commands from `register` on mirror the verbs of the text protocol.
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 `get` found no record,
-4 the cluster is degraded, 5 it is unavailable.";
+4 the cluster is degraded, 5 it is unavailable, 6 a backup omits deleted records.";
 
 /// Command-line client for Walrus. Without a command, it opens an interactive shell.
 #[derive(Debug, Parser)]

@@ -31,6 +31,12 @@ pub(crate) enum Failure {
     /// `cluster status` found a problem, and has printed it.
     #[error("the cluster is {}", .0.name())]
     Unhealthy(Health),
+    /// `topic backup` has finished without some records, and has printed which topics lack them.
+    #[error(
+        "records were deleted before they were copied; the backup holds the rest and can be restored. To avoid this, \
+         raise the topic's retention during a backup"
+    )]
+    BackupOvertaken,
     /// The user did not confirm a destructive command.
     #[error("cancelled; nothing was changed")]
     Cancelled,
@@ -71,6 +77,7 @@ impl Failure {
             Failure::NoRecord => ExitCode::from(3),
             Failure::Unhealthy(Health::Degraded) => ExitCode::from(4),
             Failure::Unhealthy(Health::Unavailable) => ExitCode::from(5),
+            Failure::BackupOvertaken => ExitCode::from(6),
             _ => ExitCode::FAILURE,
         }
     }

@@ -7,7 +7,9 @@ use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
 
 /// Parses a duration such as `500ms`, `15m`, `7d` or `1h30m`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|_| "expected a duration with a unit, such as 500ms, 15m or 7d".into())
+    // To humantime, `5M` means five months.
+    let duration = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'));
+    duration.ok_or_else(|| "expected a duration with a unit, such as 500ms, 15m or 7d".into())
 }
 
 /// Parses a size in bytes such as `4096`, `500MB` (powers of 1,000) or `10GiB` (powers of 1,024).
@@ -98,6 +100,6 @@ mod tests {
         for text in ["90d", "1h30m", "250ms", "0s"] {
             assert_eq!(duration(text).map(show_duration).as_deref(), Ok(text));
         }
-        assert!(duration("15").is_err());
+        assert!(duration("15").is_err() && duration("15M").is_err());
     }
 }

@@ -269,6 +269,8 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
         BalanceMetrics {
             handovers: balance.handovers.load(Ordering::Relaxed),
             balanced_checks: Some(balance.balanced_checks.load(Ordering::Relaxed)),
+            delay_ms: broker.log.config.balance_delay_ms,
+            moves_disabled: broker.log.config.balance_bytes_per_second == 0,
             moved_bytes: balance.moved_bytes.load(Ordering::Relaxed),
             rack_exposed_segments: state.rack_exposed_segments() as u64,
             nodes: state.nodes.keys().map(share).collect(),

@@ -145,6 +145,10 @@ pub struct BalanceMetrics {
     pub handovers: u64,
     /// Number of times that this node, as the Raft leader, found no open segment to move. `None` in older releases.
     pub balanced_checks: Option<u64>,
+    /// This node's `--balance-delay-ms`.
+    pub delay_ms: u64,
+    /// Whether this node's `--balance-bytes-per-second` is 0.
+    pub moves_disabled: bool,
     pub moved_bytes: u64,
     pub rack_exposed_segments: u64,
     pub nodes: Vec<NodeShare>,

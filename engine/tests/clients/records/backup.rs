@@ -85,9 +85,13 @@ fn retention_during_a_backup_leaves_no_hole_and_groups_follow_their_records() {
     let first = || cli.records("a --count 1")[0]["offset"].as_u64().unwrap();
     eventually("retention passes the copied records", || first() > 400);
 
-    let summary: Value = serde_json::from_str(&cli.run(&format!("topic backup --json --to {dir}"))).unwrap();
+    let output = cli.command(&format!("topic backup --json --to {dir}")).output().unwrap();
+    assert_eq!(output.status.code(), Some(6));
+    let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
     let kept = summary["records"].as_u64().unwrap();
     assert!((10..600).contains(&kept) && summary["deleted_meanwhile"] == 1000 - kept, "{summary}");
+    let checked: Value = serde_json::from_str(&cli.run(&format!("topic restore --from {dir} --check --json"))).unwrap();
+    assert_eq!(checked["deleted_meanwhile"], 1000 - kept);
     cli.run(&format!("topic restore --from {dir} --as b"));
     assert!(keyed_lines(1000, 10_000).ends_with(&cli.run("consume b")));
     let unread = cli.records("b --group g");
@@ -106,6 +110,10 @@ fn a_restore_resumes_after_its_own_records_and_rejects_others() {
     cli.run(&format!("topic backup a --to {dir}"));
 
     cli.feed("produce partial --input json", cli.run("consume a --json --count 70"));
+    cli.run("group seek unfinished-restore.partial --create --topic partial --to first");
+    cli.fails(&format!("topic backup partial --to {dir}/second"), "", "is unfinished");
+    let warnings = cli.command("topic list").output().unwrap().stderr;
+    assert!(String::from_utf8_lossy(&warnings).contains("the restore of `partial` is unfinished"));
     cli.run(&format!("topic restore --from {dir} --as partial"));
     assert_eq!(cli.records("partial"), cli.records("a"));
     cli.run("produce foreign other");

@@ -1,6 +1,7 @@
 //! The commands on a cluster whose leaders fail.
 
 use std::io::Write;
+use std::time::{Duration, Instant};
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
@@ -34,6 +35,23 @@ fn produce_and_follow_survive_the_death_of_the_leader() {
     });
     assert!(producer.wait().unwrap().success() && consumer.wait().unwrap().success());
     assert!(cli.run("consume a") == input);
+}
+
+#[test]
+#[ignore = "slow"]
+fn follow_leaves_a_frozen_leader_before_the_request_timeout() {
+    let cluster = Cluster::start(3);
+    cluster.register("a", &[]);
+    let cli = cli_of(&cluster);
+    cli.run("produce a before");
+    let mut consumer = cli.spawn("consume a --follow --count 2 --timeout-ms 120000");
+    let mut lines = lines_of(&mut consumer);
+    assert_eq!(lines.next().as_deref(), Some("before"));
+    cluster.node(cluster.leader(1, "a")).pause();
+    let frozen_at = Instant::now();
+    cli.run("produce a after --timeout-ms 120000");
+    assert_eq!(lines.next().as_deref(), Some("after"));
+    assert!(frozen_at.elapsed() < Duration::from_secs(100) && consumer.wait().unwrap().success());
 }
 
 #[test]

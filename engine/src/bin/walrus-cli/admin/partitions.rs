@@ -98,6 +98,11 @@ impl Disks {
         Disks(nodes.into_iter().filter_map(ask).collect())
     }
 
+    /// Returns the nodes that responded.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = i32> {
+        self.0.keys().copied()
+    }
+
     /// Returns the bytes of all replicas, by topic and partition.
     pub(super) fn bytes_by_partition(&self) -> BTreeMap<(&str, i32), u64> {
         let mut sizes = BTreeMap::new();

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::messages::api_versions_response::ApiVersion;
@@ -27,6 +27,9 @@ const VERSION_LIMITS: [(ApiKey, i16); 7] = [
 /// A healthy node answers these from memory, so they get the short connect timeout and skip a stalled node quickly.
 const QUICK: [ApiKey; 3] = [ApiKey::ApiVersions, ApiKey::Metadata, ApiKey::FindCoordinator];
 
+/// How long a request waits for its response before a second connection checks that the node is still running.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Maximum size of a response. The first bytes of other protocols, such as `HTTP`, read as a larger one.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
@@ -50,6 +53,10 @@ fn open_socket(addr: &str, config: &ClientConfig) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
+}
+
 impl Connection {
     /// Connects to `addr` and asks for the node's API versions.
     pub(super) fn open(addr: &str, config: &ClientConfig) -> Result<Self, KafkaError> {
@@ -67,8 +74,7 @@ impl Connection {
         let version = self.version::<R>()?;
         let frame = self.encode(request, version)?;
         let is_quick = QUICK.iter().any(|&key| key as i16 == R::KEY);
-        let timeout = if is_quick { config.connect_timeout } else { config.request_timeout };
-        let mut body = self.exchange(&frame, timeout).map_err(|error| {
+        let mut body = self.exchange(&frame, is_quick, config).map_err(|error| {
             let error = match error.kind() {
                 io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
                 io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the broker closed the connection"),
@@ -119,11 +125,34 @@ impl Connection {
         Ok(frame)
     }
 
-    fn exchange(&mut self, frame: &[u8], timeout: Duration) -> io::Result<Bytes> {
-        self.stream.set_read_timeout(Some(timeout))?;
+    /// Returns the first byte of a response that may take long. A frozen node keeps its connections open, so only a
+    /// probe tells it from a slow one before the request timeout.
+    fn await_response(&mut self, config: &ClientConfig) -> io::Result<u8> {
+        let (started, mut first) = (Instant::now(), [0]);
+        self.stream.set_read_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
+        while let Err(error) = self.stream.read_exact(&mut first) {
+            if !is_timeout(&error) || started.elapsed() >= config.request_timeout {
+                return Err(error);
+            }
+            if let Err(KafkaError::Connect { error, .. } | KafkaError::Connection { error, .. }) =
+                Connection::open(&self.addr, config)
+                && is_timeout(&error)
+            {
+                return Err(error);
+            }
+        }
+        Ok(first[0])
+    }
+
+    fn exchange(&mut self, frame: &[u8], is_quick: bool, config: &ClientConfig) -> io::Result<Bytes> {
         self.stream.write_all(frame)?;
         let mut prefix = [0; 4];
-        self.stream.read_exact(&mut prefix)?;
+        if !is_quick {
+            prefix[0] = self.await_response(config)?;
+        }
+        // A running node does not pause within a response.
+        self.stream.set_read_timeout(Some(config.connect_timeout))?;
+        self.stream.read_exact(&mut prefix[usize::from(!is_quick)..])?;
         let body_bytes = u32::from_be_bytes(prefix) as usize;
         if body_bytes > RESPONSE_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the port does not speak the Kafka protocol"));

@@ -7,7 +7,7 @@ mod error;
 pub(crate) mod settings;
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -57,15 +57,19 @@ pub(crate) struct Cluster {
     nodes: BTreeMap<i32, String>,
     /// Open connections by address.
     connections: BTreeMap<String, Connection>,
-    /// Index of the address that serves [`To::Any`], among the configured and then the advertised ones.
-    preferred: usize,
+    /// The addresses whose latest request got no response. [`To::Any`] tries them last.
+    failed: BTreeSet<String>,
 }
 
 impl Cluster {
     /// Connects to the first configured node that responds. Fails at once if none does.
     pub(crate) fn connect(config: &ClientConfig) -> Result<Self, KafkaError> {
-        let mut cluster =
-            Cluster { config: config.clone(), nodes: BTreeMap::new(), connections: BTreeMap::new(), preferred: 0 };
+        let mut cluster = Cluster {
+            config: config.clone(),
+            nodes: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            failed: BTreeSet::new(),
+        };
         cluster.try_metadata(Some(&[]))?;
         Ok(cluster)
     }
@@ -169,18 +173,21 @@ impl Cluster {
         Ok(found)
     }
 
-    /// Tries each known address once, starting with the one that worked last.
+    /// Tries each known address once, the configured ones first.
     fn call_any<R: Request>(&mut self, request: &R) -> Result<R::Response, KafkaError> {
         let configured = self.config.addr.split(',').map(|addr| addr.trim().to_owned());
-        let addrs: Vec<String> = configured.chain(self.nodes.values().cloned()).collect();
-        let mut attempts_left = addrs.len();
-        loop {
-            attempts_left -= 1;
-            match self.call_addr(&addrs[self.preferred % addrs.len()], request) {
-                Err(error) if error.is_retriable() && attempts_left > 0 => self.preferred += 1,
+        let mut seen = BTreeSet::new();
+        let mut addrs: Vec<String> =
+            configured.chain(self.nodes.values().cloned()).filter(|addr| seen.insert(addr.clone())).collect();
+        addrs.sort_by_key(|addr| self.failed.contains(addr));
+        let last = addrs.pop().expect("splitting yields at least one address");
+        for addr in &addrs {
+            match self.call_addr(addr, request) {
+                Err(error) if error.is_retriable() => {}
                 result => return result,
             }
         }
+        self.call_addr(&last, request)
     }
 
     fn call_node<R: Request>(&mut self, node: i32, request: &R) -> Result<R::Response, KafkaError> {
@@ -192,11 +199,13 @@ impl Cluster {
     }
 
     fn call_addr<R: Request>(&mut self, addr: &str, request: &R) -> Result<R::Response, KafkaError> {
+        self.failed.insert(addr.into());
         let idle = self.connections.remove(addr);
         let was_idle = idle.is_some();
         let mut connection = idle.map_or_else(|| Connection::open(addr, &self.config), Ok)?;
         match connection.call(request, &self.config) {
             Ok(response) => {
+                self.failed.remove(addr);
                 self.connections.insert(addr.into(), connection);
                 Ok(response)
             }

@@ -9,6 +9,6 @@ mod produce;
 mod reader;
 mod writer;
 
-pub(crate) use backup::{BackupArgs, RestoreArgs};
+pub(crate) use backup::{BackupArgs, RestoreArgs, UNFINISHED_RESTORE};
 pub(crate) use consume::ConsumeArgs;
 pub(crate) use produce::ProduceArgs;

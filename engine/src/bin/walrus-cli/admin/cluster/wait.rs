@@ -24,6 +24,8 @@ use crate::units::{show_duration, show_size};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lines of progress if stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// A longer `--balance-delay-ms` counts as turning balancing off.
+const BALANCE_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Calls `poll` until it breaks, and shows the progress that it reports until then.
 fn follow<T>(
@@ -113,16 +115,19 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
     let mut baseline = None;
     let shares = follow(session, max_wait, || {
         let endpoints = nodes::endpoints(&mut cluster)?;
-        let all = nodes::all_metrics(&session.config, &endpoints);
+        let mut all = nodes::all_metrics(&session.config, &endpoints);
         for (id, endpoint) in &endpoints {
             if let Some((_, text)) = node_problem(Some(endpoint), all.get(id).map(|status| &status.broker)) {
                 return Ok(ControlFlow::Continue(format!("node {id} {text}")));
             }
         }
-        let leader = all.into_iter().find(|(id, status)| status.raft.current_leader.map(node_of) == Some(*id));
-        let Some((leader, status)) = leader else {
+        let leader = all.iter().find(|(id, status)| status.raft.current_leader.map(node_of) == Some(**id));
+        let Some((&leader, _)) = leader else {
             return Ok(ControlFlow::Continue("waiting for a Raft leader".into()));
         };
+        let is_disabled = |id: &NodeId| all.get(id).is_some_and(|status| status.broker.balance.moves_disabled);
+        let disabled: Vec<NodeId> = endpoints.keys().copied().filter(is_disabled).collect();
+        let status = all.remove(&leader).expect("the leader was found among them");
         let balance = status.broker.balance;
         let checks = balance.balanced_checks.ok_or_else(|| {
             Failure::Refused(format!("node {leader} does not report on balancing; upgrade it, or use `balance`"))
@@ -133,6 +138,23 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
         let leaders_are_even = checks > before || balance.nodes.len() == 1;
         if leaders_are_even && incoming == 0 {
             return Ok(ControlFlow::Break(balance.nodes));
+        }
+        let delay = Duration::from_millis(balance.delay_ms);
+        if checks == 0 && delay > BALANCE_DELAY_MAX {
+            return Err(Failure::Refused(format!(
+                "node {leader} balances only after {} without a restart or failure; lower --balance-delay-ms on all \
+                 nodes",
+                show_duration(delay)
+            )));
+        }
+        let receivers = balance.nodes.iter().filter(|share| share.disk.incoming_bytes > 0);
+        if leaders_are_even && receivers.clone().all(|share| disabled.contains(&share.node)) {
+            return Err(Failure::Refused(format!(
+                "the leaders are even, but {} of sealed segments will not move; raise --balance-bytes-per-second from \
+                 0 on these nodes: {}",
+                show_size(incoming),
+                table::list(receivers.map(|share| share.node))
+            )));
         }
         let leaders = table::list(balance.nodes.iter().map(|share| share.leaders));
         let waiting = if leaders_are_even { "" } else { " (waiting for the balancer)" };

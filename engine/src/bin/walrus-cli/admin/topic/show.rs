@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use kafka_protocol::messages::BrokerId;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use kafka_protocol::messages::{BrokerId, ListGroupsRequest};
 use serde::Serialize;
 
 use super::settings::{self, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
 use crate::admin::partitions::{Disks, Partitions};
 use crate::failure::Failure;
-use crate::kafka::Cluster;
+use crate::kafka::{Cluster, To};
 use crate::output::table::{self, Table, or_dash, print_fields};
 use crate::output::{Output, thousands};
+use crate::records::UNFINISHED_RESTORE;
 use crate::session::Session;
 use crate::units::{show_duration, show_size};
 
@@ -98,6 +99,16 @@ fn rows(topic: &MetadataResponseTopic, all: &Partitions, sizes: &BTreeMap<(&str,
     rows.collect()
 }
 
+/// Warns of each topic that `is_shown` and is only partly restored. A node that fails to list its groups is skipped.
+fn warn_if_unrestored(cluster: &mut Cluster, disks: &Disks, output: &Output, is_shown: impl Fn(&str) -> bool) {
+    let responses = disks.nodes().filter_map(|node| cluster.call(To::Node(node), &ListGroupsRequest::default()).ok());
+    for group in responses.flat_map(|response| response.groups) {
+        if let Some(topic) = group.group_id.strip_prefix(UNFINISHED_RESTORE).filter(|topic| is_shown(topic)) {
+            output.note(&format!("the restore of `{topic}` is unfinished; if it has stopped, run its command again"));
+        }
+    }
+}
+
 pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure> {
     let mut cluster = Cluster::connect(&session.config)?;
     let metadata = cluster.metadata(None)?;
@@ -113,6 +124,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         .collect();
     let output = &session.output;
     partitions.warn_if_unavailable(output, |topic| topics.contains_key(topic));
+    warn_if_unrestored(&mut cluster, &disks, output, |topic| topics.contains_key(topic));
     if output.is_json() {
         return Ok(output.json(&summaries)?);
     }
@@ -143,6 +155,7 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     let disks = Disks::load(&mut cluster, nodes.iter().map(|node| node.node_id.0), &session.output);
     let partitions = Partitions::load(session)?;
     partitions.warn_if_unavailable(&session.output, |name| name == topic);
+    warn_if_unrestored(&mut cluster, &disks, &session.output, |name| name == topic);
     let partition_details = rows(&described, &partitions, &disks.bytes_by_partition());
     let summary = Summary::new(&described, &partition_details, &settings);
     settings.retain(|_, setting| all_settings || setting.source == "topic");

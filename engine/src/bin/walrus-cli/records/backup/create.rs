@@ -17,7 +17,7 @@ use walrus_metadata::state::TopicConfig;
 
 use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
-use super::{Progress, at};
+use super::{Progress, at, width};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, settings};
 use crate::output;
@@ -50,7 +50,6 @@ impl BackupArgs {
         };
         let offsets = manifest.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| &partition.offsets);
         let progress = Progress::new(session, "Backing up", offsets.map(width).sum());
-        let mut deleted = 0;
         for topic in &mut manifest.topics {
             let Some(ranges) = resume(&mut cluster, dir, topic, &progress).map_err(incomplete)? else {
                 let (name, dir) = (&topic.name, dir.display());
@@ -58,11 +57,10 @@ impl BackupArgs {
                     "topic `{name}` was deleted during the backup; remove {dir} and start a new backup"
                 )));
             };
-            deleted += copy(&mut cluster, dir, topic, ranges, &progress).map_err(incomplete)?;
+            copy(&mut cluster, dir, topic, ranges, &progress).map_err(incomplete)?;
         }
         drop(progress);
-        manifest.save(dir, COMPLETE).map_err(incomplete)?;
-        fs::remove_file(dir.join(INCOMPLETE)).map_err(at(dir))?;
+        manifest.complete(dir).map_err(incomplete)?;
 
         let records: u64 = manifest.topics.iter().map(Topic::records).sum();
         let bytes: u64 = manifest.topics.iter().flat_map(|topic| &topic.partitions).map(|it| it.file.bytes).sum();
@@ -74,8 +72,11 @@ impl BackupArgs {
             output::count(topics, "topic"),
             dir.display()
         );
+        let deleted: u64 = manifest.topics.iter().map(Topic::omitted).sum();
         let fields = json!({ "topics": topics, "records": records, "bytes": bytes, "deleted_meanwhile": deleted });
-        Ok(session.output.done(fields, &message)?)
+        manifest.topics.iter().filter_map(Topic::warning).for_each(|warning| session.output.note(&warning));
+        session.output.done(fields, &message)?;
+        if deleted == 0 { Ok(()) } else { Err(Failure::BackupOvertaken) }
     }
 
     /// Returns the manifest of the interrupted backup in the directory, or else saves a new one.
@@ -113,7 +114,7 @@ impl BackupArgs {
         let mut groups = groups_by_topic(cluster)?;
         let topics = names.iter().map(|name| describe(session, cluster, name, groups.remove(name).unwrap_or_default()));
         let manifest = Manifest { cluster_id, started_ms, selection, topics: topics.collect::<Result<_, _>>()? };
-        manifest.save(dir, INCOMPLETE)?;
+        manifest.save(dir)?;
         Ok(manifest)
     }
 }
@@ -174,8 +175,12 @@ fn describe(
             "`{name}` is internal; the backup of a topic includes its groups' offsets"
         )));
     }
+    // Such a topic lacks records and settings, and a restore of its backup would look complete.
     if groups.contains_key(&format!("{}{name}", super::UNFINISHED_RESTORE)) {
-        session.output.note(&format!("warning: the restore of `{name}` is unfinished, so its backup will be partial"));
+        return Err(Failure::Refused(format!(
+            "the restore of `{name}` is unfinished; run its `topic restore` command again, delete the topic, or name \
+             only the other topics"
+        )));
     }
     let State { settings: config } = serde_json::from_str(session.client()?.state(name)?).map_err(|error| {
         Failure::Refused(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
@@ -233,21 +238,17 @@ fn resume(
     }
 }
 
-fn width(offsets: &std::ops::Range<i64>) -> u64 {
-    offsets.end.abs_diff(offsets.start)
-}
-
-/// Copies `ranges` into the topic's files and fsyncs them. Returns how many offsets were deleted too early.
+/// Copies `ranges` into the topic's files and fsyncs them.
 fn copy(
     cluster: &mut Cluster,
     dir: &Path,
     topic: &mut Topic,
     ranges: Ranges,
     progress: &Progress<'_>,
-) -> Result<u64, Failure> {
+) -> Result<(), Failure> {
     let topic_dir = topic.dir(dir);
     fs::create_dir_all(&topic_dir).map_err(at(&topic_dir))?;
-    let (mut decoder, mut deleted) = (ChunkDecoder::new(), BTreeMap::new());
+    let mut decoder = ChunkDecoder::new();
     if !ranges.is_empty() {
         let reader = Reader::start(&progress.session.config, &cluster.topic(&topic.name)?, ranges, false);
         while let Some(event) = reader.next_event()? {
@@ -265,7 +266,6 @@ fn copy(
                     files::truncate_and_sync(&topic.file(dir, partition as usize), 0)?;
                     topic.partitions[partition as usize].file = Summary::default();
                     progress.advance(width(&offsets))?;
-                    deleted.insert(partition as usize, offsets.end);
                 }
                 Event::Outage(_) => {}
             }
@@ -274,11 +274,5 @@ fn copy(
     for (index, partition) in topic.partitions.iter().enumerate() {
         files::truncate_and_sync(&topic.file(dir, index), partition.file.bytes)?;
     }
-    [&*topic_dir, &dir.join("topics"), dir].into_iter().try_for_each(sync_dir).map_err(at(dir))?;
-    let count = deleted.iter().map(|(&index, &start)| width(&(topic.partitions[index].offsets.start..start))).sum();
-    if count > 0 {
-        let (name, records) = (&topic.name, output::count(count, "record"));
-        progress.note(&format!("warning: `{name}` deleted its oldest {records} during the backup, which omits them"));
-    }
-    Ok(count)
+    [&*topic_dir, &dir.join("topics"), dir].into_iter().try_for_each(sync_dir).map_err(at(dir))
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use super::at;
+use super::{at, width};
 use crate::failure::Failure;
 use crate::records::reader::{Chunk, ChunkDecoder};
 
@@ -27,6 +27,8 @@ const HEADER_BYTES: usize = 24;
 pub(super) struct Summary {
     pub(super) bytes: u64,
     pub(super) records: u64,
+    /// The number of offsets that the frames cover, including offset gaps.
+    pub(super) offsets: u64,
     /// The end offset of the last frame.
     pub(super) next_offset: i64,
     /// The checksums of the frames, chained in order.
@@ -37,6 +39,7 @@ impl Summary {
     fn add(&mut self, frame: &[u8], chunk: &Chunk, decoder: &mut ChunkDecoder) -> Result<(), Failure> {
         self.records += decoder.count(chunk)?;
         self.bytes += frame.len() as u64;
+        self.offsets += width(&chunk.offsets);
         self.next_offset = chunk.offsets.end;
         self.checksum = crc_fast::crc32_iscsi(&[&self.checksum.to_be_bytes(), &frame[..CHECKSUM_BYTES]].concat());
         Ok(())

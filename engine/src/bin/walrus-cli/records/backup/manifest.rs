@@ -11,13 +11,14 @@ use serde_json::{Value, json};
 use walrus_common::platform::atomic_file::sync_dir;
 
 use super::files::Summary;
-use super::{at, corrupt};
+use super::{at, corrupt, width};
 use crate::failure::Failure;
+use crate::output;
 use crate::records::offsets::Offsets;
 
-/// The manifest of a finished backup. It is written last.
+/// The manifest of a finished backup. It gets this name in the last step.
 pub(super) const COMPLETE: &str = "manifest.json";
-/// The manifest of a backup in progress, without the summaries of the files. It is written first.
+/// The manifest of a backup in progress. It is written first, and again with the summaries of the files.
 pub(super) const INCOMPLETE: &str = "incomplete.json";
 /// A manifest that is being written.
 pub(super) const TEMPORARY: &str = "manifest.tmp";
@@ -67,6 +68,17 @@ impl Topic {
     pub(super) fn records(&self) -> u64 {
         self.partitions.iter().map(|partition| partition.file.records).sum()
     }
+
+    /// Returns how many offsets were deleted or lost between the start of the backup and their turn to be copied.
+    pub(super) fn omitted(&self) -> u64 {
+        self.partitions.iter().map(|partition| width(&partition.offsets).saturating_sub(partition.file.offsets)).sum()
+    }
+
+    /// Returns a warning if any offsets were [omitted](Self::omitted).
+    pub(super) fn warning(&self) -> Option<String> {
+        let (name, offsets) = (&self.name, output::count(self.omitted(), "offset"));
+        (self.omitted() > 0).then(|| format!("warning: the backup omits {offsets} of `{name}`, deleted while it ran"))
+    }
 }
 
 impl Manifest {
@@ -101,18 +113,24 @@ impl Manifest {
         }
     }
 
-    /// Writes the manifest atomically and durably.
-    pub(super) fn save(&self, dir: &Path, name: &str) -> Result<(), Failure> {
+    /// Marks the backup as complete. The directory never has both manifests, whenever the process is killed.
+    pub(super) fn complete(&self, dir: &Path) -> Result<(), Failure> {
+        self.save(dir)?;
+        fs::rename(dir.join(INCOMPLETE), dir.join(COMPLETE)).and_then(|()| sync_dir(dir)).map_err(at(dir))
+    }
+
+    /// Writes [`INCOMPLETE`] atomically and durably.
+    pub(super) fn save(&self, dir: &Path) -> Result<(), Failure> {
         let write = || {
             let backup = serde_json::to_value(self)?;
             let document = json!({ "version": VERSION, "checksum": checksum(&backup), "backup": backup });
             let mut file = File::create(dir.join(TEMPORARY))?;
             file.write_all(format!("{document:#}\n").as_bytes())?;
             file.sync_all()?;
-            fs::rename(dir.join(TEMPORARY), dir.join(name))?;
+            fs::rename(dir.join(TEMPORARY), dir.join(INCOMPLETE))?;
             sync_dir(dir)
         };
-        write().map_err(at(&dir.join(name)))
+        write().map_err(at(&dir.join(INCOMPLETE)))
     }
 }
 

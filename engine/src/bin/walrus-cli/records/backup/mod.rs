@@ -7,6 +7,7 @@ mod restore;
 mod target;
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -18,7 +19,7 @@ use crate::failure::Failure;
 use crate::session::Session;
 
 /// The prefix of the empty consumer group that marks a topic as partly restored. The topic's name follows.
-const UNFINISHED_RESTORE: &str = "unfinished-restore.";
+pub(crate) const UNFINISHED_RESTORE: &str = "unfinished-restore.";
 
 /// A progress bar on stderr, if that is a terminal.
 struct Progress<'a> {
@@ -42,16 +43,16 @@ impl<'a> Progress<'a> {
             Ok(())
         }
     }
-
-    fn note(&self, text: &str) {
-        self.bar.suspend(|| self.session.output.note(text));
-    }
 }
 
 impl Drop for Progress<'_> {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }
+}
+
+fn width(offsets: &Range<i64>) -> u64 {
+    offsets.end.abs_diff(offsets.start)
 }
 
 /// Returns a function that adds `path` to an I/O error.

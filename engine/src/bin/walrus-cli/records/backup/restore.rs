@@ -53,10 +53,12 @@ impl RestoreArgs {
     pub(crate) fn run(&self, session: &mut Session) -> Result<(), Failure> {
         let manifest = self.load()?;
         let topics = self.select(&manifest)?;
+        topics.iter().filter_map(|topic| topic.warning()).for_each(|warning| session.output.note(&warning));
         let records: u64 = topics.iter().map(|topic| topic.records()).sum();
         let contents =
             format!("{} of {}", output::count(records, "record"), output::count(topics.len() as u64, "topic"));
         let mut fields = json!({ "topics": topics.len(), "records": records, "started_ms": manifest.started_ms });
+        fields["deleted_meanwhile"] = topics.iter().map(|topic| topic.omitted()).sum::<u64>().into();
         if self.check {
             let progress = Progress::new(session, "Checking", records);
             for topic in topics {
