@@ -140,5 +140,7 @@ fn recover_segment(
         segment.end_at(recovered.count);
     }
     let (entry, written_ms) = (SegmentEntry { segment, base_offset }, chain::written_ms(newest_ms.unwrap_or(i64::MAX)));
-    Ok(Some((Sealed { entry, bytes, written_ms }, recovered.possible_loss)))
+    // Without one valid batch, the base offset is a guess that may be too low.
+    let is_end_uncertain = recovered.possible_loss || chain::base_offset_of(recovered.epoch).is_none();
+    Ok(Some((Sealed { entry, bytes, written_ms }, is_end_uncertain)))
 }

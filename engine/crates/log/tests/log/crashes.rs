@@ -189,3 +189,26 @@ fn files_that_a_crash_left_behind_do_not_bring_deleted_records_back() {
     assert_eq!(offsets(&log.topic("kept").unwrap()), (20..30).collect::<Vec<_>>());
     assert_eq!((log.topic("deleted").unwrap().end_offset(), segment_files(dir.path()).len()), (0, 1));
 }
+
+#[test]
+fn a_segment_after_a_gap_that_has_no_valid_batch_causes_no_offset_to_be_reused() {
+    let dir = tempfile::tempdir().unwrap();
+    kill_during(dir.path(), 1, |dir| {
+        fill(&Log::open(dir, small()).unwrap().create_topic("t").unwrap(), 5);
+        fs::remove_file(&segment_files(dir)[0]).unwrap();
+        let log = Log::open(dir, small()).unwrap();
+        fill(&log.topic("t").unwrap(), 1);
+        log.sync().unwrap();
+        report(0);
+        log
+    });
+    let path = segment_files(dir.path()).pop().unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    let position = bytes.windows(record(5).len()).position(|window| window == record(5)).unwrap();
+    bytes[position] ^= 1;
+    fs::write(path, bytes).unwrap();
+    // The second open no longer sees this segment as one of the last run.
+    for _ in 0..2 {
+        assert!(Log::open(dir.path(), small()).unwrap().topic("t").unwrap().end_offset() > 5);
+    }
+}
