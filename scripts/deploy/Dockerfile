@@ -16,4 +16,5 @@ ENV WALRUS_DATA_DIR=/var/lib/walrus
 VOLUME /var/lib/walrus
 EXPOSE 6000 8091 9091
 ENTRYPOINT ["walrus"]
-CMD ["--client-host", "0.0.0.0", "--admin-host", "0.0.0.0"]
+# A published port reaches the broker only if it listens beyond loopback, which open mode allows only with --insecure.
+CMD ["--insecure", "--client-host", "0.0.0.0", "--admin-host", "0.0.0.0"]

@@ -33,7 +33,7 @@ services:
       context: ../..
       dockerfile: scripts/deploy/Dockerfile
     command: >-
-      --node-id 1 --raft-advertise-host node1
+      --insecure --node-id 1 --raft-advertise-host node1
       --listener inside=0.0.0.0:9091 --listener outside=0.0.0.0:19091,advertise=127.0.0.1:9091
     ports: ["127.0.0.1:9091:19091", "127.0.0.1:8091:8091"]
     volumes: ["node1:/var/lib/walrus"]
@@ -41,7 +41,7 @@ services:
   node2:
     <<: *node
     command: >-
-      --node-id 2 --raft-advertise-host node2
+      --insecure --node-id 2 --raft-advertise-host node2
       --listener inside=0.0.0.0:9091 --listener outside=0.0.0.0:19091,advertise=127.0.0.1:9092
     ports: ["127.0.0.1:9092:19091", "127.0.0.1:8092:8091"]
     volumes: ["node2:/var/lib/walrus"]
@@ -49,7 +49,7 @@ services:
   node3:
     <<: *node
     command: >-
-      --node-id 3 --raft-advertise-host node3
+      --insecure --node-id 3 --raft-advertise-host node3
       --listener inside=0.0.0.0:9091 --listener outside=0.0.0.0:19091,advertise=127.0.0.1:9093
     ports: ["127.0.0.1:9093:19091", "127.0.0.1:8093:8091"]
     volumes: ["node3:/var/lib/walrus"]

@@ -79,6 +79,8 @@ spec:
           image: registry.example/walrus:0.1.0
           imagePullPolicy: IfNotPresent
           args:
+            # Every pod that can connect has full access, so restrict the ports with a network policy.
+            - --insecure
             - --node-id=$(ORDINAL)
             - --seeds=walrus-1.$(DOMAIN):6000,walrus-2.$(DOMAIN):6000,walrus-3.$(DOMAIN):6000
             - --raft-host=0.0.0.0

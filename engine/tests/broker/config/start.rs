@@ -31,6 +31,24 @@ fn check_config_touches_neither_the_disk_nor_the_ports() {
 }
 
 #[test]
+fn the_broker_accepts_the_arguments_of_the_container_manifests() {
+    let image = include_str!("../../../../scripts/deploy/Dockerfile").split_once("\nCMD ").expect("a command").1;
+    let compose = include_str!("../../../../scripts/deploy/compose.yaml").split("command: >-").skip(1);
+    let mut all: Vec<Vec<String>> = vec![serde_json::from_str(image).expect("a JSON array")];
+    for service in compose {
+        all.push(service.split_whitespace().take_while(|word| *word != "ports:").map(str::to_owned).collect());
+    }
+    let pod = include_str!("../../../../scripts/deploy/kubernetes.yaml").split_whitespace();
+    let expand = |flag: &str| flag.replace("$(ORDINAL)", "1").replace("$(DOMAIN)", "example");
+    all.push(pod.filter(|word| word.starts_with("--") && *word != "---").map(expand).collect());
+    assert_eq!(all.len(), 5);
+    for arguments in all {
+        let output = Command::new(binary()).args(&arguments).arg("--check-config").output().expect("walrus runs");
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+#[test]
 fn a_taken_admin_port_is_an_error_only_if_it_was_asked_for() {
     // An address of its own keeps this test away from the ports of other programs. Only Linux has many.
     let host = if cfg!(target_os = "linux") { "127.80.91.1" } else { "127.0.0.1" };
