@@ -84,8 +84,7 @@ pub async fn serve_while_starting(listener: &TcpListener) -> Infallible {
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
 pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
-    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let admin = Arc::new(Admin { api: Api::new(Arc::clone(&broker)), broker, is_loopback });
+    let admin = Arc::new(Admin { api: Api::new(Arc::clone(&broker)), broker });
     let stopped = admin.broker.log.shutdown.stopped();
     tokio::select! {
         () = accept(listener, &admin) => {}
@@ -137,8 +136,6 @@ async fn serve(stream: TcpStream, admin: Arc<Admin>) {
 struct Admin {
     broker: Arc<Broker>,
     api: Api,
-    /// True if only this machine can connect.
-    is_loopback: bool,
 }
 
 impl Admin {
@@ -160,8 +157,9 @@ impl Admin {
 
     /// Checks that the sender of `request` may use `route`.
     fn authorize(&self, request: &Request<Incoming>, route: &Route) -> Result<(), Failure> {
-        // A web page can point its own host name at 127.0.0.1 (DNS rebinding), and then read this port.
-        if self.is_loopback && route.reads_records() && !names_this_machine(request) {
+        // A web page can point its own host name at any address that the browser reaches (DNS rebinding). The bound
+        // address does not matter: a container listens on 0.0.0.0 even if its port is published on loopback.
+        if route.reads_records() && !names_this_machine(request) {
             let reason = "records are not served under this host name; open the console as localhost or by its IP \
                           address, and make a proxy send `Host: localhost`";
             return Err(Failure(StatusCode::FORBIDDEN, reason.to_owned()));

@@ -155,11 +155,17 @@ fn a_long_segment_chain_is_shortened() {
 
 #[test]
 fn records_are_not_served_to_a_site_that_resolves_to_loopback() {
-    let (broker, admin) = broker();
-    broker.client().call("REGISTER t");
-    let request = |host| format!("GET /api/records?topic=t HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-    let codes = ["example.com:80", "127.0.0.1:80", "[::1]:80"].map(|host| http(admin, &request(host)).0);
-    assert_eq!(codes, [403, 200, 200]);
+    for bound in ["127.0.0.1", "0.0.0.0"] {
+        let broker = TestBroker::start_with(|config| {
+            (config.admin_port, config.admin_host, config.insecure) = (Some(0), bound.into(), true);
+        });
+        let admin = SocketAddr::from(([127, 0, 0, 1], broker.admin_address().expect("an admin port").port()));
+        broker.client().call("REGISTER t");
+        let code = |path, host| http(admin, &format!("GET {path} HTTP/1.0\r\nhost: {host}\r\n\r\n")).0;
+        let hosts = ["example.com:80", "127.0.0.1:80", "[::1]:80"];
+        assert_eq!(hosts.map(|host| code("/api/records?topic=t", host)), [403, 200, 200], "{bound}");
+        assert_eq!(["/metrics", "/healthz", "/readyz"].map(|path| code(path, "node1:8091")), [200; 3], "{bound}");
+    }
 }
 
 #[test]
