@@ -40,6 +40,8 @@ const MEMBERS_MAX: usize = 1000;
 const ASSIGNED_MAX: usize = 100_000;
 /// Maximum length of a topic's name in an assignment.
 const TOPIC_BYTES_MAX: usize = 255;
+/// Number of bytes that are shown of a member's ids. A client may choose ids of 32 KiB.
+const ID_BYTES_MAX: usize = 255;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -224,9 +226,13 @@ fn members(group: Description) -> Vec<Member> {
     let (is_consumer, mut budget) = (group.protocol_type == "consumer", ASSIGNED_MAX);
     let member = |MemberDescription { id, instance_id, client_id, address, partitions, .. }| {
         let assignment = is_consumer.then(|| assignment(&partitions, &mut budget)).flatten().unwrap_or_default();
-        Member { id, instance_id, client_id, address, assignment }
+        Member { id: clip(id), instance_id: instance_id.map(clip), client_id: clip(client_id), address, assignment }
     };
     group.members.into_iter().take(MEMBERS_MAX).map(member).collect()
+}
+
+fn clip(id: String) -> String {
+    if id.len() > ID_BYTES_MAX { format!("{}…", &id[..id.floor_char_boundary(ID_BYTES_MAX)]) } else { id }
 }
 
 /// Decodes Kafka's `ConsumerProtocolAssignment`. Returns `None` if it is malformed, or if it has more topics and

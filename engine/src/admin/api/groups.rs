@@ -66,6 +66,8 @@ impl Api {
             let reason = if all.is_complete { "it may have been deleted" } else { "not all coordinators responded" };
             return Err(Failure::not_found(format!("no group `{name}` was found; {reason}")));
         };
+        // A group's members are not cached, and their assignments can take tens of megabytes.
+        let _permit = self.reads.acquire().await;
         let mut responses = self.nodes.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
         let members = if let Some((_, Response::Members(members))) = responses.pop_first() { members } else { vec![] };
         let partitions = exec::block_in_place(|| self.progress(group, &members));

@@ -46,7 +46,7 @@ pub(super) struct Api {
     snapshot: Cached<Snapshot>,
     groups: Cached<GroupList>,
     history: Cached<Value>,
-    /// Limits the partitions that the message browser reads at once, and with them its memory.
+    /// Limits the partitions and groups that are read at once, and with them the console's memory.
     reads: Arc<Semaphore>,
 }
 

@@ -47,6 +47,8 @@ struct Source {
     /// From the log start offset to the high watermark.
     stored: Range<Offset>,
     gaps: Vec<Loss>,
+    /// False if the leader is unreachable, so that `stored` may end too early.
+    has_leader: bool,
     /// Average stored size of a recent record.
     record_bytes: u64,
     /// The position from which the page extends, forward or backward.
@@ -86,14 +88,23 @@ impl Api {
             Start::Offset(offset) => self.select(&snapshot, topic, range.clone(), *offset),
             Start::Newest | Start::Time(_) => self.select(&snapshot, topic, range.clone(), Offset(u64::MAX)),
         };
-        let mut sources: Vec<Source> =
-            positions.iter().filter_map(|(index, from)| self.source(&snapshot, topic, *index, *from)).collect();
-        let mut page = if matches!(start, Start::Tail(_)) {
-            self.tail(&mut sources).await
-        } else {
-            self.page(&mut sources, start).await
+        let is_tail = matches!(start, Start::Tail(_));
+        let source = |&(index, from): &(u32, Offset)| {
+            let mut source = self.source(&snapshot, topic, index, from)?;
+            // During a rollover or a failover no leader reports the end, and this node may know only an earlier one.
+            // A tail that moved back to it would repeat records.
+            if is_tail && snapshot.states.high_watermark(source.partition.id).is_none() {
+                source.from = source.from.max(from);
+            }
+            Some(source)
         };
-        let error = |source: &Source| Some(json!([source.index, *source.error.as_ref()?.text]));
+        let mut sources: Vec<Source> = positions.iter().filter_map(source).collect();
+        let mut page = if is_tail { self.tail(&mut sources).await } else { self.page(&mut sources, start).await };
+        let error = |source: &Source| match &source.error {
+            Some(error) => Some(json!([source.index, *error.text])),
+            None if source.has_leader => None,
+            None => Some(json!([source.index, "its leader is unreachable, so the newest records may be missing"])),
+        };
         page["errors"] = sources.iter().filter_map(error).collect();
         page["partitions_read"] = sources.len().into();
         page["partitions_total"] = range.len().into();
@@ -127,20 +138,20 @@ impl Api {
 
     fn source(&self, snapshot: &Snapshot, topic: &str, index: u32, from: Offset) -> Option<Source> {
         let log = &self.broker.log;
-        let (id, first, gaps, sealed_average) = log.metadata.view(|state| {
+        let (id, first, gaps, sealed_average, has_leader) = log.metadata.view(|state| {
             let info = state.partition(topic, index)?;
             let average = match info.segments.iter().nth_back(1).map(|segment| &segment.phase) {
                 Some(Phase::Sealed { count, bytes, .. }) => bytes / count.max(&1),
                 _ => 0,
             };
-            Some((info.id, info.first_offset(), info.lost.clone(), average))
+            Some((info.id, info.first_offset(), info.lost.clone(), average, snapshot.is_reachable(info.last().leader)))
         })?;
         let partition = log.partitions.by_id(id)?;
         let stored = first..status::high_watermark(&snapshot.states, &partition).max(first);
         let record_bytes = snapshot.states.record_bytes(id).max(sealed_average).max(1);
         let from = from.clamp(stored.start, stored.end);
         let (messages, error) = (VecDeque::new(), None);
-        Some(Source { index, partition, stored, gaps, record_bytes, from, to: from, messages, error })
+        Some(Source { index, partition, stored, gaps, has_leader, record_bytes, from, to: from, messages, error })
     }
 
     async fn page(&self, sources: &mut Vec<Source>, start: &Start) -> Value {
