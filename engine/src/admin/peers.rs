@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 use walrus_common::level::Level;
-use walrus_common::platform::net::TcpStream;
 use walrus_common::records::put_prefix;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_peer::frame::read_frame;
 use walrus_peer::rpc::{self, RpcPool};
+use walrus_security::Stream;
 
 use crate::broker::status::history::Sample;
 use crate::broker::{Broker, status};
@@ -163,12 +162,12 @@ fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 /// Responds to the console of another node until it closes the connection.
-pub async fn serve(broker: &Broker, mut stream: TcpStream) -> io::Result<()> {
+pub async fn serve(broker: &Broker, mut stream: Stream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
     while let Some((_, body)) = read_frame(&mut stream, &mut input).await? {
         let response = answer(broker, serde_json::from_slice(&body)?).await;
-        stream.write_all(&frame(&response)?).await?;
+        stream.send(&frame(&response)?).await?;
     }
     Ok(())
 }

@@ -340,6 +340,8 @@ async fn open(
         rack: config.rack.clone(),
         peer_address: host_port(config.peer_host(), port.map_or(config.raft_port, |address| address.port())),
         listener: peer_listener,
+        listener_runtime: tokio::runtime::Handle::current(),
+        tls: security.as_ref().map(|security| security.tls.clone()),
         client_address: listeners[0].advertised.clone(),
         client_listeners: listeners::named_addresses(&config, listeners),
         seeds: config.seeds.clone(),

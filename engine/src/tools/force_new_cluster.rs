@@ -11,13 +11,15 @@ use serde::Serialize;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::StoppedMetadata;
 use walrus_metadata::state::{Holdings, Remains, State};
+use walrus_security::tls::{Tls, TlsPaths};
 use walrus_store::inspect::StoppedStore;
 
 use super::report::{Problem, Span, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Options {
+pub(super) struct Options<'a> {
+    pub(super) security_dir: Option<&'a Path>,
     pub(super) dry_run: bool,
     pub(super) yes: bool,
     pub(super) json: bool,
@@ -53,7 +55,9 @@ struct PartitionReport {
     possibly_lost: Span,
 }
 
-pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options) -> Result<Outcome, ToolError> {
+pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Result<Outcome, ToolError> {
+    let paths = options.security_dir.map(|dir| TlsPaths { dir: dir.to_owned(), listener: None, client_ca: None });
+    let tls = paths.map(Tls::load).transpose().map_err(|error| rejected(&error.to_string()))?;
     let store = open_store(dir, !options.dry_run)?;
     store.check_consistency()?;
     let record = store.record()?;
@@ -68,7 +72,13 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options) -> Result<
     }
     if !options.dry_run {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        if let Some(running) = runtime.block_on(metadata.running_member()) {
+        let running = runtime.block_on(metadata.running_member(tls)).map_err(|error| {
+            rejected(&format!(
+                "a node of this cluster may be running; nothing was changed. Stop all nodes first, and give this \
+                 command the same --security-dir as the node, if any. {error}"
+            ))
+        })?;
+        if let Some(running) = running {
             return Err(rejected(&format!(
                 "node {running} of this cluster is running; nothing was changed. If a majority can run, start this \
                  node as usual. Otherwise stop all nodes first"

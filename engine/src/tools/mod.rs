@@ -63,6 +63,9 @@ pub enum Tool {
     ForceNewCluster {
         /// The data directory of the surviving node.
         dir: PathBuf,
+        /// The node's security directory, with which the tool checks that no other node is running in secure mode.
+        #[arg(long, value_name = "DIR")]
+        security_dir: Option<PathBuf>,
         /// Only report what would be kept and what may be missing.
         #[arg(long, conflicts_with = "yes")]
         dry_run: bool,
@@ -110,8 +113,9 @@ impl Tool {
         let (result, json) = match *self {
             Tool::Verify { ref dir, json } => (verify::run(out, dir, json), json),
             Tool::Dump { ref path, records, json } => (dump::run(out, path, records, json), json),
-            Tool::ForceNewCluster { ref dir, dry_run, yes, json } => {
-                (force_new_cluster::run(out, dir, force_new_cluster::Options { dry_run, yes, json }), json)
+            Tool::ForceNewCluster { ref dir, ref security_dir, dry_run, yes, json } => {
+                let options = force_new_cluster::Options { security_dir: security_dir.as_deref(), dry_run, yes, json };
+                (force_new_cluster::run(out, dir, options), json)
             }
         };
         let flushed = out.flush();

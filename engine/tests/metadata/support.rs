@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Instant;
 
 use tempfile::TempDir;
@@ -28,6 +29,10 @@ pub struct MetadataCluster {
     // Declared last, so that it is released after everything else has been dropped.
     _serial_guard: SerialGuard,
 }
+
+/// Stands in for the main runtime of every node.
+static LISTENER_RUNTIME: LazyLock<tokio::runtime::Runtime> =
+    LazyLock::new(|| tokio::runtime::Runtime::new().expect("a runtime"));
 
 impl MetadataCluster {
     /// Starts nodes 1 to `count`. Node 1 founds the cluster.
@@ -75,6 +80,8 @@ impl MetadataCluster {
             rack: None,
             peer_address: listener.local_addr().expect("the listener is bound").to_string(),
             listener: Some(listener),
+            listener_runtime: LISTENER_RUNTIME.handle().clone(),
+            tls: None,
             client_address: format!("client {node_id}"),
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),

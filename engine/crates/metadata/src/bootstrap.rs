@@ -21,7 +21,9 @@ use std::time::Duration;
 
 use openraft::{BasicNode, SnapshotPolicy};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use walrus_common::level::Levels;
 use walrus_common::platform::clock::Clock;
@@ -32,6 +34,7 @@ use walrus_common::types::{DirectoryStamp, Member, NodeId};
 use walrus_peer::backoff::Backoff;
 use walrus_peer::handshake::Hello;
 use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
+use walrus_security::tls::Tls;
 use walrus_store::Health;
 
 use crate::controller::{decommission, failure_detector, membership};
@@ -55,6 +58,8 @@ const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
+/// How long the stopping Raft thread waits for the peer port to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeouts that detect failed nodes, before any [backoff](walrus_peer::backoff). Nodes may use different ones.
 #[derive(Debug, Clone, Copy)]
@@ -100,6 +105,10 @@ pub struct Setup {
     pub rack: Option<String>,
     /// Listener for other nodes. `None` for a single node that accepts no peers.
     pub listener: Option<DetachedListener>,
+    /// Accepts connections and performs their handshakes, so that strangers cannot delay the Raft thread.
+    pub listener_runtime: Handle,
+    /// The certificates for all connections between nodes. `None` in open mode.
+    pub tls: Option<Tls>,
     /// Address advertised to other nodes.
     pub peer_address: String,
     /// Address advertised to the clients of the first listener.
@@ -132,7 +141,7 @@ pub(crate) struct Started {
 }
 
 /// The result of start-up, with the Raft thread's runtime.
-pub(crate) type StartResult = Result<(Started, tokio::runtime::Handle), MetadataError>;
+pub(crate) type StartResult = Result<(Started, Handle), MetadataError>;
 
 /// The metadata files. They are opened before any task starts, so that corruption is reported immediately.
 struct Files {
@@ -182,8 +191,9 @@ impl Files {
     }
 }
 
-/// Starts everything on the current runtime, which must be the Raft thread's.
-async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError> {
+/// Starts everything on the current runtime, which must be the Raft thread's. The peer port's task goes to
+/// `accepting`.
+async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> Result<Started, MetadataError> {
     let incarnation_id =
         random_u64().map_err(|error| MetadataError::io("generate an incarnation id for", &setup.dir, error))?;
     #[cfg(feature = "sim")]
@@ -195,6 +205,7 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
         membership: OnceLock::new(),
         former_clusters: OnceLock::new(),
         level: Arc::clone(&files.machine.view().level),
+        tls: setup.tls.clone(),
     });
     if let Some(identity) = &files.identity {
         identity.present_as(&local);
@@ -216,11 +227,10 @@ async fn start(mut setup: Setup, files: Files) -> Result<Started, MetadataError>
     let (acceptor, incoming, listener, foreign) = Acceptor::new(peers.clone());
     let is_alone = setup.listener.is_none();
     if let Some(listener) = setup.listener.take() {
+        let _entered = setup.listener_runtime.enter();
         let listener = net::attach_listener(listener);
-        tokio::spawn(
-            acceptor
-                .run(listener.map_err(|error| MetadataError::io("start the peer listener for", &setup.dir, error))?),
-        );
+        let listener = listener.map_err(|error| MetadataError::io("start the peer listener for", &setup.dir, error))?;
+        accepting.spawn(acceptor.run(listener));
     }
     let info = NodeInfo {
         generation: 0,
@@ -428,15 +438,16 @@ pub(crate) async fn run_here(setup: Setup, started: oneshot::Sender<StartResult>
 
 async fn serve(setup: Setup, files: Files, started: oneshot::Sender<StartResult>, mut stop: oneshot::Receiver<()>) {
     let level = Arc::clone(&files.machine.view().level);
+    let mut accepting = JoinSet::new();
     let result = tokio::select! {
         // Raft fails to start if its log raises the level too far.
-        result = start(setup, files) => result.map_err(|error| level.refusal().map_or(error, MetadataError::from)),
+        result = start(setup, files, &mut accepting) => result.map_err(|error| level.refusal().map_or(error, MetadataError::from)),
         error = level.refused() => Err(error.into()),
         _ = &mut stop => Err(MetadataError::Stopped),
     };
     let raft = result.as_ref().ok().map(|result| result.raft_node.raft.clone());
     // If the caller has stopped waiting, it has also dropped the sender of `stop`.
-    let _ = started.send(result.map(|result| (result, tokio::runtime::Handle::current())));
+    let _ = started.send(result.map(|result| (result, Handle::current())));
     if let Some(raft) = raft {
         // An error means that the handle was dropped, which also requests a stop.
         let _ = stop.await;
@@ -444,4 +455,6 @@ async fn serve(setup: Setup, files: Files, started: oneshot::Sender<StartResult>
             tracing::warn!(%error, "failed to shut down Raft cleanly");
         }
     }
+    // The other runtime may be blocked by the caller that waits for this thread. The port then closes later.
+    let _ = timeout(CLOSE_TIMEOUT, accepting.shutdown()).await;
 }

@@ -263,8 +263,8 @@ impl Metadata {
         }
     }
 
-    /// Waits until another cluster addresses this node as its member while it runs as a cluster of one. Returns the
-    /// sender's address.
+    /// Waits until another cluster addresses this node as its member while it runs as a cluster of one, and a connection
+    /// back to the sender has confirmed that cluster. Returns the sender's address.
     async fn claiming_member(&self) -> String {
         let mut foreign = self.foreign.clone();
         loop {

@@ -18,7 +18,9 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u128;
 use walrus_common::types::{DirectoryStamp, Member, NodeId};
 use walrus_peer::backoff::Backoff;
-use walrus_peer::{Local, NodeRecord, Peers};
+use walrus_peer::handshake::fingerprint;
+use walrus_peer::{Local, NodeRecord, PeerError, Peers};
+use walrus_security::tls::Tls;
 
 use crate::MetadataError;
 use crate::identity::{Identity, MISMATCH};
@@ -103,8 +105,9 @@ impl StoppedMetadata {
         self.state.nodes.keys().copied().filter(|node_id| *node_id != self.node_id()).collect()
     }
 
-    /// Returns the first other node that answers at its peer address as a member of this cluster.
-    pub async fn running_member(&self) -> Option<NodeId> {
+    /// Returns the first other node that answers at its peer address as a member of this cluster. Fails if TLS
+    /// prevents an answer, because that node may be a member too.
+    pub async fn running_member(&self, tls: Option<Tls>) -> Result<Option<NodeId>, PeerError> {
         let local = Local {
             node_id: self.node_id(),
             incarnation_id: 0,
@@ -112,15 +115,19 @@ impl StoppedMetadata {
             membership: OnceLock::new(),
             former_clusters: OnceLock::new(),
             level: Arc::new(LevelTracker::new(Levels::SUPPORTED)),
+            tls,
         };
         let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), Backoff::default());
         for node_id in self.other_members() {
-            let reply = peers.probe(&self.state.nodes[&node_id].peer_address).await;
-            if reply.is_ok_and(|reply| reply.membership.cluster_id == self.identity.cluster_id()) {
-                return Some(node_id);
+            match peers.probe(&self.state.nodes[&node_id].peer_address).await {
+                Ok(reply) if fingerprint(reply.membership.cluster_id) == fingerprint(self.identity.cluster_id()) => {
+                    return Ok(Some(node_id));
+                }
+                Err(PeerError::Tls { address, reason, .. }) => return Err(PeerError::Tls { node_id, address, reason }),
+                _ => {}
             }
         }
-        None
+        Ok(None)
     }
 
     /// Changes [`Self::state`] to a cluster of only this node, and returns what remains of each partition. Writes

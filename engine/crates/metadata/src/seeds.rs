@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use walrus_common::types::{Member, NodeId};
 use walrus_peer::Peers;
-use walrus_peer::handshake::Hello;
+use walrus_peer::handshake::{Hello, fingerprint};
 
 use crate::controller::membership::ask_to_join;
 use crate::rpc::Joined;
@@ -36,7 +36,7 @@ struct Seed {
     node_id: NodeId,
     /// The answer came from this process.
     is_local: bool,
-    /// `None` if the seed has not joined a cluster.
+    /// The fingerprint of its cluster id, or `None` if the seed has not joined a cluster.
     cluster_id: Option<u128>,
 }
 
@@ -94,10 +94,10 @@ async fn ask(peers: &Peers, addresses: &[String], incarnation_id: u64) -> (Vec<O
         let answer = peers.probe(address).await.map(|reply| Seed {
             node_id: reply.node_id,
             is_local: reply.incarnation_id == incarnation_id,
-            cluster_id: Some(reply.membership.cluster_id).filter(|id| *id != 0),
+            cluster_id: Some(fingerprint(reply.membership.cluster_id)).filter(|id| *id != 0),
         });
         findings.push(match &answer {
-            Ok(Seed { node_id, cluster_id: Some(id), .. }) => format!("{address}: node {node_id} of {id:032x}"),
+            Ok(Seed { node_id, cluster_id: Some(id), .. }) => format!("{address}: node {node_id} of {:08x}", id >> 96),
             Ok(Seed { node_id, cluster_id: None, .. }) => format!("{address}: node {node_id}, empty"),
             Err(error) => format!("{address}: {}", error.reason()),
         });

@@ -15,15 +15,20 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
-use walrus_common::platform::net::{OwnedReadHalf, TcpStream};
 use walrus_common::types::NodeId;
+use walrus_security::Stream;
+use walrus_security::tls::{ReadHalf, WriteHalf};
 
 use crate::backoff::Backoff;
+use crate::frame::FRAME_TIMEOUT;
 use crate::handshake::{Hello, Purpose};
+use crate::served::Entry;
 use crate::{PeerError, Peers};
 
 /// Maximum value of a frame's length field.
 const FRAME_BYTES_MAX: usize = 64 << 20;
+/// Size of a connection's read buffer, and maximum size of a join request.
+const BUFFER_BYTES: usize = 16 << 10;
 /// Size of a frame's header.
 const FRAME_HEADER: usize = 12;
 /// Maximum number of concurrent requests served per connection.
@@ -106,14 +111,14 @@ async fn run(peers: Peers, node_id: NodeId, mut calls: mpsc::UnboundedReceiver<C
 }
 
 /// Sends one request on a dedicated connection and returns the reply.
-pub async fn call_once(mut stream: TcpStream, body: &[u8]) -> io::Result<Vec<u8>> {
-    stream.write_all(&frame(0, body)).await?;
-    read_frame(&mut stream).await.map(|(_, body)| body)
+pub async fn call_once(mut stream: Stream, body: &[u8]) -> io::Result<Vec<u8>> {
+    stream.send(&frame(0, body)).await?;
+    read_frame(&mut stream, FRAME_BYTES_MAX).await.map(|(_, body)| body)
 }
 
 /// Sends requests and dispatches replies until the connection fails, or the peer is replaced or outdated.
 async fn run_connection(
-    stream: TcpStream,
+    stream: Stream,
     first: Call,
     calls: &mut mpsc::UnboundedReceiver<Call>,
     backoff: &Backoff,
@@ -148,7 +153,7 @@ async fn run_connection(
         if pending.is_empty() {
             last_received = Instant::now();
         }
-        let sent = tokio::time::timeout(backoff.scale(IDLE_TIMEOUT), write.write_all(&frame(id, &call.body))).await;
+        let sent = tokio::time::timeout(backoff.scale(IDLE_TIMEOUT), send(&mut write, &frame(id, &call.body))).await;
         pending.insert(id, call.reply);
         if !matches!(sent, Ok(Ok(()))) {
             break;
@@ -160,13 +165,13 @@ async fn run_connection(
 }
 
 /// Reads frames in a separate task, because `read_frame` is not cancel safe.
-fn read_frames(read: OwnedReadHalf) -> mpsc::Receiver<(u64, Vec<u8>)> {
+fn read_frames(read: ReadHalf) -> mpsc::Receiver<(u64, Vec<u8>)> {
     let (sender, frames) = mpsc::channel(REQUESTS_MAX);
     tokio::spawn(async move {
-        let mut read = BufReader::with_capacity(16 << 10, read);
+        let mut read = BufReader::with_capacity(BUFFER_BYTES, read);
         loop {
             tokio::select! {
-                frame = read_frame(&mut read) => {
+                frame = read_frame(&mut read, FRAME_BYTES_MAX) => {
                     let Ok(frame) = frame else { return };
                     if sender.send(frame).await.is_err() {
                         return;
@@ -187,15 +192,27 @@ fn frame(id: u64, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-async fn read_frame(read: &mut (impl AsyncRead + Unpin)) -> io::Result<(u64, Vec<u8>)> {
+async fn read_frame(read: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<(u64, Vec<u8>)> {
     let length = read.read_u32_le().await? as usize;
-    if !(8..=FRAME_BYTES_MAX).contains(&length) {
-        return Err(io::ErrorKind::InvalidData.into());
+    if !(8..=bytes_max).contains(&length) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "a frame is too large or too small"));
     }
-    let id = read.read_u64_le().await?;
-    let mut body = vec![0; length - 8];
-    read.read_exact(&mut body).await?;
-    Ok((id, body))
+    let rest = async {
+        let (id, body_bytes) = (read.read_u64_le().await?, length - 8);
+        // The buffer grows with the bytes that arrive, not with those that were announced.
+        let mut body = Vec::with_capacity(body_bytes.min(BUFFER_BYTES));
+        if read.take(body_bytes as u64).read_to_end(&mut body).await? < body_bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok((id, body))
+    };
+    tokio::time::timeout(FRAME_TIMEOUT, rest).await?
+}
+
+/// Writes and flushes a frame.
+async fn send(write: &mut WriteHalf, frame: &[u8]) -> io::Result<()> {
+    write.write_all(frame).await?;
+    write.flush().await
 }
 
 /// A request from another node.
@@ -206,33 +223,50 @@ pub struct Incoming {
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
+/// Serves the one small request of a node that is not a member yet.
+pub(crate) async fn serve_once(mut stream: Stream, from: Hello, requests: &mpsc::Sender<Incoming>) -> io::Result<()> {
+    let (id, body) = read_frame(&mut stream, BUFFER_BYTES).await?;
+    let (reply, answer) = oneshot::channel();
+    // If the node is stopping, the request is dropped and `answer` fails.
+    let _ = requests.send(Incoming { from: Arc::new(from), body, reply }).await;
+    stream.send(&frame(id, &answer.await.map_err(io::Error::other)?)).await
+}
+
 /// Serves an accepted connection: forwards its requests to `requests` and writes the replies.
-pub(crate) async fn serve(stream: TcpStream, from: Hello, requests: mpsc::Sender<Incoming>) {
+pub(crate) async fn serve(stream: Stream, from: Hello, requests: mpsc::Sender<Incoming>, entry: Entry) {
     let (read, mut write) = stream.into_split();
     let mut frames = read_frames(read);
     let (replies, mut outgoing) = mpsc::channel::<Vec<u8>>(REQUESTS_MAX);
     let writer = tokio::spawn(async move {
         while let Some(frame) = outgoing.recv().await {
-            if write.write_all(&frame).await.is_err() {
+            if send(&mut write, &frame).await.is_err() {
                 return;
             }
         }
     });
     let (from, slots) = (Arc::new(from), Arc::new(Semaphore::new(REQUESTS_MAX)));
-    while let Some((id, body)) = frames.recv().await {
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { break };
-        let (reply, answer) = oneshot::channel();
-        if requests.send(Incoming { from: Arc::clone(&from), body, reply }).await.is_err() {
-            break;
-        }
-        let replies = replies.clone();
-        tokio::spawn(async move {
-            if let Ok(body) = answer.await {
-                // The connection may have closed.
-                let _ = replies.send(frame(id, &body)).await;
+    let dispatch = async {
+        while let Some((id, body)) = frames.recv().await {
+            entry.used();
+            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { break };
+            let (reply, answer) = oneshot::channel();
+            if requests.send(Incoming { from: Arc::clone(&from), body, reply }).await.is_err() {
+                break;
             }
-            drop(slot);
-        });
+            let replies = replies.clone();
+            tokio::spawn(async move {
+                if let Ok(body) = answer.await {
+                    // The connection may have closed.
+                    let _ = replies.send(frame(id, &body)).await;
+                }
+                drop(slot);
+            });
+        }
+    };
+    tokio::select! {
+        biased;
+        () = entry.evicted() => {}
+        () = dispatch => {}
     }
     writer.abort();
 }
@@ -241,10 +275,18 @@ pub(crate) async fn serve(stream: TcpStream, from: Hello, requests: mpsc::Sender
 mod tests {
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn an_unfinished_frame_times_out() {
+        let (mut near, mut far) = tokio::io::duplex(64);
+        near.write_all(&frame(1, b"body")[..FRAME_HEADER + 1]).await.expect("fits");
+        let error = read_frame(&mut far, FRAME_BYTES_MAX).await.expect_err("the rest never comes");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
     #[tokio::test]
     async fn an_unresponsive_connection_is_closed_even_if_its_requests_were_abandoned() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
+        let stream = tokio::net::TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
         let (_silent, _) = listener.accept().await.expect("accepts");
         let (calls, mut queue) = mpsc::unbounded_channel();
         let abandoned = || Call { body: vec![1], reply: oneshot::channel().0 };
@@ -256,7 +298,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = run_connection(stream, abandoned(), &mut queue, &backoff, || true) => {}
+            () = run_connection(stream.into(), abandoned(), &mut queue, &backoff, || true) => {}
             () = callers => {}
             () = tokio::time::sleep(2 * IDLE_TIMEOUT) => panic!("the idle connection was not closed"),
         }

@@ -14,17 +14,17 @@
 //! cluster yet, and a `to` of 0 addresses any node. `generation` identifies the sender's data directory and increases
 //! when a lost disk is replaced. `address` is where the sender listens, which may change at a restart. `levels` are its
 //! [feature levels](walrus_common::level).
+//!
+//! A caller that has not presented the cluster id gets only its [`fingerprint`] in the reply.
 
 use std::io;
 use std::ops::Range;
-use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use walrus_common::level::{Level, Levels};
-use walrus_common::platform::net::TcpStream;
 use walrus_common::types::NodeId;
+use walrus_security::Stream;
 
-use crate::backoff::Backoff;
 use crate::compatibility::PeerLevels;
 
 const MAGIC: &[u8; 8] = b"WALRPEER";
@@ -35,8 +35,8 @@ const VERSIONS_WITHOUT_LEVELS: Range<u32> = 8..VERSION;
 const HELLO_BYTES: usize = 68;
 const REPLY_BYTES: usize = 56;
 const ADDRESS_BYTES_MAX: usize = 300;
-/// Timeout for receiving the hello or its reply.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first bytes of a TLS alert and of a TLS handshake.
+const TLS_RECORD_TYPES: [u8; 2] = [21, 22];
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +95,25 @@ pub struct HelloReply {
     pub(crate) levels: PeerLevels,
 }
 
+/// Keeps enough of a cluster id to tell clusters apart, but too little to pass for a member: its first 32 bits. The
+/// fingerprint of a fingerprint is the same, and only that of 0 is 0.
+pub fn fingerprint(cluster_id: u128) -> u128 {
+    (cluster_id >> 96 << 96) | u128::from(cluster_id != 0)
+}
+
 fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+    io::Error::new(io::ErrorKind::InvalidInput, what)
+}
+
+/// Reads the fixed part of a message.
+async fn read_begin<const BYTES: usize>(stream: &mut Stream) -> io::Result<[u8; BYTES]> {
+    let mut bytes = [0; BYTES];
+    let read = stream.read(&mut bytes).await?;
+    if !stream.is_tls() && TLS_RECORD_TYPES.contains(&bytes[0]) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the other side uses TLS, but this node does not"));
+    }
+    stream.read_exact(&mut bytes[read..]).await?;
+    Ok(bytes)
 }
 
 fn begin(purpose_or_verdict: u32, membership: Membership) -> Vec<u8> {
@@ -111,7 +128,9 @@ fn begin(purpose_or_verdict: u32, membership: Membership) -> Vec<u8> {
 /// Checks the magic and version. Returns the purpose or verdict, and the sender's membership.
 fn parse_begin(bytes: &[u8]) -> io::Result<(u32, Membership)> {
     if bytes[..8] != *MAGIC {
-        return Err(invalid("not the Walrus peer protocol"));
+        return Err(invalid(
+            "not the Walrus peer protocol; check that a client's port and the peer port are not mixed up",
+        ));
     }
     if u32_at(bytes, 8) != VERSION && !VERSIONS_WITHOUT_LEVELS.contains(&u32_at(bytes, 8)) {
         return Err(invalid("unknown peer protocol version"));
@@ -128,7 +147,7 @@ fn end(mut bytes: Vec<u8>, PeerLevels { supported, applied }: PeerLevels) -> Vec
 }
 
 /// Reads the levels that end the message that began with `begin`.
-async fn read_end(stream: &mut TcpStream, begin: &[u8]) -> io::Result<PeerLevels> {
+async fn read_end(stream: &mut Stream, begin: &[u8]) -> io::Result<PeerLevels> {
     if u32_at(begin, 8) != VERSION {
         return Ok(PeerLevels::NONE);
     }
@@ -157,9 +176,8 @@ impl Hello {
         end(bytes, self.levels)
     }
 
-    async fn read(stream: &mut TcpStream) -> io::Result<Self> {
-        let mut bytes = [0; HELLO_BYTES];
-        stream.read_exact(&mut bytes).await?;
+    async fn read(stream: &mut Stream) -> io::Result<Self> {
+        let bytes = read_begin::<HELLO_BYTES>(stream).await?;
         let (purpose, membership) = parse_begin(&bytes)?;
         let purpose = [Purpose::Control, Purpose::Data, Purpose::Join]
             .into_iter()
@@ -171,7 +189,9 @@ impl Hello {
         }
         let mut address = vec![0; length];
         stream.read_exact(&mut address).await?;
-        let address = String::from_utf8(address).map_err(|_| invalid("address is not UTF-8"))?;
+        // The address appears in logs and errors.
+        let address = String::from_utf8(address).ok().filter(|address| !address.contains(char::is_control));
+        let address = address.ok_or_else(|| invalid("address is not printable"))?;
         let (from, incarnation_id, to) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48), NodeId(u64_at(&bytes, 56)));
         Ok(Hello { purpose, membership, from, incarnation_id, to, address, levels: read_end(stream, &bytes).await? })
     }
@@ -185,9 +205,8 @@ impl HelloReply {
         end(bytes, self.levels)
     }
 
-    async fn read(stream: &mut TcpStream) -> io::Result<Self> {
-        let mut bytes = [0; REPLY_BYTES];
-        stream.read_exact(&mut bytes).await?;
+    async fn read(stream: &mut Stream) -> io::Result<Self> {
+        let bytes = read_begin::<REPLY_BYTES>(stream).await?;
         let (verdict, membership) = parse_begin(&bytes)?;
         let verdict =
             [Verdict::Welcome, Verdict::OtherCluster, Verdict::OtherNode, Verdict::Replaced, Verdict::Incompatible]
@@ -199,26 +218,28 @@ impl HelloReply {
     }
 }
 
-fn timed_out<T>(_: T) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "handshake timed out")
+/// Sends the hello on a new connection and waits for the reply. Only a TLS failure has the kind `InvalidData`.
+pub(crate) async fn greet(stream: &mut Stream, hello: &Hello) -> io::Result<HelloReply> {
+    stream.set_nodelay(true)?;
+    // If the other side has closed the connection, the read fails too, and may first find a TLS alert with the reason.
+    let _ = stream.send(&hello.encode()).await;
+    HelloReply::read(stream).await
 }
 
-/// Sends the hello on a new connection and waits for the reply.
-pub(crate) async fn greet(stream: &mut TcpStream, hello: &Hello, backoff: &Backoff) -> io::Result<HelloReply> {
+/// Waits for the hello on an accepted connection. Only a TLS failure has the kind `InvalidData`.
+pub(crate) async fn receive(stream: &mut Stream) -> io::Result<Hello> {
     stream.set_nodelay(true)?;
-    stream.write_all(&hello.encode()).await?;
-    tokio::time::timeout(backoff.scale(HELLO_TIMEOUT), HelloReply::read(stream)).await.map_err(timed_out)?
-}
-
-/// Waits for the hello on an accepted connection.
-pub(crate) async fn receive(stream: &mut TcpStream, backoff: &Backoff) -> io::Result<Hello> {
-    stream.set_nodelay(true)?;
-    tokio::time::timeout(backoff.scale(HELLO_TIMEOUT), Hello::read(stream)).await.map_err(timed_out)?
+    let hello = Hello::read(stream).await;
+    if !stream.is_tls() && hello.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+        // Best effort: bytes that are not TLS tell the other node what is wrong, and a closed connection does not.
+        let _ = stream.send(MAGIC).await;
+    }
+    hello
 }
 
 /// Sends the reply to a hello.
-pub(crate) async fn answer(stream: &mut TcpStream, answer: &HelloReply) -> io::Result<()> {
-    stream.write_all(&answer.encode()).await
+pub(crate) async fn answer(stream: &mut Stream, answer: &HelloReply) -> io::Result<()> {
+    stream.send(&answer.encode()).await
 }
 
 #[cfg(test)]

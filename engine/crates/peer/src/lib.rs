@@ -3,41 +3,51 @@
 //! A connection has one purpose. Control connections carry Raft messages, leases and proposals for the metadata layer.
 //! Data connections carry records for the log layer. The handshake identifies the cluster, node and incarnation, so a
 //! connection from another cluster is rejected before anything else is read.
+//!
+//! In secure mode, mutual TLS precedes the handshake. In open mode nothing proves that the other side is a node.
 
 use std::collections::HashMap;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::watch;
 
+mod acceptor;
 pub mod backoff;
 mod compatibility;
 pub mod control;
 pub mod frame;
 pub mod handshake;
+mod problems;
 pub mod rpc;
+mod served;
 
 use parking_lot::Mutex;
 use walrus_common::level::{Level, LevelTracker};
 use walrus_common::platform::net;
-use walrus_common::platform::net::{DetachedStream, TcpListener, TcpStream};
 use walrus_common::types::NodeId;
+use walrus_security::Stream;
+use walrus_security::tls::Tls;
 
+pub use self::acceptor::{Acceptor, PeerListener};
 use self::backoff::Backoff;
-use self::compatibility::{PeerLevels, Problems, describe_unanswered};
-use self::control::Incoming;
+use self::compatibility::PeerLevels;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
+use self::problems::Problems;
 
 /// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for TLS and the reply to a hello together.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The message that a node logs when its node id has been taken over by another data directory.
 pub const REPLACED: &str = "another data directory has replaced this one in the cluster; \
     empty this directory and start again with --join, or choose another --node-id";
-/// Maximum number of incoming connections handled at once. A cluster needs a few per node.
-const CONNECTIONS_MAX: usize = 1024;
-/// Capacity of the queues of accepted data connections and of incoming control requests.
-const DATA_BACKLOG: usize = 64;
+/// Maximum number of addresses learned from handshakes.
+const LEARNED_MAX: usize = 1024;
+/// Follows the cause of a TLS failure between nodes.
+const TLS_REMEDY: &str = "Start all nodes with --security-dir and with node certificates from one CA, or none of them";
 
 /// Why another node could not be reached.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -49,6 +59,9 @@ pub enum PeerError {
     /// The connection failed or was closed during the handshake.
     #[error("node {node_id} at {address} cannot be reached: {reason}")]
     Unreachable { node_id: NodeId, address: String, reason: String },
+    /// One side rejected the other's certificate, or only one side uses TLS.
+    #[error("TLS with node {node_id} at {address} failed: {reason}")]
+    Tls { node_id: NodeId, address: String, reason: String },
     /// The handshake showed a wrong cluster, a wrong node, a replaced data directory or incompatible levels.
     #[error("handshake with node {node_id} at {address} failed: {reason}")]
     Rejected { node_id: NodeId, address: String, reason: &'static str },
@@ -59,7 +72,7 @@ impl PeerError {
     pub fn reason(&self) -> &str {
         match self {
             PeerError::UnknownNode(_) => "its address is unknown",
-            PeerError::Unreachable { reason, .. } => reason,
+            PeerError::Unreachable { reason, .. } | PeerError::Tls { reason, .. } => reason,
             PeerError::Rejected { reason, .. } => reason,
         }
     }
@@ -76,34 +89,8 @@ pub struct DataConnection {
     pub generation: u64,
     /// The highest feature level that it supports.
     level_max: Level,
-    pub stream: TcpStream,
-}
-
-/// A data connection in transit from the runtime that accepted it to the runtime that will use it.
-struct Accepted {
-    node_id: NodeId,
-    incarnation_id: u64,
-    generation: u64,
-    level_max: Level,
-    stream: DetachedStream,
-}
-
-/// Yields the data connections that other nodes open.
-pub struct PeerListener {
-    accepted: mpsc::Receiver<Accepted>,
-}
-
-impl PeerListener {
-    /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
-    pub async fn accept(&mut self) -> Option<DataConnection> {
-        loop {
-            let Accepted { node_id, incarnation_id, generation, level_max, stream } = self.accepted.recv().await?;
-            match net::attach(stream) {
-                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, level_max, stream }),
-                Err(error) => tracing::warn!(%node_id, %error, "failed to register a peer connection with the runtime"),
-            }
-        }
-    }
+    /// Every write must be flushed; [`Stream::send`] does that.
+    pub stream: Stream,
 }
 
 /// The identity that this node presents in handshakes.
@@ -118,6 +105,8 @@ pub struct Local {
     /// The clusters that lost their majority and were replaced by this node's cluster. Set with `membership`.
     pub former_clusters: OnceLock<Vec<u128>>,
     pub level: Arc<LevelTracker>,
+    /// `None` in open mode.
+    pub tls: Option<Tls>,
 }
 
 impl Local {
@@ -202,7 +191,14 @@ impl Peers {
     pub(crate) async fn connect(&self, node_id: NodeId, purpose: Purpose) -> Result<DataConnection, PeerError> {
         let mut last = PeerError::UnknownNode(node_id);
         for address in self.addresses(node_id) {
-            match self.connect_to(&address, node_id, purpose).await {
+            let greeted = self.greet(&address, &self.hello(node_id, purpose)).await.and_then(|(stream, answer)| {
+                // A learned address comes from a hello, so it may be a stranger's.
+                if (self.lookup)(node_id).address.as_ref() == Some(&address) {
+                    self.stop_if_told(&address, &answer);
+                }
+                self.check_verdict(&address, node_id, &answer).map(|()| (stream, answer))
+            });
+            match greeted {
                 Ok((stream, answer)) => {
                     let (incarnation_id, generation) = (answer.incarnation_id, answer.membership.generation);
                     let level_max = answer.levels.supported.max;
@@ -220,7 +216,7 @@ impl Peers {
         let addresses = self.addresses(node_id);
         for address in &addresses {
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, net::connect(address)).await;
-            if !matches!(connected, Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused) {
+            if !matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused) {
                 return false;
             }
         }
@@ -234,33 +230,47 @@ impl Peers {
         learned.into_iter().chain(known).collect()
     }
 
-    /// Connects to an address and performs the handshake. A `node_id` of 0 accepts any node.
+    /// Connects to an address that the operator has configured or the metadata lists, and performs the handshake. A
+    /// `node_id` of 0 accepts any node.
     pub async fn connect_to(
         &self,
         address: &str,
         node_id: NodeId,
         purpose: Purpose,
-    ) -> Result<(TcpStream, HelloReply), PeerError> {
-        let (stream, answer) = self.greet(address, node_id, purpose).await?;
+    ) -> Result<(Stream, HelloReply), PeerError> {
+        let (stream, answer) = self.greet(address, &self.hello(node_id, purpose)).await?;
+        self.stop_if_told(address, &answer);
+        self.check_verdict(address, node_id, &answer).map(|()| (stream, answer))
+    }
+
+    /// Stops this node if `answer` shows that its release is too old or that its cluster was replaced.
+    fn stop_if_told(&self, address: &str, answer: &HelloReply) {
+        match answer.verdict {
+            Verdict::Incompatible => {
+                // The node watches the tracker for a failed check.
+                let _ = self.level().check_reached(answer.levels.applied);
+            }
+            Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
+                self.superseded_by.send_replace(Some(address.to_owned()));
+            }
+            _ => {}
+        }
+    }
+
+    fn check_verdict(&self, address: &str, node_id: NodeId, answer: &HelloReply) -> Result<(), PeerError> {
         let rejected = |reason| PeerError::Rejected { node_id, address: address.to_owned(), reason };
         match answer.verdict {
             Verdict::Welcome if answer.membership.generation < self.generation(answer.node_id) => {
                 Err(rejected("its data directory was replaced by another one"))
             }
-            Verdict::Welcome => {
-                self.problems.solved(address);
-                Ok((stream, answer))
-            }
+            Verdict::Welcome => Ok(()),
             Verdict::Incompatible => {
                 self.problems.incompatible(answer.node_id, address, PeerLevels::of(self.level()), answer.levels);
-                // A failed check stops this node.
-                let _ = self.level().check_reached(answer.levels.applied);
                 Err(rejected("no feature level suits both nodes"))
             }
             Verdict::OtherCluster => Err(rejected("it belongs to another cluster")),
             Verdict::OtherNode => Err(rejected("another node listens there")),
             Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
-                self.superseded_by.send_replace(Some(address.to_owned()));
                 Err(rejected("its cluster has replaced this one"))
             }
             Verdict::Replaced => {
@@ -287,153 +297,89 @@ impl Peers {
         ((answer.node_id, answer.incarnation_id) == (node_id, incarnation_id)).then_some(answer.membership)
     }
 
-    /// Asks the node at `address` for its identity, whichever cluster it belongs to.
+    /// Asks the node at `address` for its identity, whichever cluster it belongs to. Unless that is this node's
+    /// cluster, only the [`handshake::fingerprint`] of the cluster id in the reply is meaningful.
     pub async fn probe(&self, address: &str) -> Result<HelloReply, PeerError> {
         // Address it as node 0. A hello with its own id would make it conclude that it is already a member.
-        Ok(self.greet(address, NodeId::NONE, Purpose::Control).await?.1)
+        Ok(self.greet(address, &self.hello(NodeId::NONE, Purpose::Control)).await?.1)
     }
 
-    /// Connects and exchanges the handshake, without checking the verdict.
-    async fn greet(
-        &self,
-        address: &str,
-        node_id: NodeId,
-        purpose: Purpose,
-    ) -> Result<(TcpStream, HelloReply), PeerError> {
-        let unreachable = |reason: String| PeerError::Unreachable { node_id, address: address.to_owned(), reason };
-        let connected = tokio::time::timeout(self.backoff.scale(CONNECT_TIMEOUT), net::connect(address)).await;
-        let mut stream = connected
-            .map_err(|_| unreachable("connection timed out".into()))?
-            .map_err(|error| unreachable(error.to_string()))?;
-        let hello = Hello {
+    /// Returns true if the sender of `hello` answers at its address, as a member of the cluster that it has named.
+    async fn confirms(&self, hello: &Hello) -> bool {
+        // The question must change nothing over there, so it carries no address to learn and no level to stop for.
+        let question = Hello {
+            membership: hello.membership,
+            address: String::new(),
+            levels: PeerLevels { supported: self.level().supported(), applied: Level::FIRST },
+            ..self.hello(hello.from, Purpose::Control)
+        };
+        let Ok((_, answer)) = self.try_greet(&hello.address, &question).await else { return false };
+        (answer.membership, answer.node_id, answer.incarnation_id)
+            == (hello.membership, hello.from, hello.incarnation_id)
+    }
+
+    fn hello(&self, to: NodeId, purpose: Purpose) -> Hello {
+        Hello {
             purpose,
             membership: self.local.membership(),
             from: self.local.node_id,
             incarnation_id: self.local.incarnation_id,
-            to: node_id,
+            to,
             address: self.local.address.clone(),
             levels: PeerLevels::of(self.level()),
+        }
+    }
+
+    /// Like [`Peers::try_greet`], but logs a TLS failure, which persists until the operator acts.
+    async fn greet(&self, address: &str, hello: &Hello) -> Result<(Stream, HelloReply), PeerError> {
+        let greeted = self.try_greet(address, hello).await;
+        if let Err(PeerError::Tls { reason, .. }) = &greeted
+            && self.problems.is_new(address, reason)
+        {
+            tracing::warn!(address, reason, "failed to secure the connection to a node");
+        }
+        greeted
+    }
+
+    /// Connects and exchanges the handshake, without checking the verdict.
+    async fn try_greet(&self, address: &str, hello: &Hello) -> Result<(Stream, HelloReply), PeerError> {
+        let node_id = hello.to;
+        let unreachable = |reason: String| PeerError::Unreachable { node_id, address: address.to_owned(), reason };
+        let connected = tokio::time::timeout(self.backoff.scale(CONNECT_TIMEOUT), net::connect(address)).await;
+        let socket = connected
+            .map_err(|_| unreachable("connection timed out".into()))?
+            .map_err(|error| unreachable(error.to_string()))?;
+        let greeted = async {
+            let mut stream = match &self.local.tls {
+                Some(tls) => tls.connect_peer(socket).await?,
+                None => Stream::from(socket),
+            };
+            handshake::greet(&mut stream, hello).await.map(|answer| (stream, answer))
         };
-        let answer = handshake::greet(&mut stream, &hello, &self.backoff).await;
-        let answer = answer.map_err(|error| unreachable(describe_unanswered(&error)))?;
-        Ok((stream, answer))
+        let greeted = tokio::time::timeout(self.backoff.scale(HANDSHAKE_TIMEOUT), greeted).await;
+        greeted.map_err(|_| unreachable("handshake timed out".into()))?.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                PeerError::Tls { node_id, address: address.to_owned(), reason: format!("{error}. {TLS_REMEDY}") }
+            }
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => unreachable(
+                "it closed the connection; it may be stopping, or run an older release, or its log gives the reason"
+                    .into(),
+            ),
+            _ => unreachable(error.to_string()),
+        })
     }
 
     /// Records the address that a node has advertised.
     pub fn learn(&self, node_id: NodeId, address: &str) {
-        if !address.is_empty() {
-            self.learned.lock().insert(node_id, address.to_owned());
+        if address.is_empty() {
+            return;
         }
-    }
-}
-
-/// Accepts connections from other nodes and dispatches them by purpose.
-pub struct Acceptor {
-    peers: Peers,
-    requests: mpsc::Sender<Incoming>,
-    data: mpsc::Sender<Accepted>,
-    /// The latest hello in which another cluster addressed this node as one of its members.
-    foreign: watch::Sender<Option<Hello>>,
-}
-
-impl Acceptor {
-    /// Creates an acceptor, with receivers for control requests, data connections and hellos from other clusters.
-    pub fn new(peers: Peers) -> (Self, mpsc::Receiver<Incoming>, PeerListener, watch::Receiver<Option<Hello>>) {
-        let (requests, incoming) = mpsc::channel(DATA_BACKLOG);
-        let (data, accepted) = mpsc::channel(DATA_BACKLOG);
-        let (foreign, foreign_hellos) = watch::channel(None);
-        (Acceptor { peers, requests, data, foreign }, incoming, PeerListener { accepted }, foreign_hellos)
-    }
-
-    /// Accepts connections until the runtime shuts down.
-    pub async fn run(self, listener: TcpListener) {
-        let (this, slots) = (Arc::new(self), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
-        loop {
-            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
-            match listener.accept().await {
-                Ok((stream, _)) => {
-                    let this = Arc::clone(&this);
-                    tokio::spawn(async move {
-                        if let Err(error) = this.handle_connection(stream).await {
-                            tracing::debug!(%error, "failed to complete the handshake with a peer");
-                        }
-                        drop(slot);
-                    });
-                }
-                Err(error) => {
-                    // Most likely the process is out of file descriptors. Wait for some to be closed.
-                    tracing::warn!(%error, "failed to accept a peer connection");
-                    tokio::time::sleep(CONNECT_TIMEOUT).await;
-                }
-            }
+        let mut learned = self.learned.lock();
+        if learned.len() >= LEARNED_MAX {
+            // Only made-up node ids fill the table. The metadata and later handshakes supply the real addresses.
+            learned.clear();
         }
-    }
-
-    async fn handle_connection(&self, mut stream: TcpStream) -> std::io::Result<()> {
-        let hello = handshake::receive(&mut stream, &self.peers.backoff).await?;
-        let local = &self.peers.local;
-        let (membership, levels) = (local.membership(), PeerLevels::of(&local.level));
-        let verdict = match verdict(&hello, local.node_id, membership.cluster_id) {
-            // A joining node has no generation yet.
-            Verdict::Welcome
-                if hello.purpose != Purpose::Join
-                    && hello.membership.generation < self.peers.generation(hello.from) =>
-            {
-                Verdict::Replaced
-            }
-            Verdict::OtherCluster if self.peers.former_clusters().contains(&hello.membership.cluster_id) => {
-                Verdict::Replaced
-            }
-            Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
-            verdict => verdict,
-        };
-        let answer =
-            HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id, levels };
-        handshake::answer(&mut stream, &answer).await?;
-        if verdict == Verdict::Incompatible {
-            self.peers.problems.incompatible(hello.from, &hello.address, levels, hello.levels);
-            // Only a member knows the cluster's level. A failed check stops this node.
-            if hello.purpose != Purpose::Join {
-                let _ = local.level.check_reached(hello.levels.applied);
-            }
-        }
-        if verdict == Verdict::OtherCluster && hello.membership.cluster_id != 0 && hello.to == local.node_id {
-            let earlier = self.foreign.send_replace(Some(hello.clone()));
-            if earlier.is_none() && membership.cluster_id != 0 {
-                tracing::error!(member = %hello.address, "another cluster lists this node; there may be two clusters");
-            }
-        }
-        if verdict != Verdict::Welcome {
-            return Ok(());
-        }
-        if hello.purpose != Purpose::Join {
-            self.peers.learn(hello.from, &hello.address);
-        }
-        match hello.purpose {
-            Purpose::Control | Purpose::Join => control::serve(stream, hello, self.requests.clone()).await,
-            Purpose::Data => {
-                let (node_id, incarnation_id, generation) =
-                    (hello.from, hello.incarnation_id, hello.membership.generation);
-                let level_max = hello.levels.supported.max;
-                let accepted =
-                    Accepted { node_id, incarnation_id, generation, level_max, stream: net::detach(stream)? };
-                // If the listener is gone, dropping the connection closes it.
-                let _ = self.data.send(accepted).await;
-            }
-        }
-        Ok(())
-    }
-}
-
-fn verdict(hello: &Hello, node_id: NodeId, cluster_id: u128) -> Verdict {
-    let theirs = hello.membership.cluster_id;
-    let joins = hello.purpose == Purpose::Join && theirs == 0 && cluster_id != 0;
-    if !joins && (theirs != cluster_id || cluster_id == 0) {
-        Verdict::OtherCluster
-    } else if hello.to != NodeId::NONE && hello.to != node_id {
-        Verdict::OtherNode
-    } else {
-        Verdict::Welcome
+        learned.insert(node_id, address.to_owned());
     }
 }
 

@@ -9,7 +9,6 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt;
 use walrus_common::types::NodeId;
 
 use crate::frame::read_frame;
@@ -33,7 +32,7 @@ impl From<RpcError> for io::Error {
 
 /// Sends `request`, which is one encoded [frame](crate::frame), and returns the kind and body of the response.
 pub async fn exchange(connection: &mut DataConnection, request: &[u8]) -> Result<(u8, Bytes), RpcError> {
-    connection.stream.write_all(request).await.map_err(RpcError::NotSent)?;
+    connection.stream.send(request).await.map_err(RpcError::NotSent)?;
     let response = read_frame(&mut connection.stream, &mut BytesMut::new()).await.map_err(RpcError::Unknown)?;
     response.ok_or_else(|| RpcError::Unknown(io::ErrorKind::UnexpectedEof.into()))
 }
@@ -58,7 +57,7 @@ impl RpcPool {
     pub async fn connect(&self, node_id: NodeId) -> io::Result<DataConnection> {
         let mut connection = self.peers.connect_data(node_id).await.map_err(io::Error::other)?;
         connection.stream.set_nodelay(true)?;
-        connection.stream.write_u8(self.protocol).await?;
+        connection.stream.send(&[self.protocol]).await?;
         Ok(connection)
     }
 

@@ -2,6 +2,8 @@
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use walrus_common::platform::net::TcpListener;
+
 use super::*;
 use crate::control::Control;
 
@@ -20,21 +22,40 @@ fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, new
         membership,
         former_clusters: OnceLock::new(),
         level,
+        tls: None,
     };
-    let of_others = of_others.to_owned();
-    let known =
-        move |node_id| NodeRecord { address: (node_id == NodeId(1)).then(|| of_others.clone()), generation: newest };
+    // Nodes 1 and 2 know each other.
+    let (own_id, of_others) = (node_id.0, of_others.to_owned());
+    let known = move |node_id: NodeId| NodeRecord {
+        address: (node_id.0 + own_id == 3 && !of_others.is_empty()).then(|| of_others.clone()),
+        generation: newest,
+    };
     Peers::new(Arc::new(local), Arc::new(known), Backoff::default())
+}
+
+async fn bind() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    (listener, address)
+}
+
+#[tokio::test]
+async fn a_stranger_at_a_learned_address_cannot_stop_a_node() {
+    let (listener, address) = bind().await;
+    let (node, stranger) = (peers(NodeId(1), "", ""), peers(NodeId(2), &address, ""));
+    stranger.level().set_applied(Level(3));
+    tokio::spawn(Acceptor::new(stranger).0.run(listener));
+    node.learn(NodeId(2), &address);
+    assert!(node.connect_data(NodeId(2)).await.unwrap_err().to_string().contains("feature level"));
+    assert_eq!(node.level().refusal(), None);
 }
 
 /// A machine that was declared dead and replaced comes back with its old data.
 #[tokio::test]
 async fn a_replaced_data_directory_is_rejected_in_both_directions() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let (acceptor, ..) = Acceptor::new(of_generations(NodeId(1), &address, "", 1, 1));
-    let here = acceptor.peers.clone();
-    tokio::spawn(acceptor.run(listener));
+    let (listener, address) = bind().await;
+    let here = of_generations(NodeId(1), &address, "", 1, 1);
+    tokio::spawn(Acceptor::new(here.clone()).0.run(listener));
     let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
     let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
     assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
@@ -48,9 +69,9 @@ async fn a_replaced_data_directory_is_rejected_in_both_directions() {
 #[tokio::test]
 async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
     for listener_is_old in [false, true] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (listening, calling) = (peers(NodeId(1), &address, ""), peers(NodeId(2), "", &address));
+        let ((listener, address), (back, back_address)) = (bind().await, bind().await);
+        let (listening, calling) = (peers(NodeId(1), &address, &back_address), peers(NodeId(2), "", &address));
+        tokio::spawn(Acceptor::new(calling.clone()).0.run(back));
         let (old, new) = if listener_is_old { (&listening, &calling) } else { (&calling, &listening) };
         // Bypasses the range of this node, as if it were a newer release.
         new.level().set_applied(Level(3));
@@ -64,8 +85,7 @@ async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
 /// That release rejects the reply for its version, which it reports. A closed connection would tell it nothing.
 #[tokio::test]
 async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let (listener, address) = bind().await;
     let (acceptor, _requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
     tokio::spawn(acceptor.run(listener));
     let (version, purpose) = (9_u32.to_le_bytes(), (Purpose::Control as u32).to_le_bytes());
@@ -78,8 +98,7 @@ async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
 
 #[tokio::test]
 async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let (listener, address) = bind().await;
     let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
     let node = tokio::spawn(acceptor.run(listener));
     let client = peers(NodeId(2), "", &address);

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::AsyncWriteExt;
-use walrus_common::platform::net::TcpStream;
-use walrus_common::platform::{exec, net};
+use tokio::time::Instant;
+use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::Metadata;
 use walrus_metadata::state::{SegmentAt, SegmentInfo, State};
+use walrus_peer::frame::FRAME_TIMEOUT;
+use walrus_security::Stream;
 use walrus_store::{BatchError, Role, Segment, SegmentSpec, StoreError};
 
 use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
@@ -78,7 +79,7 @@ enum Registration {
 pub async fn serve(
     replicas: &Arc<LocalReplicas>,
     metadata: &Metadata,
-    mut stream: TcpStream,
+    mut stream: Stream,
     number: u64,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -97,6 +98,8 @@ pub async fn serve(
     let outbox = Arc::clone(&incoming.outbox);
     let mut input = BytesMut::with_capacity(READ_BYTES);
     let mut bytes_since_yield = 0;
+    // Set while reads complete no frame.
+    let mut unfinished_since = None;
     loop {
         if bytes_since_yield >= READ_BYTES {
             // A busy stream's socket is never empty, so the task would not yield by itself.
@@ -108,11 +111,17 @@ pub async fn serve(
             ready = stream.readable(), if incoming.throttled.is_none() => {
                 ready?;
                 input.reserve(READ_BYTES);
-                match net::read_into(&stream, &mut input) {
+                match stream.read_into(&mut input) {
                     Ok((0, _)) => return Ok(()),
                     Ok((bytes, _)) => {
                         bytes_since_yield += bytes;
+                        let buffered = input.len();
                         incoming.handle_all(&mut input).await?;
+                        if input.len() < buffered {
+                            unfinished_since = None;
+                        } else if unfinished_since.get_or_insert_with(Instant::now).elapsed() > FRAME_TIMEOUT {
+                            return Err(io::ErrorKind::TimedOut.into());
+                        }
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     Err(error) => return Err(error),
@@ -124,7 +133,7 @@ pub async fn serve(
         }
         incoming.acknowledge();
         if !incoming.out.is_empty() {
-            stream.write_all(&incoming.out).await?;
+            stream.send(&incoming.out).await?;
             incoming.out.clear();
         }
     }

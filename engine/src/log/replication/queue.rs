@@ -7,19 +7,22 @@
 //!  any other batch ──────────────▶ queue ──▶ sent with the next urgent batch, or after 2 ms
 //! ```
 //! The delay saves messages. Each one wakes the follower, which at moderate load costs more than storing the record.
+//!
+//! With TLS the appending thread only wakes the sender task, so that it does not encrypt once per follower.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use walrus_common::platform::net::TcpStream;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
+use walrus_security::Stream;
 use walrus_store::{Batch, Segment};
 
 use super::messages::Message;
@@ -44,6 +47,8 @@ pub struct ReplicaQueue {
     pub(super) waiting: Mutex<Waiting>,
     /// The thread that holds this lock sends for all segments. Lock it before `waiting`.
     outgoing: Mutex<Option<Outgoing>>,
+    /// Whether the connection uses TLS.
+    is_tls: AtomicBool,
     /// When the connection was lost, or `None` while connected.
     disconnected_since: Mutex<Option<Instant>>,
     pub(super) wake: Notify,
@@ -124,6 +129,7 @@ impl ReplicaQueue {
             waiting_bytes_max,
             waiting: Mutex::default(),
             outgoing: Mutex::new(None),
+            is_tls: AtomicBool::new(false),
             disconnected_since: Mutex::new(Some(Instant::now())),
             wake: Notify::new(),
         }
@@ -201,10 +207,13 @@ impl ReplicaQueue {
     }
 
     /// Sends the queued items on the calling thread if any are due. The sender task handles partial writes, errors and
-    /// items that arrive meanwhile.
+    /// items that arrive meanwhile. With TLS it handles everything.
     pub fn send_due(&self) {
         if !self.is_due() {
             return;
+        }
+        if self.is_tls.load(Ordering::Relaxed) {
+            return self.wake();
         }
         // If the lock is taken, its holder checks the deadline again after unlocking.
         let Some(mut outgoing) = self.outgoing.try_lock() else { return };
@@ -230,7 +239,8 @@ impl ReplicaQueue {
     }
 
     /// Starts sending on a new connection.
-    pub(super) fn connect(&self, stream: &Arc<TcpStream>) {
+    pub(super) fn connect(&self, stream: &Arc<Stream>) {
+        self.is_tls.store(stream.is_tls(), Ordering::Relaxed);
         *self.outgoing.lock() = Some(Outgoing::new(Arc::clone(stream)));
         self.waiting.lock().connected = true;
         *self.disconnected_since.lock() = None;
@@ -271,7 +281,10 @@ mod tests {
     use tokio::io::AsyncReadExt;
     use walrus_common::platform::net::{bind, connect};
     use walrus_common::types::{Durability, Epoch, PartitionId};
+    use walrus_security::tls::{Tls, TlsPaths};
     use walrus_store::{Observer, SegmentSpec, SplitPolicy, Store, StoreConfig};
+    use walrus_testkit::WAIT_TIMEOUT;
+    use walrus_testkit::secure::SecurityFiles;
 
     use super::*;
     use crate::log::replication::messages::APPEND_HEAD_BYTES;
@@ -318,7 +331,7 @@ mod tests {
         let queue = ReplicaQueue::new(NodeId(2), 64 << 20);
         assert!(!queue.push_batch(&segment, at, &batch, true), "there is no connection");
 
-        queue.connect(&Arc::new(stream.expect("connects")));
+        queue.connect(&Arc::new(stream.expect("connects").into()));
         assert!(queue.push_batch(&segment, at, &batch, false));
         queue.send_due();
         assert!(queue.due().is_some(), "the batch is delayed");
@@ -332,5 +345,40 @@ mod tests {
         queue.hurry();
         assert!(queue.send().expect("sent"), "the sender task sends everything");
         other_end.read_exact(&mut vec![0; each]).await.expect("the batch arrives");
+    }
+
+    #[tokio::test]
+    async fn with_tls_only_the_sender_task_writes_and_a_slow_follower_gets_the_last_byte() {
+        let dir = SecurityFiles::generate();
+        let paths = TlsPaths { dir: dir.node_dir(1, "127.0.0.1"), listener: None, client_ca: None };
+        let tls = Tls::load(paths).expect("is valid");
+        let listener = bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let (near, far) = tokio::join!(connect(&address), listener.accept());
+        let (near, far) =
+            tokio::join!(tls.connect_peer(near.expect("connects")), tls.accept_peer(far.expect("accepts").0));
+        let (near, mut follower) = (Arc::new(near.expect("is trusted")), far.expect("is trusted"));
+        let queue = ReplicaQueue::new(NodeId(2), 64 << 20);
+        queue.connect(&near);
+
+        // Each message fits into the TLS session, so the one that fills the socket is accepted but not sent.
+        let mut sent = Vec::new();
+        while !near.has_unsent() {
+            let message = vec![(sent.len() % 251) as u8; 30_000];
+            sent.extend_from_slice(&message);
+            assert!(queue.push(Item::Message(message)));
+            queue.send_due();
+            assert!(queue.due().is_some(), "the appending thread has written");
+            assert_eq!(queue.send().expect("is connected"), !near.has_unsent());
+        }
+        let sender_task = async {
+            while !queue.send().expect("is connected") {
+                near.writable().await.expect("is connected");
+            }
+        };
+        let mut received = vec![0; sent.len()];
+        let both = async { tokio::join!(sender_task, follower.read_exact(&mut received)).1 };
+        tokio::time::timeout(WAIT_TIMEOUT, both).await.expect("the tail is flushed").expect("is read");
+        assert!(received == sent, "the bytes differ");
     }
 }

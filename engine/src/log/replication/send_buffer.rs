@@ -5,7 +5,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use walrus_common::platform::net::TcpStream;
+use walrus_security::Stream;
 use walrus_store::Batch;
 
 use super::messages::{APPEND_HEAD_BYTES, append_head};
@@ -19,7 +19,7 @@ const SLICES_MAX: usize = 64;
 /// A connection and the data that has left the queue but is not sent yet.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    stream: Arc<TcpStream>,
+    stream: Arc<Stream>,
     pieces: VecDeque<Piece>,
     /// Number of bytes of the first piece that have been sent.
     sent: usize,
@@ -45,13 +45,13 @@ impl Piece {
 }
 
 impl Outgoing {
-    pub(super) fn new(stream: Arc<TcpStream>) -> Self {
+    pub(super) fn new(stream: Arc<Stream>) -> Self {
         Outgoing { stream, pieces: VecDeque::new(), sent: 0, bytes: 0 }
     }
 
-    /// Returns true if no data is left to send.
+    /// Returns true if no data is left to send, here or in the TLS session.
     pub(super) fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.pieces.is_empty() && !self.stream.has_unsent()
     }
 
     /// Moves items from the queue into this buffer, up to about [`ROUND_BYTES`].
@@ -90,7 +90,10 @@ impl Outgoing {
             };
             self.advance(written);
         }
-        Ok(true)
+        match self.stream.try_flush() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
+            flushed => flushed.map(|()| true),
+        }
     }
 
     fn slices(&self) -> Vec<IoSlice<'_>> {

@@ -6,13 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
-use walrus_common::platform::net;
-use walrus_common::platform::net::TcpStream;
 use walrus_common::types::Epoch;
 use walrus_metadata::Metadata;
 use walrus_peer::{DataConnection, Peers};
+use walrus_security::Stream;
 
 use super::leader::LedSegments;
 use super::messages::{Message, Purpose, next_message};
@@ -84,7 +82,7 @@ impl Sender {
     async fn serve(&self, connection: DataConnection) -> io::Result<()> {
         let DataConnection { node_id, generation, mut stream, .. } = connection;
         stream.set_nodelay(true)?;
-        stream.write_u8(Purpose::Replicate as u8).await?;
+        stream.send(&[Purpose::Replicate as u8]).await?;
         let stream = Arc::new(stream);
         self.queue.connect(&stream);
         for (segment, leading) in self.led.all() {
@@ -170,11 +168,11 @@ impl Sender {
     }
 
     /// Handles all responses that are available on the socket. Returns false if there were none.
-    fn read(&self, stream: &TcpStream, input: &mut BytesMut) -> io::Result<bool> {
+    fn read(&self, stream: &Stream, input: &mut BytesMut) -> io::Result<bool> {
         let mut any = false;
         loop {
             input.reserve(READ_BYTES);
-            let all = match net::read_into(stream, input) {
+            let all = match stream.read_into(input) {
                 Ok((0, _)) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok((_, all)) => all,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(any),

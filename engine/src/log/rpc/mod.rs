@@ -9,16 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::AsyncWriteExt;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
-use walrus_common::platform::net::TcpStream;
 use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid};
 use walrus_metadata::CaughtUp;
 use walrus_metadata::state::State;
 use walrus_peer::frame::read_frame;
 use walrus_peer::{DataConnection, rpc};
+use walrus_security::Stream;
 #[cfg(feature = "sim")]
 use walrus_store::Certainty;
 use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
@@ -103,7 +102,7 @@ async fn ask_on(log: &Log, mut connection: DataConnection, request: &[u8]) -> io
 }
 
 /// Serves the requests of one connection.
-pub async fn serve(log: &Arc<Log>, mut stream: TcpStream) -> io::Result<()> {
+pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
     while let Some(frame) = read_frame(&mut stream, &mut input).await? {
@@ -113,7 +112,7 @@ pub async fn serve(log: &Arc<Log>, mut stream: TcpStream) -> io::Result<()> {
             break;
         }
         let (reply, batches) = answer(log, call, &batches).await;
-        stream.write_all(&encode_call(&reply, &batches)).await?;
+        stream.send(&encode_call(&reply, &batches)).await?;
     }
     Ok(())
 }

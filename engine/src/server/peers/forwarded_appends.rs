@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use walrus_common::platform::net::TcpStream;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
 use walrus_peer::frame::read_frame;
+use walrus_security::Stream;
 
 use crate::broker::forward::REPLY_TIMEOUT;
 use crate::broker::forward::generations::Sender;
@@ -31,7 +31,7 @@ const _: () = assert!(CATCH_UP_TIMEOUT.as_millis() < REPLY_TIMEOUT.as_millis());
 const KEPT_BYTES: usize = 1 << 20;
 
 /// Serves the requests of one connection, until the node stops.
-pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: TcpStream) -> io::Result<()> {
+pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Stream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
     let mut stopped = std::pin::pin!(broker.log.shutdown.stopped());
@@ -54,7 +54,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Tcp
         }
         let length = (reply.len() - PREFIX_BYTES) as u32;
         reply[..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
-        stream.write_all(&reply).await?;
+        stream.send(&reply).await?;
         if was_large && input.is_empty() {
             input = BytesMut::new();
         }
@@ -62,11 +62,11 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Tcp
 }
 
 /// Notifies the sender that no further request will be read, so that it can safely retry one in flight on another node.
-async fn send_stopping(mut stream: TcpStream) -> io::Result<()> {
+async fn send_stopping(mut stream: Stream) -> io::Result<()> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + 1);
     put_prefix(&mut frame, 1);
     frame.put_u8(STOPPING);
-    stream.write_all(&frame).await?;
+    stream.send(&frame).await?;
     stream.shutdown().await?;
     // Closing a socket with unread input sends a TCP reset, which could destroy the frame.
     while stream.read(&mut [0; 4096]).await? > 0 {}

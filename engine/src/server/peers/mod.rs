@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
-use walrus_common::platform::net::TcpStream;
 use walrus_peer::{DataConnection, PeerListener};
+use walrus_security::Stream;
 
 use crate::admin;
 use crate::broker::Broker;
@@ -73,7 +73,7 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
 }
 
 /// Serves a replication stream or replica requests, which operate on segments and bypass the broker.
-async fn serve_log(broker: &Arc<Broker>, purpose: Purpose, stream: TcpStream, number: u64) -> io::Result<()> {
+async fn serve_log(broker: &Arc<Broker>, purpose: Purpose, stream: Stream, number: u64) -> io::Result<()> {
     if purpose == Purpose::Call {
         return rpc::serve(&broker.log, stream).await;
     }

@@ -9,7 +9,7 @@ use openraft::{BasicNode, ChangeMembers, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::{Member, NodeId};
-use walrus_peer::handshake::Purpose;
+use walrus_peer::handshake::{Purpose, fingerprint};
 use walrus_peer::{Peers, REPLACED, control};
 
 use crate::MetadataError;
@@ -64,7 +64,8 @@ pub(crate) async fn ask_to_join(
 ) -> Result<Joined, String> {
     let (stream, answer) =
         peers.connect_to(address, NodeId::NONE, Purpose::Join).await.map_err(|error| error.to_string())?;
-    if last.is_some_and(|last| last.cluster_id != format!("{:032x}", answer.membership.cluster_id)) {
+    let of_records = |last: &Member| u128::from_str_radix(&last.cluster_id, 16).ok().map(fingerprint);
+    if last.is_some_and(|last| of_records(last) != Some(fingerprint(answer.membership.cluster_id))) {
         return Err(
             "it belongs to a different cluster than the local records; use another --data-dir to join it".into()
         );

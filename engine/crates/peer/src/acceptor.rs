@@ -1,0 +1,230 @@
+//! Accepts connections on the peer port, and hands them on once their handshake is complete.
+//!
+//! ```text
+//! accept ─▶ login slot: TLS, hello ─┬─▶ control connection, on the Raft thread
+//!                                   ├─▶ data connection, to the `PeerListener`
+//!                                   └─▶ one join request, still within the slot
+//! ```
+//! **Invariant:** no hello stops this node. In open mode anyone can send one, so a hello that would be fatal only makes
+//! the node open a connection of its own to check.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use walrus_common::level::Level;
+use walrus_common::platform::net::{TcpListener, TcpStream};
+use walrus_common::types::NodeId;
+use walrus_security::Stream;
+use walrus_security::login_slots::{LoginSlots, SLOTS};
+use walrus_security::tls::DetachedStream;
+
+use crate::compatibility::PeerLevels;
+use crate::control::{self, Incoming};
+use crate::handshake::{self, Hello, HelloReply, Membership, Purpose, Verdict};
+use crate::problems::Problems;
+use crate::served::Served;
+use crate::{CONNECT_TIMEOUT, DataConnection, Peers, TLS_REMEDY};
+
+/// Capacity of the queues of accepted data connections and of incoming control requests.
+const BACKLOG: usize = 64;
+/// Maximum number of concurrent connections that check a hello.
+const CHECKS_MAX: usize = 4;
+
+/// Yields the data connections that other nodes open.
+pub struct PeerListener {
+    accepted: mpsc::Receiver<(Hello, DetachedStream)>,
+}
+
+impl PeerListener {
+    /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
+    pub async fn accept(&mut self) -> Option<DataConnection> {
+        loop {
+            let (Hello { from: node_id, incarnation_id, membership, levels, .. }, stream) =
+                self.accepted.recv().await?;
+            let (generation, level_max) = (membership.generation, levels.supported.max);
+            match stream.attach() {
+                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, level_max, stream }),
+                Err(error) => tracing::warn!(%node_id, %error, "failed to register a peer connection with the runtime"),
+            }
+        }
+    }
+}
+
+/// Accepts connections from other nodes and dispatches them by purpose.
+pub struct Acceptor {
+    peers: Peers,
+    /// The runtime that serves control connections.
+    control_runtime: Handle,
+    served: Served,
+    requests: mpsc::Sender<Incoming>,
+    data: mpsc::Sender<(Hello, DetachedStream)>,
+    /// The latest confirmed hello in which another cluster addressed this node as one of its members.
+    foreign: watch::Sender<Option<Hello>>,
+    checks: Semaphore,
+    /// Separate from those of outgoing connections, which strangers therefore cannot crowd out of the log.
+    problems: Problems,
+}
+
+impl Acceptor {
+    /// Creates an acceptor, with receivers for control requests, data connections and hellos from other clusters.
+    /// Control connections will be served on the current runtime.
+    pub fn new(peers: Peers) -> (Self, mpsc::Receiver<Incoming>, PeerListener, watch::Receiver<Option<Hello>>) {
+        let (requests, incoming) = mpsc::channel(BACKLOG);
+        let (data, accepted) = mpsc::channel(BACKLOG);
+        let (foreign, foreign_hellos) = watch::channel(None);
+        let acceptor = Acceptor {
+            peers,
+            control_runtime: Handle::current(),
+            served: Served::default(),
+            requests,
+            data,
+            foreign,
+            checks: Semaphore::new(CHECKS_MAX),
+            problems: Problems::default(),
+        };
+        (acceptor, incoming, PeerListener { accepted }, foreign_hellos)
+    }
+
+    /// Accepts connections and performs their handshakes, until the future is dropped. Strangers can keep it busy, so
+    /// it must not run on the Raft thread.
+    pub async fn run(self, listener: TcpListener) {
+        let (this, slots, mut handshakes) = (Arc::new(self), LoginSlots::new(SLOTS), JoinSet::new());
+        loop {
+            let (socket, from) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    // Most likely the process is out of file descriptors. Wait for some to be closed.
+                    tracing::warn!(%error, "failed to accept a peer connection");
+                    tokio::time::sleep(CONNECT_TIMEOUT).await;
+                    continue;
+                }
+            };
+            let (slot, this) = (slots.acquire().await, Arc::clone(&this));
+            while handshakes.try_join_next().is_some() {}
+            handshakes.spawn(async move {
+                match slot.run(this.handle_connection(socket, from)).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => this.log_failure(from, &error),
+                    Err(lost) => this.log_rejection(from, &lost.to_string()),
+                }
+            });
+        }
+    }
+
+    fn log_failure(&self, from: SocketAddr, error: &io::Error) {
+        match error.kind() {
+            io::ErrorKind::InvalidData => self.log_rejection(from, &format!("{error}. {TLS_REMEDY}")),
+            io::ErrorKind::InvalidInput => self.log_rejection(from, &error.to_string()),
+            // Health checks and `Peers::is_gone` connect and close.
+            _ => tracing::debug!(%from, %error, "failed to complete the handshake with a peer"),
+        }
+    }
+
+    fn log_rejection(&self, from: SocketAddr, reason: &str) {
+        if self.problems.is_new(&from.ip().to_string(), reason) {
+            tracing::warn!(%from, reason, "rejected a connection to the peer port");
+        }
+    }
+
+    async fn handle_connection(&self, socket: TcpStream, from: SocketAddr) -> io::Result<()> {
+        let mut stream = match &self.peers.local.tls {
+            Some(tls) => tls.accept_peer(socket).await?,
+            None => Stream::from(socket),
+        };
+        let hello = handshake::receive(&mut stream).await?;
+        let reply = self.reply_to(&hello);
+        handshake::answer(&mut stream, &reply).await?;
+        if reply.verdict != Verdict::Welcome {
+            drop(stream);
+            self.check_refused(hello, &reply, from).await;
+            return Ok(());
+        }
+        if hello.purpose == Purpose::Join {
+            return control::serve_once(stream, hello, &self.requests).await;
+        }
+        self.peers.learn(hello.from, &hello.address);
+        let stream = stream.detach()?;
+        if hello.purpose == Purpose::Data {
+            // If the listener is gone, dropping the connection closes it.
+            let _ = self.data.send((hello, stream)).await;
+            return Ok(());
+        }
+        let (requests, entry) = (self.requests.clone(), self.served.insert());
+        self.control_runtime.spawn(async move {
+            match stream.attach() {
+                Ok(stream) => control::serve(stream, hello, requests, entry).await,
+                Err(error) => tracing::warn!(%from, %error, "failed to register a peer connection with the runtime"),
+            }
+        });
+        Ok(())
+    }
+
+    fn reply_to(&self, hello: &Hello) -> HelloReply {
+        let local = &self.peers.local;
+        let (own, levels) = (local.membership(), PeerLevels::of(&local.level));
+        let verdict = match verdict(hello, local.node_id, own.cluster_id) {
+            // A joining node has no generation yet.
+            Verdict::Welcome
+                if hello.purpose != Purpose::Join
+                    && hello.membership.generation < self.peers.generation(hello.from) =>
+            {
+                Verdict::Replaced
+            }
+            Verdict::OtherCluster if self.peers.former_clusters().contains(&hello.membership.cluster_id) => {
+                Verdict::Replaced
+            }
+            Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
+            verdict => verdict,
+        };
+        // An empty node of the first release compares whole cluster ids, and may still join a cluster at its level.
+        let is_first_release = hello.membership.cluster_id == 0
+            && hello.levels.supported.max == Level::FIRST
+            && levels.applied < Level::HIDDEN_CLUSTER_ID;
+        let is_entitled = hello.membership.cluster_id == own.cluster_id || is_first_release;
+        let cluster_id = if is_entitled { own.cluster_id } else { handshake::fingerprint(own.cluster_id) };
+        let membership = Membership { cluster_id, ..own };
+        HelloReply { verdict, membership, node_id: local.node_id, incarnation_id: local.incarnation_id, levels }
+    }
+
+    /// Finds out whether a refused hello means that this node is the one at fault.
+    async fn check_refused(&self, hello: Hello, reply: &HelloReply, from: SocketAddr) {
+        if reply.verdict == Verdict::Incompatible {
+            self.problems.incompatible(hello.from, &hello.address, reply.levels, hello.levels);
+        }
+        // A real node repeats its hello, so it will get its turn.
+        let Ok(_permit) = self.checks.try_acquire() else { return };
+        match reply.verdict {
+            Verdict::Incompatible if hello.levels.applied > reply.levels.supported.max => {
+                // This stops the node if the member confirms the level at its registered address.
+                let _ = self.peers.connect(hello.from, Purpose::Control).await;
+            }
+            Verdict::OtherCluster if hello.membership.cluster_id != 0 && hello.to == reply.node_id => {
+                if !self.peers.confirms(&hello).await {
+                    let reason = "it names another cluster, but no node of that cluster answers at its address";
+                    return self.log_rejection(from, reason);
+                }
+                let member = hello.address.clone();
+                if self.foreign.send_replace(Some(hello)).is_none() && reply.membership.cluster_id != 0 {
+                    tracing::error!(%member, "another cluster lists this node; there may be two clusters");
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn verdict(hello: &Hello, node_id: NodeId, cluster_id: u128) -> Verdict {
+    let theirs = hello.membership.cluster_id;
+    let joins = hello.purpose == Purpose::Join && theirs == 0 && cluster_id != 0;
+    if !joins && (theirs != cluster_id || cluster_id == 0) {
+        Verdict::OtherCluster
+    } else if hello.to != NodeId::NONE && hello.to != node_id {
+        Verdict::OtherNode
+    } else {
+        Verdict::Welcome
+    }
+}
