@@ -25,7 +25,7 @@ pub(super) enum Requirement {
 pub(super) type Reject = fn(&mut Connection, Request<'_>, ApiError) -> Result<(), Close>;
 
 pub(super) fn requirement(api: Api) -> Requirement {
-    use Operation::{Alter, Describe};
+    use Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
     use Requirement::{Login, OnCluster, PerResource};
     // Do not add a wildcard arm: a new API must not compile until it names its check.
     match api {
@@ -55,6 +55,12 @@ pub(super) fn requirement(api: Api) -> Requirement {
         | Api::DescribeGroups
         | Api::DeleteGroups => PerResource,
         Api::DescribeAcls => OnCluster(Describe, Connection::reject_describe_acls),
+        Api::CreateAcls => OnCluster(Alter, Connection::reject_create_acls),
+        Api::DeleteAcls => OnCluster(Alter, Connection::reject_delete_acls),
+        Api::DescribeClientQuotas => OnCluster(DescribeConfigs, Connection::reject_describe_quotas),
+        Api::AlterClientQuotas => OnCluster(AlterConfigs, Connection::reject_alter_quotas),
+        Api::DescribeUserScramCredentials => OnCluster(Describe, Connection::reject_describe_users),
+        Api::AlterUserScramCredentials => OnCluster(Alter, Connection::reject_alter_users),
         Api::DescribeLogDirs => OnCluster(Describe, Connection::reject_describe_log_dirs),
         Api::DescribeQuorum => OnCluster(Describe, Connection::reject_describe_quorum),
         Api::ListPartitionReassignments => OnCluster(Describe, Connection::reject_list_reassignments),

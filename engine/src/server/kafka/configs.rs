@@ -1,5 +1,4 @@
 //! `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`; [`crate::broker::settings`] defines the settings.
-//! Also rejects `DescribeAcls`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use super::authorize::Guarded;
 use super::connection::{Connection, Header, Request};
 use super::errors::{ApiError, Code, api_error, code_and_message};
 use super::messages::configs::{
-    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeAclsRequest, DescribeAclsResponse,
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse,
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
     DescribeConfigsResult, DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
 };
@@ -148,25 +147,6 @@ async fn alter_one(
         audit::outcome(session, "changed a topic's settings", name, &done);
     }
     done.map_err(|rejection| api_error(&rejection))
-}
-
-impl Connection {
-    /// Responds as Kafka does without an authorizer, so that tools that mirror ACLs do not retry.
-    pub(super) fn describe_acls(&mut self, request: Request<'_>) -> Result<(), Close> {
-        request.decode::<DescribeAclsRequest<'_>>()?;
-        let (error_code, error_message) = (Code::SecurityDisabled, "this broker has no access control lists");
-        self.respond(request.header, &DescribeAclsResponse { error_code, error_message, ..Default::default() });
-        Ok(())
-    }
-
-    pub(super) fn reject_describe_acls(
-        &mut self,
-        request: Request<'_>,
-        (error_code, text): ApiError,
-    ) -> Result<(), Close> {
-        let response = DescribeAclsResponse { error_code, error_message: &text, ..Default::default() };
-        self.reject_with::<DescribeAclsRequest<'_>>(request, &response)
-    }
 }
 
 /// Returns a topic's configs for a `CreateTopics` response. They match those of `DescribeConfigs`.

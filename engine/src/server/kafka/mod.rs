@@ -9,6 +9,7 @@
 //! request and fills in a response, and looks at the version only where the semantics differ. Walrus has no quotas, so
 //! `throttle_time_ms` is always 0.
 
+mod access;
 mod authorize;
 mod cluster;
 mod configs;

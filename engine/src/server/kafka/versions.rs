@@ -5,6 +5,8 @@
 
 use std::ops::RangeInclusive;
 
+use walrus_common::level::Level;
+
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
 use super::features;
@@ -61,6 +63,8 @@ apis! {
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
     DescribeAcls = 29, versions 0..=3, flexible from 2;
+    CreateAcls = 30, versions 0..=3, flexible from 2;
+    DeleteAcls = 31, versions 0..=3, flexible from 2;
     DescribeConfigs = 32, versions 0..=4, flexible from 4;
     AlterConfigs = 33, versions 0..=2, flexible from 2;
     DescribeLogDirs = 35, versions 0..=5, flexible from 2;
@@ -72,6 +76,10 @@ apis! {
     AlterPartitionReassignments = 45, versions 0..=1, flexible from 0;
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
     OffsetDelete = 47, versions 0..=0, flexible from i16::MAX;
+    DescribeClientQuotas = 48, versions 0..=1, flexible from 1;
+    AlterClientQuotas = 49, versions 0..=1, flexible from 1;
+    DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0;
+    AlterUserScramCredentials = 51, versions 0..=0, flexible from 0;
     DescribeQuorum = 55, versions 0..=2, flexible from 0;
     UpdateFeatures = 57, versions 0..=2, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
@@ -84,6 +92,19 @@ impl Api {
     pub(super) fn find(key: i16, version: i16) -> Option<(Self, Encoding)> {
         let served = SERVED.iter().find(|served| served.api as i16 == key && served.versions.contains(&version))?;
         Some((served.api, if version >= served.first_flexible { Encoding::Compact } else { Encoding::Plain }))
+    }
+
+    /// Returns true if `ApiVersions` lists the API in a cluster at this level.
+    fn is_listed_at(self, level: Level) -> bool {
+        match self {
+            Api::CreateAcls
+            | Api::DeleteAcls
+            | Api::DescribeClientQuotas
+            | Api::AlterClientQuotas
+            | Api::DescribeUserScramCredentials
+            | Api::AlterUserScramCredentials => level >= Level::ACCESS,
+            _ => true,
+        }
     }
 }
 
@@ -122,7 +143,8 @@ pub(super) fn describe(
         min_version: *served.versions.start(),
         max_version: *served.versions.end(),
     };
-    let api_keys = SERVED.iter().map(describe).collect();
+    let level = log.metadata.level();
+    let api_keys = SERVED.iter().filter(|served| served.api.is_listed_at(level)).map(describe).collect();
     Ok((request.header, ApiVersionsResponse { error_code, api_keys, ..features::describe(log) }))
 }
 

@@ -1,4 +1,4 @@
-//! The messages for configs and ACLs.
+//! The messages for configs.
 
 use crate::server::kafka::authorize::Guarded;
 use crate::server::kafka::errors::Code;
@@ -85,35 +85,5 @@ message! {
         name: &'a str,
         config_operation: i8,
         value: Option<&'a str>,
-    }
-}
-
-message! {
-    request DescribeAclsRequest<'a> {
-        resource_type_filter: i8,
-        resource_name_filter: Option<&'a str>,
-        pattern_type_filter: i8 [1..] = 3,
-        principal_filter: Option<&'a str>,
-        host_filter: Option<&'a str>,
-        operation: i8,
-        permission_type: i8,
-    }
-    response DescribeAclsResponse<'a> {
-        throttle_time_ms: i32,
-        error_code: Code,
-        error_message: &'a str,
-        resources: Vec<DescribeAclsResource<'a>>,
-    }
-    response DescribeAclsResource<'a> {
-        resource_type: i8,
-        resource_name: &'a str,
-        pattern_type: i8 [1..] = 3,
-        acls: Vec<AclDescription<'a>>,
-    }
-    response AclDescription<'a> {
-        principal: &'a str,
-        host: &'a str,
-        operation: i8,
-        permission_type: i8,
     }
 }

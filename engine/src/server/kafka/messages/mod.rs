@@ -1,6 +1,7 @@
 //! The declarations of Kafka's messages: see [`super::wire::message!`]. Fields have the names, order and defaults of
 //! Kafka's schemas, which a test checks. A nullable response field need not be an `Option`.
 
+pub(super) mod access;
 pub(super) mod cluster;
 pub(super) mod configs;
 pub(super) mod groups;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{cluster, configs, groups, offsets, partitions, records, sasl, topics};
+use super::{access, cluster, configs, groups, offsets, partitions, records, sasl, topics};
 use crate::server::kafka::versions::{Api, SERVED};
 use crate::server::kafka::wire::declared::{Declared, Field, Type};
 
@@ -63,9 +63,15 @@ fn declarations(api: Api) -> [Type; 2] {
         Api::IncrementalAlterConfigs => {
             pair::<configs::IncrementalAlterConfigsRequest<'_>, configs::AlterConfigsResponse<'_>>()
         }
-        Api::DescribeAcls => pair::<configs::DescribeAclsRequest<'_>, configs::DescribeAclsResponse<'_>>(),
         Api::SaslHandshake => pair::<sasl::SaslHandshakeRequest<'_>, sasl::SaslHandshakeResponse<'_>>(),
         Api::SaslAuthenticate => pair::<sasl::SaslAuthenticateRequest<'_>, sasl::SaslAuthenticateResponse<'_>>(),
+        Api::DescribeAcls => pair::<access::DescribeAclsRequest<'_>, access::DescribeAclsResponse<'_>>(),
+        Api::CreateAcls => pair::<access::CreateAclsRequest<'_>, access::CreateAclsResponse>(),
+        Api::DeleteAcls => pair::<access::DeleteAclsRequest<'_>, access::DeleteAclsResponse<'_>>(),
+        Api::DescribeClientQuotas => pair::<access::DescribeClientQuotasRequest<'_>, access::DescribeClientQuotasResponse<'_>>(),
+        Api::AlterClientQuotas => pair::<access::AlterClientQuotasRequest<'_>, access::AlterClientQuotasResponse<'_>>(),
+        Api::DescribeUserScramCredentials => pair::<access::DescribeUserScramCredentialsRequest<'_>, access::DescribeUserScramCredentialsResponse<'_>>(),
+        Api::AlterUserScramCredentials => pair::<access::AlterUserScramCredentialsRequest<'_>, access::AlterUserScramCredentialsResponse<'_>>(),
         Api::Versions => pair::<cluster::ApiVersionsRequest<'_>, cluster::ApiVersionsResponse<'_>>(),
         Api::UpdateFeatures => pair::<cluster::UpdateFeaturesRequest<'_>, cluster::UpdateFeaturesResponse<'_>>(),
         Api::DescribeCluster => pair::<cluster::DescribeClusterRequest, cluster::DescribeClusterResponse<'_>>(),

@@ -46,6 +46,7 @@ named! {
     u16 => "uint16",
     i32 => "int32",
     i64 => "int64",
+    f64 => "float64",
     Uuid => "uuid",
     &str => "string",
     Guarded<'_> => "string",

@@ -195,7 +195,7 @@ impl Encode for Records {
 /// A UUID. Zero means none.
 pub(super) type Uuid = u128;
 
-macro_rules! integers {
+macro_rules! numbers {
     ($($type:ty),*) => {$(
         impl Decode<'_> for $type {
             fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -211,7 +211,7 @@ macro_rules! integers {
     )*};
 }
 
-integers!(i8, i16, u16, i32, i64, Uuid);
+numbers!(i8, i16, u16, i32, i64, f64, Uuid);
 
 impl Decode<'_> for bool {
     fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {

@@ -1,0 +1,102 @@
+//! The APIs that manage ACLs, quotas and users. [`super::authorize`] has checked the permission before a handler runs.
+//!
+//! Any node serves them. A description includes every change that was acknowledged before the request, and the node has
+//! applied a change before it responds. In open mode nothing would be enforced, so every request is rejected.
+
+mod acls;
+mod quotas;
+mod users;
+
+use std::sync::Arc;
+
+use walrus_security::access::{AccessSnapshot, Change, Refusal};
+use walrus_security::acl::Acl;
+
+use super::connection::Connection;
+use super::errors::{ApiError, Code, api_error};
+use crate::access::{Session, audit};
+use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::server::connection::Close;
+
+/// The changes that one entry of a request asks for, or why the entry is rejected.
+type Entry = Result<Vec<Change>, ApiError>;
+
+impl Connection {
+    /// Fails with the error of a Kafka broker without an authorizer, which tools that mirror ACLs do not retry.
+    fn require_secure_mode(&self) -> Result<(), ApiError> {
+        let text = "this cluster has no users, ACLs or quotas; start its nodes with --security-dir to enable them";
+        if self.channel.broker.security.is_some() { Ok(()) } else { Err((Code::SecurityDisabled, text.to_owned())) }
+    }
+
+    /// Returns the users, ACLs and quotas, with all changes that were committed before the call.
+    async fn current_access(&mut self) -> Result<Result<Arc<AccessSnapshot>, ApiError>, Close> {
+        if let Err(error) = self.require_secure_mode() {
+            return Ok(Err(error));
+        }
+        let metadata = self.channel.broker.log.metadata.clone();
+        let caught_up = self.channel.send_while(Box::pin(metadata.catch_up())).await?;
+        Ok(caught_up.map(|()| Arc::clone(&metadata.access().borrow())).map_err(|error| api_error(&error.into())))
+    }
+
+    /// Applies and audits the changes of the valid entries. Returns one result for each entry.
+    async fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Result<(), ApiError>>, Close> {
+        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+        // A task of its own, so that a change is audited even if the connection ends, as when a user deletes itself.
+        let task = tokio::spawn(async move { apply(&broker, &session, entries).await });
+        self.channel.send_while(task).await?.map_err(|_| Close::Io)
+    }
+}
+
+async fn apply(broker: &Broker, session: &Session, entries: Vec<Entry>) -> Vec<Result<(), ApiError>> {
+    let changes: Vec<Change> = entries.iter().flatten().flatten().cloned().collect();
+    let mut outcomes = broker.log.metadata.change_access(&changes).await.map(Vec::into_iter).map_err(BrokerError::from);
+    let mut conclude = |change: &Change| {
+        let (action, subject) = audit_text(change);
+        if outcomes.is_err() {
+            audit::outcome(session, action, &subject, &outcomes);
+        }
+        match outcomes.as_mut().map_err(|rejection| api_error(rejection))?.next().expect("one for each change") {
+            Ok(()) => audit::changed(session, action, subject),
+            // Another request has deleted it meanwhile.
+            Err(Refusal::NotFound(_)) if matches!(change, Change::DeleteAcl(_)) => {}
+            Err(refusal @ Refusal::NotFound(_)) => return Err((Code::ResourceNotFound, refusal.to_string())),
+            Err(refusal @ Refusal::Full { .. }) => return Err((Code::PolicyViolation, refusal.to_string())),
+            Err(Refusal::Invalid(error)) => return Err(invalid(&error)),
+        }
+        Ok(())
+    };
+    // Every change must take its outcome, even after another one of its entry has failed.
+    entries.into_iter().map(|entry| entry?.iter().map(&mut conclude).collect::<Vec<_>>().into_iter().collect()).collect()
+}
+
+/// Returns the action and the subject of a change in the audit log.
+fn audit_text(change: &Change) -> (&'static str, String) {
+    let rule = |acl: &Acl| {
+        let Acl { resource_type, resource_name, pattern_type, principal, host, operation, permission } = acl;
+        format!("{permission} {principal} from {host} to {operation} {resource_type} {resource_name} ({pattern_type})")
+    };
+    match change {
+        Change::SetCredentials { user, credentials } => {
+            let names: Vec<_> = credentials.iter().map(|credential| credential.scram().name()).collect();
+            ("set a user's credentials", format!("{user} ({})", names.join(", ")))
+        }
+        Change::DeleteCredentials { user, scrams } => {
+            let names: Vec<_> = scrams.iter().map(|scram| scram.name()).collect();
+            ("deleted a user's credentials", format!("{user} ({})", names.join(", ")))
+        }
+        Change::CreateAcl(acl) => ("created an ACL", rule(acl)),
+        Change::DeleteAcl(acl) => ("deleted an ACL", rule(acl)),
+        Change::SetQuota { user, kind, rate } => {
+            let owner = user.as_ref().map_or_else(|| "the default".to_owned(), |user| format!("User:{user}"));
+            match rate {
+                Some(rate) => ("set a quota", format!("{}={rate} for {owner}", kind.name())),
+                None => ("removed a quota", format!("{} for {owner}", kind.name())),
+            }
+        }
+    }
+}
+
+fn invalid(problem: &(impl ToString + ?Sized)) -> ApiError {
+    (Code::InvalidRequest, problem.to_string())
+}

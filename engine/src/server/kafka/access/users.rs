@@ -1,0 +1,140 @@
+//! `DescribeUserScramCredentials` and `AlterUserScramCredentials`.
+
+use std::collections::BTreeMap;
+
+use walrus_security::access::{Access, Change};
+use walrus_security::{Credential, Scram, SecurityError, check_user_name};
+
+use super::Entry;
+use crate::server::connection::Close;
+use crate::server::kafka::connection::{Connection, Header, Request};
+use crate::server::kafka::errors::{ApiError, Code, code_and_message};
+use crate::server::kafka::messages::access::{
+    AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlteredUser, CredentialInfo,
+    DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse, DescribedUser, ScramCredentialUpsertion,
+};
+
+/// What a request does with one user.
+#[derive(Default)]
+struct Alteration<'a> {
+    /// The mechanisms whose credentials it deletes.
+    deletions: Vec<i8>,
+    upsertions: Vec<ScramCredentialUpsertion<'a>>,
+}
+
+impl Connection {
+    pub(in crate::server::kafka) async fn describe_users(&mut self, request: Request<'_>) -> Result<(), Close> {
+        let DescribeUserScramCredentialsRequest { users } = request.decode()?;
+        let access = match self.current_access().await? {
+            Ok(access) => access,
+            Err(error) => return self.reject_describe_users(request, error),
+        };
+        let mut is_repeated = BTreeMap::new();
+        for user in users.unwrap_or_default() {
+            is_repeated.entry(user.name).and_modify(|is_repeated| *is_repeated = true).or_insert(false);
+        }
+        if is_repeated.is_empty() {
+            is_repeated.extend(access.users.keys().map(|name| (name.as_str(), false)));
+        }
+        let results = is_repeated.into_iter().map(|(name, is_repeated)| describe(&access, name, is_repeated)).collect();
+        self.respond(request.header, &DescribeUserScramCredentialsResponse { results, ..Default::default() });
+        Ok(())
+    }
+
+    pub(in crate::server::kafka) fn reject_describe_users(
+        &mut self,
+        request: Request<'_>,
+        (error_code, text): ApiError,
+    ) -> Result<(), Close> {
+        let error_message = Some(text);
+        let response = DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() };
+        self.reject_with::<DescribeUserScramCredentialsRequest<'_>>(request, &response)
+    }
+
+    /// Changes each user atomically.
+    pub(in crate::server::kafka) async fn alter_users(&mut self, request: Request<'_>) -> Result<(), Close> {
+        if let Err(error) = self.require_secure_mode() {
+            return self.reject_alter_users(request, error);
+        }
+        let users = by_user(request.decode()?);
+        let is_confidential = self.channel.port.is_confidential;
+        let entries = users.iter().map(|(user, alteration)| parse(user, alteration, is_confidential)).collect();
+        let results = self.apply(entries).await?;
+        self.respond_to_users(request.header, users.into_keys().zip(results));
+        Ok(())
+    }
+
+    pub(in crate::server::kafka) fn reject_alter_users(
+        &mut self,
+        request: Request<'_>,
+        error: ApiError,
+    ) -> Result<(), Close> {
+        let users = by_user(request.decode()?);
+        self.respond_to_users(request.header, users.into_keys().zip(std::iter::repeat(Err(error))));
+        Ok(())
+    }
+
+    fn respond_to_users<'a>(&mut self, header: Header, results: impl Iterator<Item = (&'a str, Result<(), ApiError>)>) {
+        let results = results.map(|(user, result)| {
+            let (error_code, error_message) = code_and_message(result);
+            AlteredUser { user, error_code, error_message }
+        });
+        self.respond(header, &AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() });
+    }
+}
+
+fn describe<'a>(access: &Access, user: &'a str, is_repeated: bool) -> DescribedUser<'a> {
+    let failed = |error_code, text| DescribedUser { user, error_code, error_message: Some(text), ..Default::default() };
+    match access.users.get(user) {
+        _ if is_repeated => failed(Code::DuplicateResource, "the request names this user twice"),
+        None => failed(Code::ResourceNotFound, "the user does not exist"),
+        Some(found) => {
+            let infos = found.credentials.iter().map(|credential| CredentialInfo {
+                mechanism: credential.scram().code(),
+                iterations: credential.iterations() as i32,
+            });
+            DescribedUser { user, credential_infos: infos.collect(), ..Default::default() }
+        }
+    }
+}
+
+fn by_user(request: AlterUserScramCredentialsRequest<'_>) -> BTreeMap<&str, Alteration<'_>> {
+    let mut users = BTreeMap::<_, Alteration<'_>>::new();
+    for deletion in request.deletions {
+        users.entry(deletion.name).or_default().deletions.push(deletion.mechanism);
+    }
+    for upsertion in request.upsertions {
+        users.entry(upsertion.name).or_default().upsertions.push(upsertion);
+    }
+    users
+}
+
+fn parse(user: &str, Alteration { deletions, upsertions }: &Alteration<'_>, is_confidential: bool) -> Entry {
+    let unacceptable = |error: SecurityError| (Code::UnacceptableCredential, error.to_string());
+    check_user_name(user).map_err(unacceptable)?;
+    let mut scrams = Vec::new();
+    for code in deletions.iter().copied().chain(upsertions.iter().map(|upsertion| upsertion.mechanism)) {
+        let Some(scram) = Scram::from_code(code) else {
+            let text = "the SCRAM mechanism is unknown; use SCRAM-SHA-256 or SCRAM-SHA-512";
+            return Err((Code::UnsupportedSaslMechanism, text.to_owned()));
+        };
+        if scrams.contains(&scram) || !deletions.is_empty() && !upsertions.is_empty() {
+            let text = "one request can either set or delete a user's credentials, and each mechanism only once";
+            return Err((Code::DuplicateResource, text.to_owned()));
+        }
+        scrams.push(scram);
+    }
+    if upsertions.is_empty() {
+        return Ok(vec![Change::DeleteCredentials { user: user.to_owned(), scrams }]);
+    }
+    if !is_confidential {
+        let text = "the credential was sent without encryption; choose another password, and send it over TLS or to \
+                    a loopback listener";
+        return Err((Code::UnacceptableCredential, text.to_owned()));
+    }
+    let credentials = scrams.into_iter().zip(upsertions).map(|(scram, sent)| {
+        Credential::from_salted_password(scram, sent.iterations.max(0) as u32, sent.salt, sent.salted_password)
+    });
+    let credentials = credentials.collect::<Result<_, _>>().map_err(unacceptable)?;
+    Ok(vec![Change::SetCredentials { user: user.to_owned(), credentials }])
+}
