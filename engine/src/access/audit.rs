@@ -1,10 +1,16 @@
 //! The audit log: logins, denials and changes, as `tracing` events with the target `audit`.
 //!
-//! Text that comes from a client is logged with `Debug`, which escapes it, so that it cannot forge a line.
+//! Text that comes from a client is logged with `Debug`, which escapes it, so that it cannot forge a line. Clients can
+//! fail far faster than a log can be written, so failures are limited. The limits and the counters belong to the process,
+//! as the log does.
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use walrus_security::Principal;
 
 use super::{Operation, Resource, Session};
@@ -12,22 +18,111 @@ use crate::error::{BrokerError, ErrorKind};
 
 /// Maximum number of characters of a client's text in an event.
 const TEXT_CHARS_MAX: usize = 255;
+/// The same for a description that contains such text. The longest valid ACL fits.
+const DESCRIPTION_CHARS_MAX: usize = 2200;
+/// Maximum number of events per [`WINDOW`] for each of the two kinds of failure. They have separate limits, so that
+/// strangers cannot hide the denials of a user.
+const FAILURES_MAX: u32 = 50;
+const WINDOW: Duration = Duration::from_secs(1);
+
+static LOGINS: AtomicU64 = AtomicU64::new(0);
+static FAILED_LOGINS: Failures = Failures::new("failed logins");
+static DENIALS: Failures = Failures::new("denials");
+
+/// The events since the process started, including those that were not logged.
+pub struct Totals {
+    pub logins: u64,
+    pub failed_logins: u64,
+    pub denials: u64,
+}
+
+pub fn totals() -> Totals {
+    Totals {
+        logins: LOGINS.load(Ordering::Relaxed),
+        failed_logins: FAILED_LOGINS.state.lock().total,
+        denials: DENIALS.state.lock().total,
+    }
+}
+
+/// Counts and limits the events of one kind of failure.
+struct Failures {
+    what: &'static str,
+    state: Mutex<FailureState>,
+}
+
+struct FailureState {
+    total: u64,
+    window_end: Option<Instant>,
+    /// Events logged in the current window.
+    logged: u32,
+    /// Events left out since the last report.
+    omitted: u64,
+}
+
+impl Failures {
+    const fn new(what: &'static str) -> Self {
+        Failures { what, state: Mutex::new(FailureState { total: 0, window_end: None, logged: 0, omitted: 0 }) }
+    }
+
+    /// Counts a failure. Returns false if it must not be logged; a report of its number then follows.
+    fn count(&'static self) -> bool {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.total += 1;
+        if state.window_end.is_none_or(|end| end <= now) {
+            (state.window_end, state.logged) = (Some(now + WINDOW), 0);
+        }
+        if state.logged < FAILURES_MAX {
+            state.logged += 1;
+            return true;
+        }
+        state.omitted += 1;
+        if state.omitted == 1 {
+            drop(state);
+            // The report is made on drop, so that it is not lost if the runtime ends first.
+            let report = Report(self);
+            if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+                runtime.spawn(async move {
+                    tokio::time::sleep(WINDOW).await;
+                    drop(report);
+                });
+            }
+        }
+        false
+    }
+}
+
+/// Logs the number of omitted events when it is dropped.
+struct Report(&'static Failures);
+
+impl Drop for Report {
+    fn drop(&mut self) {
+        let omitted = std::mem::take(&mut self.0.state.lock().omitted);
+        tracing::warn!(target: "audit", omitted, "left {} out of the log, beyond {FAILURES_MAX} per second", self.0.what);
+    }
+}
 
 /// Records a successful login. `mechanism` is that of SASL, or says how else the client was identified.
 pub fn login(principal: &Principal, host: IpAddr, mechanism: &str) {
-    tracing::info!(target: "audit", user = ?principal.name(), %host, mechanism, "logged in");
+    LOGINS.fetch_add(1, Ordering::Relaxed);
+    tracing::info!(target: "audit", user = ?clip(principal.name()), %host, mechanism, "logged in");
 }
 
 /// Records a failed login or TLS handshake. `user` is the name that the client claimed, if it got that far. `reason`
 /// tells the operator what to do, and must not contain a secret.
 pub fn login_failed(user: Option<&str>, host: IpAddr, reason: impl Display) {
-    let (user, reason) = (user.map(clip), reason.to_string());
+    if !FAILED_LOGINS.count() {
+        return;
+    }
+    let (user, reason) = (user.map(clip), describe(reason));
     tracing::warn!(target: "audit", user, %host, ?reason, "failed to log in");
 }
 
 /// Records a denial, with the command that would allow the operation.
 pub fn denied(session: &Session, operation: Operation, resource: Resource<'_>) {
     let (Some(principal), Some(host)) = (session.principal(), session.host()) else { return };
+    if !DENIALS.count() {
+        return;
+    }
     let target = match resource {
         Resource::Topic(name) => format!("--topic {}", shell_word(name)),
         Resource::Group(name) => format!("--group {}", shell_word(name)),
@@ -36,7 +131,7 @@ pub fn denied(session: &Session, operation: Operation, resource: Resource<'_>) {
     };
     let (user, kind) = (shell_word(principal.name()), resource.resource_type());
     tracing::warn!(
-        target: "audit", user = ?principal.name(), %host, %operation, %kind, name = ?clip(resource.name()),
+        target: "audit", user = ?clip(principal.name()), %host, %operation, %kind, name = ?clip(resource.name()),
         "denied a request; to allow it, run `walrus-cli acl add --user {user} --operation {operation} {target}`"
     );
 }
@@ -45,7 +140,7 @@ pub fn denied(session: &Session, operation: Operation, resource: Resource<'_>) {
 /// has changed. In open mode there is no user to hold to account, so nothing is recorded.
 pub fn changed(session: &Session, action: &'static str, subject: impl Display) {
     let (Some(principal), Some(host)) = (session.principal(), session.host()) else { return };
-    tracing::info!(target: "audit", user = ?principal.name(), %host, subject = ?subject.to_string(), "{action}");
+    tracing::info!(target: "audit", user = ?clip(principal.name()), %host, subject = ?describe(subject), "{action}");
 }
 
 /// Calls [`changed`] if a request has succeeded, or has timed out and may still take effect.
@@ -57,6 +152,10 @@ pub fn outcome<T>(session: &Session, action: &'static str, subject: impl Display
         }
         Err(_) => {}
     }
+}
+
+fn describe(description: impl Display) -> String {
+    description.to_string().chars().take(DESCRIPTION_CHARS_MAX).collect()
 }
 
 fn clip(text: &str) -> &str {

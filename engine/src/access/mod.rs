@@ -4,8 +4,10 @@
 //! that another node has forwarded carries no principal.
 
 pub mod audit;
+pub mod quotas;
 
 use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -14,6 +16,7 @@ use walrus_security::access::AccessSnapshot;
 use walrus_security::acl::Rules;
 pub use walrus_security::acl::{Operation, Resource, ResourceType};
 
+use self::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
 
@@ -78,6 +81,25 @@ impl Session {
     /// Returns a number that changes whenever [`Session::refresh`] loads other rules.
     pub fn version(&self) -> u64 {
         self.login.as_ref().map_or(0, |login| login.version)
+    }
+
+    /// Completes when [`Session::refresh`] has something to load.
+    pub fn changed(&self) -> impl Future<Output = ()> + use<> {
+        let access = self.login.as_ref().map(|login| login.access.clone());
+        async move {
+            if let Some(mut access) = access
+                && access.changed().await.is_ok()
+            {
+                return;
+            }
+            std::future::pending().await
+        }
+    }
+
+    /// Returns the user's current limit in bytes per second.
+    fn quota(&self, kind: QuotaKind) -> Option<NonZeroU64> {
+        let login = self.login.as_ref()?;
+        login.access.borrow().quotas.rate(login.principal.name(), kind)
     }
 
     /// Completes when the client's user has been deleted. The caller must then close the connection.

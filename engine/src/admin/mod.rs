@@ -8,10 +8,13 @@
 //! | `/healthz` | 200 while the process is running |
 //! | `/readyz` | 200 if the node serves requests and its replicas have caught up, otherwise 503 and the reason |
 //!
-//! The port is read-only and has no authentication. It listens on loopback unless `--admin-host` is set.
+//! The port is read-only, and listens on loopback unless `--admin-host` is set. In secure mode it uses TLS, and all but
+//! the health checks need a login and Describe on the cluster. Responses omit what the user may not describe.
 
 mod api;
 mod assets;
+mod connection;
+mod login;
 pub mod peers;
 mod prometheus;
 mod routes;
@@ -20,37 +23,23 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::http::uri::Authority;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::sync::Semaphore;
 use walrus_common::platform::net;
-use walrus_common::platform::net::{TcpListener, TcpStream};
+use walrus_common::platform::net::TcpListener;
+use walrus_security::PasswordCache;
+use walrus_security::tls::Tls;
 
 use self::api::Api;
+use self::connection::Client;
 use self::routes::{Failure, Route};
+use crate::access::{Operation, Resource, Session, topic_of};
 use crate::broker::{Broker, status};
-
-/// Maximum number of concurrent connections. Further ones wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 64;
-/// Timeout for receiving a request's headers, and therefore also the idle timeout.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum lifetime of a connection while the node is starting.
-const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum lifetime of a connection, which bounds clients that never read their response.
-const CONNECTION_TIMEOUT: Duration = Duration::from_mins(10);
-/// Maximum size of a request's headers.
-const HEAD_BYTES_MAX: usize = 16 << 10;
-/// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 type Reply = Response<Full<Bytes>>;
 
@@ -62,73 +51,27 @@ pub async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Serves `/healthz` during start-up, which may take long, and returns 503 for all other paths.
-pub async fn serve_while_starting(listener: &TcpListener) -> Infallible {
-    let handler = |request: Request<Incoming>| async move {
-        Ok::<_, Infallible>(match request.uri().path() {
-            "/healthz" => text(StatusCode::OK, "ok\n"),
-            _ => text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the node is starting; see its log for details\n"),
-        })
-    };
-    loop {
-        match listener.accept().await {
-            // Connections are served one at a time, so keep-alive would block the others.
-            Ok((stream, _)) => {
-                let connection = http().keep_alive(false).serve_connection(TokioIo::new(stream), service_fn(handler));
-                let _ = tokio::time::timeout(START_TIMEOUT, connection).await;
-            }
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
-        }
+pub async fn serve_while_starting(listener: &TcpListener, tls: Option<&Tls>) -> Infallible {
+    connection::accept(listener, tls, None).await
+}
+
+fn respond_while_starting(request: &Request<Incoming>) -> Reply {
+    match request.uri().path() {
+        "/healthz" => text(StatusCode::OK, "ok\n"),
+        _ => text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the node is starting; see its log for details\n"),
     }
 }
 
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
 pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
-    let admin = Arc::new(Admin { api: Api::new(Arc::clone(&broker)), broker });
-    let stopped = admin.broker.log.shutdown.stopped();
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let (api, passwords) = (Api::new(Arc::clone(&broker)), PasswordCache::default());
+    let admin = Arc::new(Admin { broker, api, passwords, is_loopback });
+    let tls = admin.broker.security.as_ref().map(|security| &security.tls);
     tokio::select! {
-        () = accept(listener, &admin) => {}
+        never = connection::accept(&listener, tls, Some(&admin)) => match never {},
         never = admin.api.watch_nodes() => match never {},
-        () = stopped => {}
-    }
-}
-
-async fn accept(listener: TcpListener, admin: &Arc<Admin>) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        // The semaphore is never closed.
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let admin = Arc::clone(admin);
-                tokio::spawn(async move {
-                    serve(stream, admin).await;
-                    drop(permit);
-                });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept an admin connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-}
-
-fn http() -> http1::Builder {
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
-    http
-}
-
-async fn serve(stream: TcpStream, admin: Arc<Admin>) {
-    let handler = |request: Request<Incoming>| {
-        let admin = Arc::clone(&admin);
-        async move { Ok::<_, Infallible>(admin.handle(&request).await) }
-    };
-    let connection = http().serve_connection(TokioIo::new(stream), service_fn(handler));
-    tokio::select! {
-        // Errors need no handling: hyper has responded to a bad request, or the client is gone.
-        _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => {}
         () = admin.broker.log.shutdown.stopped() => {}
     }
 }
@@ -136,10 +79,13 @@ async fn serve(stream: TcpStream, admin: Arc<Admin>) {
 struct Admin {
     broker: Arc<Broker>,
     api: Api,
+    passwords: PasswordCache,
+    /// True if only this machine can connect.
+    is_loopback: bool,
 }
 
 impl Admin {
-    async fn handle(&self, request: &Request<Incoming>) -> Reply {
+    async fn handle(&self, request: &Request<Incoming>, client: &Client) -> Reply {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return with_header(
                 text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n"),
@@ -147,56 +93,110 @@ impl Admin {
                 "GET, HEAD",
             );
         }
-        let response = async {
-            let route = Route::parse(request.uri())?;
-            self.authorize(request, &route)?;
-            self.respond(route).await
+        let response = match request.uri().path() {
+            "/healthz" => return text(StatusCode::OK, "ok\n"),
+            "/readyz" => return self.readiness().await,
+            _ => {
+                async {
+                    let (session, route) = self.authorize(request, client).await?;
+                    client.take_seat().await;
+                    self.respond(route, &session).await
+                }
+            }
         };
-        response.await.unwrap_or_else(|Failure(status, reason)| text(status, reason + "\n"))
+        response.await.unwrap_or_else(|Failure(status, reason)| {
+            let reply = text(status, reason + "\n");
+            if status == StatusCode::UNAUTHORIZED {
+                return with_header(reply, header::WWW_AUTHENTICATE, r#"Basic realm="Walrus", charset="UTF-8""#);
+            }
+            reply
+        })
     }
 
-    /// Checks that the sender of `request` may use `route`.
-    fn authorize(&self, request: &Request<Incoming>, route: &Route) -> Result<(), Failure> {
-        // A web page can point its own host name at any address that the browser reaches (DNS rebinding). The bound
-        // address does not matter: a container listens on 0.0.0.0 even if its port is published on loopback.
-        if route.reads_records() && !names_this_machine(request) {
-            let reason = "records are not served under this host name; open the console as localhost or by its IP \
-                          address, and make a proxy send `Host: localhost`";
+    async fn readiness(&self) -> Reply {
+        match status::readiness_problem(&self.broker).await {
+            None => text(StatusCode::OK, "ready\n"),
+            Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
+        }
+    }
+
+    /// Identifies the sender of `request`, and checks that it may use the route that the request names.
+    async fn authorize(&self, request: &Request<Incoming>, client: &Client) -> Result<(Session, Route), Failure> {
+        let session = self.log_in(request.headers(), client.host).await?;
+        let require = |operation: Operation, resource: Resource<'_>| {
+            let allowed = session.require(operation, resource);
+            allowed.map_err(|denial| Failure(StatusCode::FORBIDDEN, denial.text.to_string()))
+        };
+        require(Operation::Describe, Resource::Cluster)?;
+        let route = Route::parse(request.uri())?;
+        if self.broker.security.is_none() && self.needs_own_name(&route) && !names_this_machine(request) {
+            let reason = "this path is not served under this host name; use localhost or the IP address, and make a \
+                          proxy send `Host: localhost`";
             return Err(Failure(StatusCode::FORBIDDEN, reason.to_owned()));
         }
-        Ok(())
+        // Do not add a wildcard arm: a new route must not compile until it names its check.
+        match &route {
+            Route::Topic { topic, .. } => require(Operation::Describe, topic_of(topic))?,
+            Route::Records { topic, .. } | Route::Record { topic, .. } => require(Operation::Read, topic_of(topic))?,
+            Route::Group { group, .. } => require(Operation::Describe, Resource::Group(group))?,
+            // These name no topics or groups, or only those that the session may describe.
+            Route::Asset(_)
+            | Route::Metrics
+            | Route::Status
+            | Route::Cluster
+            | Route::History
+            | Route::Topics { .. }
+            | Route::Groups { .. }
+            | Route::Events => {}
+        }
+        Ok((session, route))
     }
 
-    async fn respond(&self, route: Route) -> Result<Reply, Failure> {
+    /// Returns true if, without logins, the route must be guarded against DNS rebinding: a web page can point its own
+    /// host name at any address that the browser reaches.
+    fn needs_own_name(&self, route: &Route) -> bool {
+        match route {
+            // A container listens on 0.0.0.0 even if its port is published on loopback.
+            Route::Records { .. } | Route::Record { .. } => true,
+            Route::Metrics => false,
+            _ => self.is_loopback,
+        }
+    }
+
+    async fn respond(&self, route: Route, session: &Session) -> Result<Reply, Failure> {
         let api = &self.api;
         Ok(match route {
             Route::Asset(asset) => reply(StatusCode::OK, asset.content_type(), asset.content.into()),
-            Route::Health => text(StatusCode::OK, "ok\n"),
-            Route::Ready => match status::readiness_problem(&self.broker).await {
-                None => text(StatusCode::OK, "ready\n"),
-                Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
-            },
-            Route::Metrics => prometheus::scrape(&self.broker)
+            Route::Metrics => prometheus::scrape(&self.broker, session)
                 .await
                 .map_or_else(no_metrics, |text| reply(StatusCode::OK, prometheus::CONTENT_TYPE, text.into())),
-            Route::Status => json(&api.status().await),
-            Route::Cluster => json(&api.cluster().await),
+            Route::Status => json(&api.status(session).await),
+            Route::Cluster => json(&api.cluster(session).await),
             Route::History => json(&api.history().await),
-            Route::Topics { list, internal } => json(&api.topics(&list, internal).await),
-            Route::Topic { topic, page, unhealthy } => json(&api.topic(&topic, page, unhealthy).await?),
+            Route::Topics { list, internal } => json(&api.topics(session, &list, internal).await),
+            Route::Topic { topic, page, unhealthy } => json(&api.topic(session, &topic, page, unhealthy).await?),
             Route::Records { topic, partitions, start } => json(&api.records(&topic, partitions, &start).await?),
             Route::Record { topic, partition, offset } => json(&api.record(&topic, partition, offset).await?),
-            Route::Groups { list } => json(&api.groups(&list).await),
-            Route::Group { group, is_cursor, page } => json(&api.group(&group, is_cursor, page).await?),
-            Route::Events => json(&api.events()),
+            Route::Groups { list } => json(&api.groups(session, &list).await),
+            Route::Group { group, is_cursor, page } => json(&api.group(session, &group, is_cursor, page).await?),
+            Route::Events => json(&api.events(session)),
         })
     }
 }
 
+fn shows_topic(session: &Session, topic: &str) -> bool {
+    session.allows(Operation::Describe, Resource::Topic(topic))
+}
+
+fn shows_group(session: &Session, group: &str) -> bool {
+    session.allows(Operation::Describe, Resource::Group(group))
+}
+
 /// Returns true if the request's host is `localhost` or an IP address, neither of which another site can take over.
 fn names_this_machine(request: &Request<Incoming>) -> bool {
-    let authority = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    authority.is_some_and(|authority| {
+    // Browsers always name a host.
+    let Some(host) = request.headers().get(header::HOST) else { return true };
+    Authority::try_from(host.as_bytes()).is_ok_and(|authority| {
         let host = authority.host();
         host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
     })

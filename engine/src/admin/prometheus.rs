@@ -17,6 +17,9 @@ use walrus_common::platform::exec;
 use walrus_common::types::NodeId;
 use walrus_metadata::{RaftMetrics, node_of};
 
+use super::{shows_group, shows_topic};
+use crate::access::quotas::{Buckets, QuotaKind};
+use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::status::{self, BalanceMetrics, BrokerMetrics, GroupLag, ReplicationMetrics, TopicMetrics};
 use crate::log::Log;
@@ -116,20 +119,22 @@ impl Scrape {
 }
 
 /// Returns the body of `/metrics`, or `None` if the task that renders it fails.
-pub(super) async fn scrape(broker: &Arc<Broker>) -> Option<String> {
+pub(super) async fn scrape(broker: &Arc<Broker>, session: &Session) -> Option<String> {
     let replication = status::replication_metrics(broker).await;
-    let broker = Arc::clone(broker);
+    let (broker, session) = (Arc::clone(broker), session.clone());
     // Rendering is slow with thousands of groups and partitions.
-    exec::spawn_blocking(move || render(&broker, &replication)).await.ok()
+    exec::spawn_blocking(move || render(&broker, &session, &replication)).await.ok()
 }
 
-fn render(broker: &Broker, replication: &ReplicationMetrics) -> String {
-    let (mut out, status) = (Scrape::default(), status::node(broker));
+fn render(broker: &Broker, session: &Session, replication: &ReplicationMetrics) -> String {
+    let (mut out, mut status) = (Scrape::default(), status::node(broker));
+    status.broker.consumers.retain(|row| shows_group(session, &row.group) && shows_topic(session, &row.topic));
     node(&mut out, &status.broker);
     requests(&mut out, &broker.counters);
     connections(&mut out, &status.broker);
     certificates(&mut out, broker);
-    topics(&mut out, &broker.log);
+    access(&mut out, &broker.buckets);
+    topics(&mut out, &broker.log, session);
     lags(&mut out, &status.broker.consumers);
     partitions(&mut out, &status.broker, replication);
     storage(&mut out, &status.broker, &broker.log);
@@ -198,9 +203,20 @@ fn certificates(out: &mut Scrape, broker: &Broker) {
     out.series("walrus_certificate_expiry_seconds", "Time until a certificate of secure mode expires", rows);
 }
 
-fn topics(out: &mut Scrape, log: &Log) {
+fn access(out: &mut Scrape, buckets: &Buckets) {
+    let totals = audit::totals();
+    out.counter("walrus_logins_total", "Successful logins", totals.logins);
+    out.counter("walrus_login_failures_total", "Failed logins and TLS handshakes", totals.failed_logins);
+    out.counter("walrus_denials_total", "Operations that the ACLs denied", totals.denials);
+    let delays = QuotaKind::ALL.map(|kind| (vec![("quota", kind.name().to_owned())], buckets.delayed(kind)));
+    let delays = delays.into_iter().map(|(labels, delay)| (labels, ConstCounter::new(delay.as_secs_f64())));
+    out.series("walrus_quota_delay_seconds_total", "Sum of the pauses that quotas imposed on connections", delays);
+}
+
+fn topics(out: &mut Scrape, log: &Log, session: &Session) {
     let (topics, omitted) = status::topic_metrics(log);
-    let rows = topics.iter().map(|(name, topic)| (vec![("topic", name.clone())], topic));
+    let shown = topics.iter().filter(|(name, _)| shows_topic(session, name));
+    let rows = shown.map(|(name, topic)| (vec![("topic", name.clone())], topic));
     let mut counter = |name, help, value: fn(&TopicMetrics) -> u64| {
         out.series(name, help, rows.clone().map(|(labels, topic)| (labels, ConstCounter::new(value(topic)))));
     };

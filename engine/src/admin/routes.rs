@@ -12,13 +12,11 @@ use super::assets::{self, Asset};
 /// Maximum number of partitions from which one request reads records.
 pub(super) const BROWSED_PARTITIONS_MAX: usize = 100;
 
-/// A request to the admin port.
+/// A request to the admin port, other than a health check.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Route {
     /// A file of the console. It contains no data of the cluster.
     Asset(&'static Asset),
-    Health,
-    Ready,
     Metrics,
     /// [`Route::Cluster`] and the first partitions, for scripts.
     Status,
@@ -106,8 +104,6 @@ impl Route {
     pub(super) fn parse(uri: &Uri) -> Result<Route, Failure> {
         let query = Query(form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect());
         Ok(match uri.path() {
-            "/healthz" => Route::Health,
-            "/readyz" => Route::Ready,
             "/metrics" => Route::Metrics,
             "/status.json" => Route::Status,
             "/api/cluster" => Route::Cluster,
@@ -135,11 +131,6 @@ impl Route {
                 })?)
             }
         })
-    }
-
-    /// Returns true if the response contains records.
-    pub(super) fn reads_records(&self) -> bool {
-        matches!(self, Route::Records { .. } | Route::Record { .. })
     }
 }
 

@@ -45,6 +45,7 @@ pub use self::security::Security;
 use self::status::PartitionStatus;
 use self::status::history::History;
 use self::unreachable::UnreachableNodes;
+use crate::access::quotas::Buckets;
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups;
 use crate::groups::cursors::CursorError;
@@ -85,6 +86,8 @@ pub struct Broker {
     pub buffers: Arc<MemoryBudget>,
     /// Memory for replies. It is a separate budget, so that clients that do not read cannot block incoming requests.
     pub replies: Arc<MemoryBudget>,
+    /// What each user has used of its quotas.
+    pub buckets: Buckets,
     pub counters: Counters,
     /// Recent samples of the counters.
     pub history: History,
@@ -179,6 +182,7 @@ impl Broker {
             connections_max,
             buffers,
             replies,
+            buckets: Buckets::default(),
             counters: Counters::default(),
             history: History::default(),
             initialized: AtomicBool::new(false),

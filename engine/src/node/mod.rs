@@ -118,9 +118,10 @@ impl Node {
         let peer_listener = bind_peers(&config).await?;
         // Last, because its default gives way to the other ports.
         let admin = listeners::bind_admin(&config).await?;
+        let tls = security.as_ref().map(|security| security.tls.clone());
         let starting = async {
             match &admin {
-                Some((listener, _)) => admin::serve_while_starting(listener).await,
+                Some((listener, _)) => admin::serve_while_starting(listener, tls.as_ref()).await,
                 None => std::future::pending().await,
             }
         };
@@ -146,7 +147,7 @@ impl Node {
         if let Some((listener, address)) = admin {
             internal.push(tokio::spawn(admin::run(listener, Arc::clone(&broker))));
             admin_address = Some(address);
-            tracing::info!("console: http://{address}/");
+            tracing::info!("console: {}://{address}/", if tls.is_some() { "https" } else { "http" });
         }
         // A single node becomes ready quickly, so wait for that. A cluster member may depend on other nodes: after a
         // timeout it logs the reason and serves what it can.

@@ -23,6 +23,7 @@ use super::login::{Admitted, Port, Seat};
 use super::output::Output;
 use super::reply_memory::ReplyMemory;
 use crate::access::Session;
+use crate::access::quotas::Meter;
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::append::Blocked;
@@ -99,6 +100,7 @@ pub(super) struct Channel<O> {
     pub(super) port: Arc<Port>,
     pub(super) broker: Arc<Broker>,
     pub(super) session: Session,
+    pub(super) meter: Meter,
     input: Input,
     pub(super) output: Output,
     pub(super) pending_responses: O,
@@ -126,6 +128,7 @@ impl<O: PendingResponses> Channel<O> {
             stream,
             _seat: seat,
             port,
+            meter: Meter::new(&session, &broker.buckets),
             session,
             input: Input::of(bytes),
             output: Output::default(),
@@ -171,7 +174,7 @@ impl<O: PendingResponses> Channel<O> {
             if !poll_fn(|cx| self.poll_readable(cx, stopping.as_mut(), read_first)).await? {
                 return Ok(Event::End(End::Stop));
             }
-            match self.input.fill(&self.stream, &self.broker.buffers, self.missing)? {
+            match self.input.fill(&self.stream, &self.broker.buffers, self.missing, self.meter.is_limited())? {
                 Filled::Data { bytes } => {
                     self.broker.counters.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
                     self.bytes_since_yield += bytes;
@@ -229,6 +232,12 @@ impl<O: PendingResponses> Channel<O> {
         if self.frame_since.is_some() {
             self.frame_since = Some(Instant::now());
         }
+    }
+
+    /// Restarts the frame and idle timeouts after a pause that the broker has imposed.
+    pub(super) fn restart_timeouts(&mut self) {
+        self.reset_frame_timer();
+        self.last_request = Instant::now();
     }
 
     /// Ready when [`Input::fill`] should be called, even if it will only report `WouldBlock`.

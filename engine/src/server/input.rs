@@ -85,7 +85,15 @@ impl Input {
     }
 
     /// Reads from the socket once. `missing` is the number of bytes that the partial frame still needs.
-    pub fn fill(&mut self, stream: &Stream, buffers: &Arc<MemoryBudget>, missing: usize) -> io::Result<Filled> {
+    ///
+    /// If `may_pause` is set, it reads so little that the buffer can be released at the start of every frame.
+    pub fn fill(
+        &mut self,
+        stream: &Stream,
+        buffers: &Arc<MemoryBudget>,
+        missing: usize,
+        may_pause: bool,
+    ) -> io::Result<Filled> {
         if std::mem::take(&mut self.socket_drained) {
             return Ok(Filled::WouldBlock);
         }
@@ -94,7 +102,12 @@ impl Input {
             return Ok(Filled::NoMemory);
         }
         let Some(buffer) = &mut self.buffer else { return Ok(Filled::NoMemory) };
-        match stream.read_into(&mut &mut buffer[self.end..]) {
+        let end = match self.end - self.start {
+            _ if !may_pause => buffer.len(),
+            rest if rest < STASH_BYTES_MAX / 2 => buffer.len().min(self.start + STASH_BYTES_MAX),
+            _ => buffer.len().min(self.end + STASH_BYTES_MAX),
+        };
+        match stream.read_into(&mut &mut buffer[self.end..end]) {
             Ok((0, _)) => Ok(Filled::End),
             Ok((bytes, all)) => {
                 self.end += bytes;
@@ -104,6 +117,11 @@ impl Input {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Filled::WouldBlock),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns true if the input has a buffer from the request memory.
+    pub fn holds_memory(&self) -> bool {
+        self.buffer.is_some()
     }
 
     /// Releases the buffer if its unhandled bytes fit in the stash.

@@ -28,6 +28,7 @@ pub mod peers;
 mod reply_memory;
 mod stored_reply;
 mod text;
+mod throttle;
 
 use walrus_common::platform::net::{TcpListener, TcpStream};
 use walrus_security::login_slots::LoginSlot;

@@ -22,6 +22,7 @@ mod crypto;
 #[cfg(feature = "generate")]
 pub mod generate;
 pub mod login_slots;
+mod password_cache;
 mod principal;
 pub mod quota;
 pub mod sasl;
@@ -29,6 +30,7 @@ mod secret;
 pub mod tls;
 
 pub use self::credential::{Credential, Scram};
+pub use self::password_cache::PasswordCache;
 pub use self::principal::{Principal, check_user_name};
 pub use self::secret::{Password, Secret};
 pub use self::tls::Stream;

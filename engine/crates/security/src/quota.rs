@@ -94,6 +94,11 @@ impl TokenBucket {
         self.rate
     }
 
+    /// Returns true if the bucket behaves like a new one.
+    pub fn is_full(&self, now: Instant) -> bool {
+        self.origin + Duration::from_nanos(self.full_at_ns.load(Ordering::Relaxed)) <= now
+    }
+
     /// Takes `bytes` from the bucket, and returns the time until it is out of debt. Charging 0 bytes only asks.
     pub fn charge(&self, bytes: u64, now: Instant) -> Duration {
         let now_ns = now.saturating_duration_since(self.origin).as_nanos() as u64;

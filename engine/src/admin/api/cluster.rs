@@ -9,6 +9,8 @@ use walrus_metadata::{RaftMetrics, node_of};
 
 use super::Api;
 use super::snapshot::{NodeTotals, Snapshot, TopicTotals};
+use crate::access::Session;
+use crate::admin::shows_topic;
 use crate::broker::status;
 use crate::groups::kafka;
 use crate::log::in_sync::ReplicaStates;
@@ -18,23 +20,23 @@ use crate::log::partition::Partition;
 const STATUS_PARTITIONS_MAX: usize = 200;
 
 impl Api {
-    pub(in crate::admin) async fn cluster(&self) -> Value {
-        self.describe_cluster(&*self.snapshot().await)
+    pub(in crate::admin) async fn cluster(&self, session: &Session) -> Value {
+        self.describe_cluster(session, &*self.snapshot().await)
     }
 
     /// Returns `/status.json`.
-    pub(in crate::admin) async fn status(&self) -> Value {
+    pub(in crate::admin) async fn status(&self, session: &Session) -> Value {
         let snapshot = self.snapshot().await;
-        let mut status = self.describe_cluster(&snapshot);
+        let mut status = self.describe_cluster(session, &snapshot);
         status["topics"] = self.broker.log.metadata.view(|state| {
-            let names = state.topics.keys().filter(|name| !kafka::is_internal(name));
+            let names = state.topics.keys().filter(|name| is_listed(session, name));
             let shown = names.flat_map(|name| state.partitions_of(name)).take(STATUS_PARTITIONS_MAX);
             shown.map(|info| self.partition_row(state, &snapshot.states, &info.name(), info)).collect()
         });
         status
     }
 
-    fn describe_cluster(&self, snapshot: &Snapshot) -> Value {
+    fn describe_cluster(&self, session: &Session, snapshot: &Snapshot) -> Value {
         let log = &self.broker.log;
         let (raft, not_ready) = (log.metadata.raft_metrics(), status::not_ready(&self.broker));
         let (known, leaving) = log.metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
@@ -45,7 +47,7 @@ impl Api {
             row["incoming_bytes"] = log.balance.disks.lock().get(id).map_or(0, |disk| disk.incoming_bytes).into();
             row
         };
-        let visible = || snapshot.topics.iter().filter(|(name, _)| !kafka::is_internal(name)).map(|(_, topic)| topic);
+        let visible = || snapshot.topics.iter().filter(|(name, _)| is_listed(session, name)).map(|(_, topic)| topic);
         json!({
             "node_id": log.config.node_id,
             "at_ms": snapshot.at_ms,
@@ -102,6 +104,10 @@ impl Api {
             "losses": info.losses,
         })
     }
+}
+
+fn is_listed(session: &Session, topic: &str) -> bool {
+    !kafka::is_internal(topic) && shows_topic(session, topic)
 }
 
 fn total(snapshot: &Snapshot, count: impl Fn(&TopicTotals) -> usize) -> usize {

@@ -12,8 +12,10 @@ use walrus_metadata::state::PartitionInfo;
 
 use super::snapshot::Snapshot;
 use super::{Api, LOCKED_PARTITIONS_MAX, page_of};
+use crate::access::Session;
 use crate::admin::peers::{GroupSummary, Member, Request, Response};
 use crate::admin::routes::{Failure, List};
+use crate::admin::{shows_group, shows_topic};
 use crate::groups::kafka;
 
 /// Minimum time for which the groups are cached. Their number is independent of the number of partitions.
@@ -34,8 +36,8 @@ struct Group {
     summary: GroupSummary,
     /// `None` for cursors.
     coordinator: Option<NodeId>,
-    lag: u64,
-    topics: BTreeSet<String>,
+    /// The lag in each topic.
+    lags: BTreeMap<String, u64>,
 }
 
 /// A group's progress in one partition.
@@ -47,19 +49,26 @@ struct Progress {
 }
 
 impl Api {
-    pub(in crate::admin) async fn groups(&self, list: &List) -> Value {
+    pub(in crate::admin) async fn groups(&self, session: &Session, list: &List) -> Value {
         let all = self.group_list().await;
         let matches = |group: &&Group| group.summary.name.to_lowercase().contains(&list.search);
-        let mut groups: Vec<&Group> = all.groups.iter().filter(matches).collect();
+        let mut groups: Vec<&Group> =
+            all.groups.iter().filter(matches).filter(|group| shows_group(session, &group.summary.name)).collect();
         if list.largest_first {
-            groups.sort_by_key(|group| Reverse(group.lag));
+            groups.sort_by_cached_key(|group| Reverse(group.lag(session)));
         }
-        let mut page = page_of(&groups, list.page, |group| group.row());
+        let mut page = page_of(&groups, list.page, |group| group.row(session));
         page["is_complete"] = all.is_complete.into();
         page
     }
 
-    pub(in crate::admin) async fn group(&self, name: &str, is_cursor: bool, page: usize) -> Result<Value, Failure> {
+    pub(in crate::admin) async fn group(
+        &self,
+        session: &Session,
+        name: &str,
+        is_cursor: bool,
+        page: usize,
+    ) -> Result<Value, Failure> {
         let all = self.group_list().await;
         let is_meant = |group: &&Group| group.summary.name == name && group.coordinator.is_none() == is_cursor;
         let Some(group) = all.groups.iter().find(is_meant) else {
@@ -69,9 +78,14 @@ impl Api {
         // A group's members are not cached, and their assignments can take tens of megabytes.
         let _permit = self.reads.acquire().await;
         let mut responses = self.nodes.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
-        let members = if let Some((_, Response::Members(members))) = responses.pop_first() { members } else { vec![] };
-        let partitions = exec::block_in_place(|| self.progress(group, &members));
-        let mut row = group.row();
+        let mut members =
+            if let Some((_, Response::Members(members))) = responses.pop_first() { members } else { vec![] };
+        for member in &mut members {
+            member.assignment.retain(|(topic, _)| shows_topic(session, topic));
+        }
+        let mut partitions = exec::block_in_place(|| self.progress(group, &members));
+        partitions.retain(|((topic, _), _)| shows_topic(session, topic));
+        let mut row = group.row(session);
         row["partition_list"] = page_of(&partitions, page, |((topic, index), Progress { committed, member })| {
             self.broker.log.metadata.view(|state| {
                 let info = state.partition(topic, *index);
@@ -135,14 +149,16 @@ impl Api {
             }
         }
         let with_lag = |(summary, coordinator): (GroupSummary, Option<NodeId>)| {
-            let (mut total, mut topics) = (0, BTreeSet::new());
+            let mut lags = BTreeMap::new();
             self.visit(&summary.offsets, |info, offset| {
-                total += lag(&snapshot, info, offset);
-                if !topics.contains(&info.topic) {
-                    topics.insert(info.topic.clone());
+                let lag = lag(&snapshot, info, offset);
+                if let Some(total) = lags.get_mut(&info.topic) {
+                    *total += lag;
+                } else {
+                    lags.insert(info.topic.clone(), lag);
                 }
             });
-            Group { summary, coordinator, lag: total, topics }
+            Group { summary, coordinator, lags }
         };
         let groups = exec::block_in_place(|| {
             let cursors = self.cursors().into_iter().map(|summary| (summary, None));
@@ -166,7 +182,12 @@ impl Api {
 }
 
 impl Group {
-    fn row(&self) -> Value {
+    fn lag(&self, session: &Session) -> u64 {
+        self.lags.iter().filter(|(topic, _)| shows_topic(session, topic)).map(|(_, lag)| lag).sum()
+    }
+
+    fn row(&self, session: &Session) -> Value {
+        let topics: Vec<_> = self.lags.keys().filter(|topic| shows_topic(session, topic)).collect();
         json!({
             "name": self.summary.name,
             "is_cursor": self.coordinator.is_none(),
@@ -174,9 +195,9 @@ impl Group {
             "state": self.summary.state,
             "protocol": self.summary.protocol,
             "members": self.summary.members,
-            "lag": self.lag,
-            "topics": self.topics.iter().take(TOPICS_MAX).collect::<Vec<_>>(),
-            "topics_total": self.topics.len(),
+            "lag": self.lag(session),
+            "topics": topics.iter().take(TOPICS_MAX).collect::<Vec<_>>(),
+            "topics_total": topics.len(),
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Work that grows with the cluster is done on demand, cached for all viewers, and split so that the metadata lock is
 //! held only briefly. Lists are paged here. Offsets and record timestamps are strings, because JavaScript rounds
-//! numbers above 2^53.
+//! numbers above 2^53. The caches hold everything, and each response takes from them what its viewer may describe.
 
 mod cluster;
 mod groups;
@@ -26,6 +26,8 @@ use walrus_metadata::state::{PartitionInfo, State};
 use self::groups::GroupList;
 use self::snapshot::Snapshot;
 use super::peers::Nodes;
+use super::shows_topic;
+use crate::access::Session;
 use crate::broker::Broker;
 
 /// Number of rows on one page of a list.
@@ -62,8 +64,17 @@ impl Api {
         }
     }
 
-    pub(super) fn events(&self) -> Value {
-        json!({ "events": self.broker.log.metadata.events().list(), "events_max": EVENTS_MAX })
+    pub(super) fn events(&self, session: &Session) -> Value {
+        let mut events = self.broker.log.metadata.events().list();
+        events.retain_mut(|event| {
+            let before = event.subjects.len();
+            event.subjects.retain(|(topic, _)| shows_topic(session, topic));
+            if event.subjects.len() < before {
+                event.count = event.subjects.len() as u64;
+            }
+            event.count > 0
+        });
+        json!({ "events": events, "events_max": EVENTS_MAX })
     }
 
     /// Records an event when a node stops or resumes responding, which the metadata does not show.

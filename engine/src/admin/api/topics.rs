@@ -8,7 +8,9 @@ use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State, TopicConf
 
 use super::snapshot::{Snapshot, TopicTotals};
 use super::{Api, page_of};
+use crate::access::{Operation, Resource, Session};
 use crate::admin::routes::{Failure, List};
+use crate::admin::shows_topic;
 use crate::broker::settings::{self, Source};
 use crate::groups::kafka;
 
@@ -18,11 +20,12 @@ const SEGMENTS_MAX: usize = 24;
 const GAPS_MAX: usize = 3;
 
 impl Api {
-    pub(in crate::admin) async fn topics(&self, list: &List, internal: bool) -> Value {
+    pub(in crate::admin) async fn topics(&self, session: &Session, list: &List, internal: bool) -> Value {
         let snapshot = self.snapshot().await;
         let is_shown =
             |name: &str| (internal || !kafka::is_internal(name)) && name.to_lowercase().contains(&list.search);
-        let mut topics: Vec<_> = snapshot.topics.iter().filter(|(name, _)| is_shown(name)).collect();
+        let mut topics: Vec<_> =
+            snapshot.topics.iter().filter(|(name, _)| is_shown(name) && shows_topic(session, name)).collect();
         if list.largest_first {
             topics.sort_by_key(|(_, totals)| Reverse(totals.bytes));
         }
@@ -32,7 +35,13 @@ impl Api {
             .view(|state| page_of(&topics, list.page, |(name, totals)| topic_row(state, name, totals)))
     }
 
-    pub(in crate::admin) async fn topic(&self, name: &str, page: usize, unhealthy: bool) -> Result<Value, Failure> {
+    pub(in crate::admin) async fn topic(
+        &self,
+        session: &Session,
+        name: &str,
+        page: usize,
+        unhealthy: bool,
+    ) -> Result<Value, Failure> {
         let (snapshot, metadata) = (self.snapshot().await, &self.broker.log.metadata);
         let config = self.config_of(name)?;
         // The topic may have been created since the snapshot was taken.
@@ -48,8 +57,11 @@ impl Api {
             let settings::Value { name, text, source } = entry.value;
             json!({ "name": name, "value": text, "is_set": source == Source::Topic, "help": entry.documentation })
         };
-        topic["settings"] =
-            settings::describe_topic(&config, self.broker.setting_defaults()).into_iter().map(setting).collect();
+        let mut entries = settings::describe_topic(&config, self.broker.setting_defaults());
+        if !session.allows(Operation::DescribeConfigs, Resource::Topic(name)) {
+            entries.clear();
+        }
+        topic["settings"] = entries.into_iter().map(setting).collect();
         Ok(topic)
     }
 

@@ -216,7 +216,9 @@ pub async fn readiness_problem(broker: &Broker) -> Option<String> {
     let catching_up = broker.log.metadata.view(|state| {
         let lagging = states.lagging_partitions(state, broker.log.config.node_id);
         let (count, first) = (lagging.len(), lagging.first()?);
-        Some(format!("the node serves requests, but lacks records of {count} partition(s), including `{first}`"))
+        // In secure mode, the answer goes to clients that have not logged in.
+        let example = if broker.security.is_some() { String::new() } else { format!(", including `{first}`") };
+        Some(format!("the node serves requests, but lacks records of {count} partition(s){example}"))
     });
     // Checked again: without a lease, no leader was asked.
     catching_up.or_else(|| not_ready(broker).map(str::to_owned))

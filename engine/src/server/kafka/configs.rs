@@ -9,9 +9,9 @@ use super::authorize::Guarded;
 use super::connection::{Connection, Header, Request};
 use super::errors::{ApiError, Code, api_error, code_and_message};
 use super::messages::configs::{
-    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse,
-    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
-    DescribeConfigsResult, DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
+    DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
+    DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
 };
 use super::messages::topics::CreatableTopicConfigs;
 use super::wire::Malformed;

@@ -17,6 +17,7 @@ use super::versions::Api;
 use super::wire::{Decode, Encode, Encoding, Malformed, Reader, Writer};
 use super::{frame_bytes, frame_bytes_max};
 use crate::access::Resource;
+use crate::access::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
 use crate::metrics::Counters;
 use crate::server::connection::{Channel, Close, End, Event};
@@ -112,6 +113,11 @@ impl<'a> Request<'a> {
     }
 }
 
+/// Returns true if the first frame, which may be incomplete, is a `Produce` request.
+fn starts_with_produce(bytes: &[u8]) -> bool {
+    bytes.get(PREFIX_BYTES..).is_some_and(|request| request.starts_with(&(Api::Produce as i16).to_be_bytes()))
+}
+
 impl From<Malformed> for Close {
     fn from(malformed: Malformed) -> Self {
         Close::Rejected(BrokerError::new(ErrorKind::BadRequest, malformed.to_string()))
@@ -193,7 +199,12 @@ impl Connection {
     /// Handles all complete requests. Returns true if there was at least one.
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
-        while let Some(end) = self.frame_end(input.bytes())? {
+        loop {
+            if self.channel.must_pause(QuotaKind::Produce) && starts_with_produce(input.bytes()) {
+                Box::pin(self.channel.pause(QuotaKind::Produce, input)).await?;
+                self.channel.pending_responses.restart_failure_window();
+            }
+            let Some(end) = self.frame_end(input.bytes())? else { return Ok(any) };
             any = true;
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
@@ -201,19 +212,21 @@ impl Connection {
                 return Err(Close::Isolated);
             }
             if request.header.api == Api::Produce {
-                self.produce(request).await?;
+                self.produce(request, end).await?;
                 input.consume(end);
             } else {
                 // The request may wait a long time, so copy it and release the read buffer.
-                let bytes = bytes.to_vec();
+                let (bytes, is_fetch) = (bytes.to_vec(), request.header.api == Api::Fetch);
                 input.consume(end);
                 input.release_memory();
                 self.channel.drain().await?;
+                if is_fetch && self.channel.must_pause(QuotaKind::Consume) {
+                    Box::pin(self.channel.pause(QuotaKind::Consume, input)).await?;
+                }
                 Box::pin(self.dispatch(Request::parse(&bytes)?)).await?;
             }
             self.channel.wait_for_capacity().await?;
         }
-        Ok(any)
     }
 
     /// Returns the end of the first frame, or `None` if it is incomplete.

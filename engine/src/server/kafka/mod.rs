@@ -6,8 +6,8 @@
 //!    └──── responses, in request order ◀── produce::PendingProduces ◀── high watermarks
 //! ```
 //! `versions` lists the APIs, and `messages` declares their fields with the macro of `wire`. A handler decodes its
-//! request and fills in a response, and looks at the version only where the semantics differ. Walrus has no quotas, so
-//! `throttle_time_ms` is always 0.
+//! request and fills in a response, and looks at the version only where the semantics differ. Only `Produce` and
+//! `Fetch` have quotas, so `throttle_time_ms` is 0 in all other responses.
 
 mod access;
 mod authorize;

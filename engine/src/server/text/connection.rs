@@ -4,11 +4,13 @@
 //! after all earlier requests have completed, and no later request starts before it has its reply.
 
 use walrus_client::protocol::{FrameError, Frames, Request, Verb, reply};
+use walrus_common::records::PREFIX_BYTES;
 
 use super::authorize::authorize;
 use super::metrics::count_requests;
 use super::pending_acks::{PendingAcks, Started};
 use super::put_batch::{Gathered, PutBatch};
+use crate::access::quotas::QuotaKind;
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::partition::cursors::SHARED_GROUP;
 use crate::server::connection::{Channel, Close, End, Event};
@@ -102,10 +104,16 @@ impl Connection {
         let mut any = false;
         loop {
             self.channel.session.refresh();
+            if self.must_pause_writes(input.bytes()) {
+                Box::pin(self.channel.pause(QuotaKind::Produce, input)).await?;
+            }
             let bytes = input.bytes();
             let (consumed, next) =
                 if self.uses_lines() { self.collect_lines(bytes) } else { self.collect_writes(bytes) };
             any |= consumed > 0;
+            if !self.writes.is_empty() || matches!(next, Next::Request(Request::Append { .. })) {
+                self.channel.charge(QuotaKind::Produce, consumed);
+            }
             if !self.writes.is_empty() {
                 self.store_writes(bytes).await?;
             }
@@ -113,6 +121,10 @@ impl Connection {
                 Next::Incomplete { missing } => {
                     self.channel.missing = missing;
                     input.consume(consumed);
+                    if consumed > 0 && self.must_pause_writes(input.bytes()) {
+                        // Pause now, while the partial frame is still small.
+                        continue;
+                    }
                     return Ok(any);
                 }
                 Next::Request(request @ Request::Fetch { .. }) => {
@@ -126,10 +138,12 @@ impl Connection {
                     if let Err(rejection) = authorize(&self.channel.session, request) {
                         self.channel.pending_responses.push_rejection(Started::now(Some(Verb::Get)), rejection);
                     } else if !self.uses_lines()
+                        && !self.channel.must_pause(QuotaKind::Consume)
                         && let Some(record) =
                             self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
                     {
                         reply::put_payload(&mut self.channel.output.small, &record);
+                        self.channel.charge(QuotaKind::Consume, record.len());
                         count_requests(&self.channel.broker.counters, Some(Verb::Get), 1);
                     } else {
                         let body = request.to_string();
@@ -147,6 +161,16 @@ impl Connection {
             input.consume(consumed);
             self.channel.wait_for_capacity().await?;
         }
+    }
+
+    /// Returns true if the user is over its quota and the first request, which may be incomplete, may be a write.
+    fn must_pause_writes(&mut self, bytes: &[u8]) -> bool {
+        if !self.channel.must_pause(QuotaKind::Produce) {
+            return false;
+        }
+        let body = bytes.get(if self.uses_lines() { 0 } else { PREFIX_BYTES }..).unwrap_or_default();
+        let may_be = |verb: &[u8]| body.trim_ascii_start().iter().zip(verb).all(|(a, b)| a.eq_ignore_ascii_case(b));
+        !body.is_empty() && (may_be(b"PUT") || may_be(b"APPEND"))
     }
 
     /// Collects the `PUT`s at the front of `bytes`. Returns the bytes consumed, including the frame in [`Next`].
@@ -188,6 +212,9 @@ impl Connection {
     /// copy of the request, which is already consumed from `input`.
     async fn execute_without_buffer(&mut self, body: &[u8], input: &mut Input) -> Result<(), Close> {
         input.release_memory();
+        if self.channel.must_pause(QuotaKind::Consume) {
+            Box::pin(self.channel.pause(QuotaKind::Consume, input)).await?;
+        }
         // `body` was formatted from a valid request, so it parses.
         if let Ok(request) = Request::parse(body) {
             self.barrier(request).await?;

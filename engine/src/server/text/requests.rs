@@ -14,6 +14,7 @@ use super::connection::Connection;
 use super::errors::put_error;
 use super::lines::frames_to_lines;
 use super::metrics::{count_errors, count_requests};
+use crate::access::quotas::QuotaKind;
 use crate::access::{Operation, Resource, Session, audit};
 use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, FetchReport, Origin, RequestContext, status, topics};
@@ -148,6 +149,14 @@ impl Connection {
         let mut memory = ReplyMemory::default();
         let (started, mut report) = (Instant::now(), FetchReport::default());
         let response = self.dispatch_with_memory(request, &mut memory, &mut report).await?;
+        let delivered_bytes = match &response {
+            Ok(BrokerResponse::Records(read)) => read.bytes(),
+            Ok(BrokerResponse::Record { payload, .. }) => payload.len(),
+            _ => 0,
+        };
+        if delivered_bytes > 0 {
+            self.channel.charge(QuotaKind::Consume, delivered_bytes);
+        }
         let (counters, verb) = (&self.channel.broker.counters, Some(request.verb()));
         count_requests(counters, verb, 1);
         match (&response, &report.partition) {

@@ -67,7 +67,10 @@ async fn apply(broker: &Broker, session: &Session, entries: Vec<Entry>) -> Vec<R
         Ok(())
     };
     // Every change must take its outcome, even after another one of its entry has failed.
-    entries.into_iter().map(|entry| entry?.iter().map(&mut conclude).collect::<Vec<_>>().into_iter().collect()).collect()
+    entries
+        .into_iter()
+        .map(|entry| entry?.iter().map(&mut conclude).collect::<Vec<_>>().into_iter().collect())
+        .collect()
 }
 
 /// Returns the action and the subject of a change in the audit log.

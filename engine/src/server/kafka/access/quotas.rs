@@ -27,7 +27,9 @@ impl Connection {
         let filter = request.decode()?;
         let access = self.current_access().await?;
         match access.as_ref().map_err(Clone::clone).and_then(|access| select(&access.quotas, &filter)) {
-            Ok(entries) => self.respond(request.header, &DescribeClientQuotasResponse { entries, ..Default::default() }),
+            Ok(entries) => {
+                self.respond(request.header, &DescribeClientQuotasResponse { entries, ..Default::default() })
+            }
             Err(error) => self.reject_describe_quotas(request, error)?,
         }
         Ok(())
@@ -74,7 +76,8 @@ impl Connection {
         let entries = sent.iter().zip(results).map(|(alteration, result)| {
             let (error_code, error_message) = code_and_message(result);
             let parts = alteration.entity.iter();
-            let entity = parts.map(|&AlteredEntity { entity_type, entity_name }| QuotaEntity { entity_type, entity_name });
+            let entity =
+                parts.map(|&AlteredEntity { entity_type, entity_name }| QuotaEntity { entity_type, entity_name });
             QuotaAlterationResult { error_code, error_message, entity: entity.collect() }
         });
         self.respond(header, &AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() });
@@ -91,7 +94,10 @@ fn select<'a>(
         if !ENTITY_TYPES.contains(&component.entity_type) || !types.insert(component.entity_type) {
             return Err(invalid("a quota filter may name each of the entity types user, client-id and ip once"));
         }
-        if !matches!((component.match_type, component.match_), (MATCH_NAME, Some(_)) | (MATCH_DEFAULT | MATCH_ANY, None)) {
+        if !matches!(
+            (component.match_type, component.match_),
+            (MATCH_NAME, Some(_)) | (MATCH_DEFAULT | MATCH_ANY, None)
+        ) {
             return Err(invalid("a quota filter must match a name, the default, or any entity"));
         }
     }

@@ -23,6 +23,7 @@ use super::messages::records::{
 };
 use super::topic_ids::{find_topic, first_partition_id};
 use super::wire::Records;
+use crate::access::quotas::QuotaKind;
 use crate::access::{Operation, Resource, Session};
 use crate::broker::forward::messages::BrokerRequest;
 use crate::broker::{Broker, BrokerResponse, Origin, RequestContext};
@@ -180,7 +181,11 @@ impl Connection {
         let broker = Arc::clone(&self.channel.broker);
         let by_id = if request.header.version >= TOPIC_ID_VERSION { &sent.topics[..] } else { &[] };
         let names = self.channel.send_while(pin!(names_of(&broker, by_id))).await?;
-        let fetch = Fetch::new(&sent, &names, &self.channel.session);
+        let mut fetch = Fetch::new(&sent, &names, &self.channel.session);
+        if let Some(rate) = self.channel.meter.rate(QuotaKind::Consume) {
+            // A response of one second's worth keeps the pauses short.
+            fetch.max_bytes = fetch.max_bytes.min(rate.get() as usize);
+        }
         let checked_version = self.channel.session.version();
         let longest = Duration::from_millis(broker.log.config.max_fetch_wait_ms);
         let mut deadline = Instant::now() + fetch.wait.min(longest);
@@ -238,7 +243,8 @@ impl Connection {
                 continue;
             }
             found.iter().for_each(PartitionData::count_as_consumed);
-            let parts = encode(&broker.counters, request.header, &sent.topics, found);
+            let throttle_time_ms = self.channel.charge(QuotaKind::Consume, bytes);
+            let parts = encode(&broker.counters, request.header, &sent.topics, found, throttle_time_ms);
             broker.counters.kafka.observe_fetch(started.elapsed(), waited);
             return self.channel.send_parts(parts, memory).await;
         }
@@ -258,7 +264,13 @@ async fn names_of(broker: &Broker, topics: &[FetchTopic<'_>]) -> Vec<Result<Arc<
 }
 
 /// Returns the parts of the response. The records are not copied, so the fields between them are separate parts.
-fn encode(counters: &Counters, header: Header, topics: &[FetchTopic<'_>], found: Vec<PartitionData>) -> Vec<Part> {
+fn encode(
+    counters: &Counters,
+    header: Header,
+    topics: &[FetchTopic<'_>],
+    found: Vec<PartitionData>,
+    throttle_time_ms: i32,
+) -> Vec<Part> {
     let mut unused = found.iter();
     let responses = topics.iter().map(|topic| {
         let partitions =
@@ -274,7 +286,7 @@ fn encode(counters: &Counters, header: Header, topics: &[FetchTopic<'_>], found:
             });
         FetchableTopicResponse { topic: topic.topic.echo(), topic_id: topic.topic_id, partitions: partitions.collect() }
     });
-    let response = FetchResponse { responses: responses.collect(), ..Default::default() };
+    let response = FetchResponse { throttle_time_ms, responses: responses.collect(), ..Default::default() };
     // Usually enough for the fields, so that the buffer is allocated once.
     let mut fields = Vec::with_capacity(64 * (1 + found.len()));
     let gaps = header.put_response(counters, &mut fields, &response);

@@ -68,10 +68,16 @@ fn declarations(api: Api) -> [Type; 2] {
         Api::DescribeAcls => pair::<access::DescribeAclsRequest<'_>, access::DescribeAclsResponse<'_>>(),
         Api::CreateAcls => pair::<access::CreateAclsRequest<'_>, access::CreateAclsResponse>(),
         Api::DeleteAcls => pair::<access::DeleteAclsRequest<'_>, access::DeleteAclsResponse<'_>>(),
-        Api::DescribeClientQuotas => pair::<access::DescribeClientQuotasRequest<'_>, access::DescribeClientQuotasResponse<'_>>(),
+        Api::DescribeClientQuotas => {
+            pair::<access::DescribeClientQuotasRequest<'_>, access::DescribeClientQuotasResponse<'_>>()
+        }
         Api::AlterClientQuotas => pair::<access::AlterClientQuotasRequest<'_>, access::AlterClientQuotasResponse<'_>>(),
-        Api::DescribeUserScramCredentials => pair::<access::DescribeUserScramCredentialsRequest<'_>, access::DescribeUserScramCredentialsResponse<'_>>(),
-        Api::AlterUserScramCredentials => pair::<access::AlterUserScramCredentialsRequest<'_>, access::AlterUserScramCredentialsResponse<'_>>(),
+        Api::DescribeUserScramCredentials => {
+            pair::<access::DescribeUserScramCredentialsRequest<'_>, access::DescribeUserScramCredentialsResponse<'_>>()
+        }
+        Api::AlterUserScramCredentials => {
+            pair::<access::AlterUserScramCredentialsRequest<'_>, access::AlterUserScramCredentialsResponse<'_>>()
+        }
         Api::Versions => pair::<cluster::ApiVersionsRequest<'_>, cluster::ApiVersionsResponse<'_>>(),
         Api::UpdateFeatures => pair::<cluster::UpdateFeaturesRequest<'_>, cluster::UpdateFeaturesResponse<'_>>(),
         Api::DescribeCluster => pair::<cluster::DescribeClusterRequest, cluster::DescribeClusterResponse<'_>>(),

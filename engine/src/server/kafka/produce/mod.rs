@@ -21,6 +21,7 @@ use super::internal_name;
 use super::leader_wait::ProducedPartitions;
 use super::messages::records::{PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse};
 use crate::access::Operation;
+use crate::access::quotas::QuotaKind;
 use crate::broker::{Broker, RETRY_INTERVAL};
 use crate::error::{BrokerError, ErrorKind};
 use crate::groups::kafka;
@@ -49,6 +50,7 @@ pub(in crate::server) struct PendingProduces {
 struct Reply {
     header: Header,
     started: Instant,
+    throttle_time_ms: i32,
     /// True for `acks=0`. The client expects no response, and would match one to the wrong request.
     is_acks_zero: bool,
     /// The topic names in request order, each with its number of entries in `partitions`.
@@ -87,8 +89,8 @@ impl PartitionAppend {
 }
 
 impl Connection {
-    /// Appends the batches of one request and queues its response.
-    pub(super) async fn produce(&mut self, request: Request<'_>) -> Result<(), Close> {
+    /// Appends the batches of one request of `bytes` and queues its response.
+    pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
         let ProduceRequest { transactional_id, acks, topic_data, .. } = request.decode()?;
         self.channel.session.refresh();
         // The transactional id is only checked. Transactions are not supported, and transactional batches are rejected.
@@ -116,6 +118,7 @@ impl Connection {
                 });
             }
         }
+        let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes);
         if acks == 0
             && let Some(failed) = partitions.iter().find(|partition| partition.code != Code::None)
         {
@@ -128,6 +131,7 @@ impl Connection {
         self.channel.pending_responses.push(Reply {
             header: request.header,
             started: now,
+            throttle_time_ms,
             is_acks_zero: acks == 0,
             topics,
             partitions,
@@ -348,7 +352,7 @@ impl Reply {
             name,
             partition_responses: partitions.by_ref().take(*count).collect(),
         });
-        let response = ProduceResponse { responses: responses.collect(), ..Default::default() };
+        let response = ProduceResponse { responses: responses.collect(), throttle_time_ms: self.throttle_time_ms };
         self.header.put_response(counters, out, &response);
     }
 }

@@ -1,0 +1,120 @@
+//! Accepts the admin port's connections, and keeps strangers from blocking the port.
+//!
+//! A new connection has one of the port's [`LoginSlots`], which it can lose to a newer one and which expires. A health
+//! check or a failed login is answered from that slot and ends the connection. The first request that may read the
+//! cluster's data exchanges the slot for a seat, and only a connection with a seat is kept alive.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, header};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
+use tokio::task::JoinSet;
+use walrus_common::platform::fd_limit;
+use walrus_common::platform::net::{self, TcpListener, TcpStream};
+use walrus_security::Stream;
+use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
+use walrus_security::tls::Tls;
+
+use super::{Admin, Reply, respond_while_starting, with_header};
+use crate::access::audit;
+
+/// Maximum number of connections with a seat. The requests of further ones wait for as long as their slot lasts.
+const SEATS: usize = 64;
+/// Timeout for receiving a request's headers, and therefore also the idle timeout.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum lifetime of a connection, which bounds clients that never read their response.
+const CONNECTION_TIMEOUT: Duration = Duration::from_mins(10);
+/// Maximum size of a request's headers.
+const HEAD_BYTES_MAX: usize = 16 << 10;
+/// Delay after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// The other end of one connection.
+pub(super) struct Client {
+    pub host: IpAddr,
+    seats: Arc<Semaphore>,
+    seat: SetOnce<OwnedSemaphorePermit>,
+}
+
+impl Client {
+    /// Waits for a seat, unless the connection has one.
+    pub(super) async fn take_seat(&self) {
+        if !self.seat.initialized() {
+            let seat = Arc::clone(&self.seats).acquire_owned().await.expect("the semaphore is never closed");
+            self.seat.set(seat).expect("a connection handles one request at a time");
+        }
+    }
+}
+
+/// Serves connections until it is dropped, which ends them. `admin` is `None` while the node is starting.
+pub(super) async fn accept(listener: &TcpListener, tls: Option<&Tls>, admin: Option<&Arc<Admin>>) -> Infallible {
+    let slots = LoginSlots::new(fd_limit::for_strangers(fd_limit::limit()).min(SLOTS));
+    let (seats, mut connections) = (Arc::new(Semaphore::new(SEATS)), JoinSet::new());
+    loop {
+        match listener.accept().await {
+            Ok((socket, address)) => {
+                let slot = slots.acquire().await;
+                while connections.try_join_next().is_some() {}
+                let client =
+                    Client { host: address.ip().to_canonical(), seats: Arc::clone(&seats), seat: SetOnce::new() };
+                connections.spawn(supervise(socket, slot, client, tls.cloned(), admin.cloned()));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept an admin connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn supervise(socket: TcpStream, slot: LoginSlot, client: Client, tls: Option<Tls>, admin: Option<Arc<Admin>>) {
+    let mut served = pin!(serve(socket, &client, tls.as_ref(), admin.as_deref()));
+    tokio::select! {
+        biased;
+        _ = client.seat.wait() => drop(slot),
+        _ = slot.lost() => return,
+        _ = &mut served => return,
+    }
+    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, served).await;
+}
+
+/// Errors need no handling: hyper has responded to a bad request, or the client is gone.
+async fn serve(socket: TcpStream, client: &Client, tls: Option<&Tls>, admin: Option<&Admin>) -> Option<()> {
+    let stream = match tls {
+        Some(tls) => secure(socket, client.host, tls).await?,
+        None => socket.into(),
+    };
+    let handler = service_fn(move |request| async move { Ok::<_, Infallible>(respond(request, client, admin).await) });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    // Otherwise a client could cancel the delay and the audit of a wrong password by closing its connection.
+    http.half_close(true);
+    http.serve_connection(TokioIo::new(stream), handler).await.ok()
+}
+
+async fn secure(socket: TcpStream, host: IpAddr, tls: &Tls) -> Option<Stream> {
+    socket.readable().await.ok()?;
+    // Health checks connect and close without a word, which is not worth a log line.
+    let has_spoken = net::has_received(&socket, 1);
+    let secured = tls.accept_client(socket).await;
+    if has_spoken && let Err(error) = &secured {
+        audit::login_failed(None, host, format_args!("the TLS handshake on the admin port failed: {error}"));
+    }
+    secured.ok()
+}
+
+async fn respond(request: Request<Incoming>, client: &Client, admin: Option<&Admin>) -> Reply {
+    let reply = match admin {
+        Some(admin) => admin.handle(&request, client).await,
+        None => respond_while_starting(&request),
+    };
+    if client.seat.initialized() { reply } else { with_header(reply, header::CONNECTION, "close") }
+}

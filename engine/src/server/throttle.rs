@@ -1,0 +1,50 @@
+//! Pauses a connection whose user is over quota. [`crate::access::quotas`] decides for how long.
+//!
+//! Invariant: a paused connection holds no request memory. The connection of a user with a quota reads so little at a
+//! time that what follows a request always fits in the stash of its [`Input`].
+
+use tokio::time::sleep_until;
+
+use super::connection::{Channel, Close, PendingResponses};
+use super::input::Input;
+use crate::access::quotas::QuotaKind;
+
+impl<O: PendingResponses> Channel<O> {
+    /// Returns true if the next request of this kind must wait for [`Channel::pause`].
+    #[inline]
+    pub(super) fn must_pause(&mut self, kind: QuotaKind) -> bool {
+        self.meter.refresh(&self.session, &self.broker.buckets);
+        self.meter.paused_until(kind).is_some()
+    }
+
+    /// Charges a request to the user's quota. Returns the pause that follows it, in milliseconds.
+    #[inline]
+    pub(super) fn charge(&mut self, kind: QuotaKind, bytes: usize) -> i32 {
+        self.meter.refresh(&self.session, &self.broker.buckets);
+        self.meter.charge(&self.broker.buckets, kind, bytes)
+    }
+
+    /// Sends replies until the pause is over, the quota changes or the broker shuts down.
+    pub(super) async fn pause(&mut self, kind: QuotaKind, input: &mut Input) -> Result<(), Close> {
+        input.release_memory();
+        if input.holds_memory() {
+            // The input was read before the quota was set. It is charged all the same, which makes a later pause longer.
+            return Ok(());
+        }
+        while let Some(until) = self.meter.paused_until(kind).filter(|_| !self.broker.log.shutdown.is_stopping()) {
+            let (changed, stopping) = (self.session.changed(), self.broker.log.shutdown.stopping());
+            let woken = async {
+                tokio::select! {
+                    () = sleep_until(until) => {}
+                    () = changed => {}
+                    () = stopping => {}
+                }
+            };
+            self.send_while(Box::pin(woken)).await?;
+            self.session.refresh();
+            self.meter.refresh(&self.session, &self.broker.buckets);
+        }
+        self.restart_timeouts();
+        Ok(())
+    }
+}
