@@ -49,6 +49,7 @@ fn a_node_waiting_to_join_is_healthy_but_not_ready() {
     let starting = runtime.spawn(Node::start(config));
     let admin = SocketAddr::from(([127, 0, 0, 1], port));
     eventually("the admin port is open", || TcpStream::connect(admin).is_ok());
+    let _silent: Vec<_> = (0..100).map(|_| TcpStream::connect(admin).expect("connects")).collect();
     assert_eq!(get(admin, "/healthz").0, 200);
     let (status, _, reason) = get(admin, "/readyz");
     assert_eq!((status, reason.contains("starting")), (503, true), "{reason}");
@@ -200,8 +201,6 @@ fn a_node_that_is_shutting_down_is_healthy_but_not_ready() {
     let (mut broker, admin) = broker();
     let mut client = broker.client();
     assert_eq!(client.call("REGISTER t"), "OK");
-    let mut watcher = TcpStream::connect(admin).expect("connects");
-    watcher.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     let (started, wait) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -209,35 +208,12 @@ fn a_node_that_is_shutting_down_is_healthy_but_not_ready() {
             broker.stop();
         });
         wait.recv().expect("the stop begins");
-        while ask(&mut watcher, "/readyz") == "HTTP/1.1 200 OK" {}
-        assert_eq!(ask(&mut watcher, "/healthz"), "HTTP/1.1 200 OK", "the node is still healthy");
+        while get(admin, "/readyz").0 == 200 {}
+        assert_eq!(get(admin, "/healthz").0, 200, "the node is still healthy");
         let (status, _, body) = get(admin, "/readyz");
         assert_eq!((status, body.as_str()), (503, "not ready: the node is being stopped\n"));
         drop(client);
     });
-}
-
-/// Sends a request on a keep-alive connection. Returns the status line, or an empty string if the connection was
-/// closed.
-fn ask(stream: &mut TcpStream, path: &str) -> String {
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").expect("the request is sent");
-    let mut answer = Vec::new();
-    let mut chunk = [0; 1024];
-    loop {
-        let count = stream.read(&mut chunk).expect("is read");
-        answer.extend_from_slice(&chunk[..count]);
-        let text = String::from_utf8_lossy(&answer);
-        let whole = text.split_once("\r\n\r\n").is_some_and(|(head, body)| body.len() >= length(head));
-        if whole || count == 0 {
-            return text.lines().next().unwrap_or_default().to_owned();
-        }
-    }
-}
-
-fn length(head: &str) -> usize {
-    let head = head.to_lowercase();
-    let line = head.lines().find_map(|line| line.strip_prefix("content-length: ")).expect("a length");
-    line.parse().expect("a number")
 }
 
 #[test]

@@ -158,3 +158,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} forgets active producers; raise --producer-state-bytes."
           runbook: docs/operating.md#resource-limits
+
+  - name: walrus-security
+    rules:
+      - alert: WalrusCertificateExpiring
+        expr: walrus_certificate_expiry_seconds < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."
+          runbook: docs/runbooks.md#a-certificate-expires
+
+      - alert: WalrusCertificateAlmostExpired
+        expr: walrus_certificate_expiry_seconds < 2 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 2 days."
+          runbook: docs/runbooks.md#a-certificate-expires
+
+      - alert: WalrusLoginsFailing
+        expr: sum by (job) (rate(walrus_login_failures_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} logins or TLS handshakes fail per second."
+          runbook: docs/runbooks.md#logins-fail

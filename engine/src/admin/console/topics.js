@@ -174,7 +174,7 @@ export function settingsPage(view) {
       list,
       table(
         settings.sort((a, b) => b.is_set - a.is_set),
-        "",
+        "You need the permission DescribeConfigs on this topic to see its settings.",
         [
           ["Setting", "mono", (setting) => setting.name],
           ["Value", "", (setting) => el("code", setting.value)],

@@ -109,6 +109,12 @@ fn every_version_of_the_other_apis_gets_a_well_formed_response() {
     let broker = TestBroker::start();
     let client = &mut Client::connect(&broker);
     check::<messages::AlterConfigsRequest>(client);
+    check::<messages::AlterClientQuotasRequest>(client);
+    check::<messages::AlterUserScramCredentialsRequest>(client);
+    check::<messages::CreateAclsRequest>(client);
+    check::<messages::DeleteAclsRequest>(client);
+    check::<messages::DescribeClientQuotasRequest>(client);
+    check::<messages::DescribeUserScramCredentialsRequest>(client);
     check::<messages::AlterPartitionReassignmentsRequest>(client);
     check::<messages::ConsumerGroupHeartbeatRequest>(client);
     check::<messages::CreatePartitionsRequest>(client);

@@ -1,7 +1,10 @@
 //! Open mode and secure mode, as the clients of one node see them.
 
+mod admin_port;
 mod login;
+mod manage;
 mod modes;
+mod quotas;
 mod strangers;
 mod tls;
 mod wire;
