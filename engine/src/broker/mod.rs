@@ -176,7 +176,7 @@ impl Broker {
             forwards: Forwards::new(log.peers.clone(), log.metadata.clone()),
             senders: Senders::default(),
             unreachable: UnreachableNodes::default(),
-            partition_limit: PartitionLimit::new(),
+            partition_limit: PartitionLimit::new(&log),
             replica_states: replica_states::Cache::default(),
             security,
             connections_max,

@@ -1,12 +1,15 @@
 //! Enforces `--max-partitions`: every node holds the metadata of every partition in memory.
 //!
-//! The node that receives a request checks it against its metadata and its own requests in flight. Requests that race
-//! through different nodes can exceed the limit by at most [`PARTITIONS_MAX`] per node.
+//! The node that receives a request checks it against its metadata and its own requests in flight, which also serves
+//! requests that only validate. The Raft leader catches requests that race through different nodes. At feature level 1
+//! it does not, and they can exceed the limit by at most [`PARTITIONS_MAX`] per node.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::types::PARTITIONS_MAX;
+use walrus_metadata::MetadataError;
 
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
+use crate::groups::kafka;
 use crate::log::Log;
 
 /// Counts the partitions that this node is creating.
@@ -15,7 +18,8 @@ pub(super) struct PartitionLimit {
 }
 
 impl PartitionLimit {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(log: &Log) -> Self {
+        log.metadata.limit_partitions(log.config.max_partitions, kafka::TOPIC);
         PartitionLimit { in_flight: Semaphore::new(PARTITIONS_MAX as usize) }
     }
 
@@ -38,9 +42,7 @@ impl PartitionLimit {
             // A topic may just have been deleted through another node.
             log.catch_up().await?;
             if !fits() {
-                let text =
-                    format!("the cluster is limited to {limit} partitions; delete topics, or raise --max-partitions");
-                return Err(BrokerError::new(ErrorKind::BadRequest, text));
+                return Err(MetadataError::TooManyPartitions { limit }.into());
             }
         }
         Ok(())

@@ -8,7 +8,7 @@
 //! | Level | Adds |
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
-//! | 2 | Not released yet: users, ACLs and quotas; the console's requests to other nodes; a hidden cluster id |
+//! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -31,8 +31,7 @@ impl Level {
     pub const CONSOLE: Level = Level(2);
     /// The metadata can hold users, ACLs and quotas.
     pub const ACCESS: Level = Level(2);
-    /// No reply to a hello carries the whole cluster id unless the hello did.
-    pub const HIDDEN_CLUSTER_ID: Level = Level(2);
+//! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
 }
 
 impl Default for Level {

@@ -37,6 +37,7 @@ use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
 use walrus_security::tls::Tls;
 use walrus_store::Health;
 
+use crate::controller::partition_limit::PartitionLimit;
 use crate::controller::{decommission, failure_detector, membership};
 use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::self_check::SelfCheck;
@@ -346,6 +347,7 @@ async fn start_raft(
         leased: Notify::new(),
         reconciled: OnceLock::new(),
         was_leased: AtomicBool::new(false),
+        partition_limit: PartitionLimit::default(),
         clock,
         granter: Mutex::new(Granter::default()),
         granted: Notify::new(),

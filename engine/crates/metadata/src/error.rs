@@ -52,6 +52,8 @@ pub enum MetadataError {
     /// The command exceeds the size limit.
     #[error("a metadata command of {bytes} bytes is too large")]
     TooLarge { bytes: usize },
+    #[error("the cluster is limited to {limit} partitions; delete topics, or raise --max-partitions")]
+    TooManyPartitions { limit: usize },
     /// The data directory belongs to another node id.
     #[error("{path} belongs to node {node_id}; use another --data-dir, or --node-id {node_id}")]
     OtherNode { path: PathBuf, node_id: NodeId },

@@ -107,6 +107,8 @@ pub(crate) enum Rejection {
     OutOfReach(String),
     #[error("a metadata command of {0} bytes is too large")]
     TooLarge(usize),
+    #[error("the cluster is limited to {0} partitions")]
+    TooManyPartitions(usize),
     #[error("the metadata log is full")]
     Full,
     /// The request may have been applied, or may still be.
@@ -122,6 +124,7 @@ impl From<Rejection> for MetadataError {
             Rejection::TooFewNodes { needed, live } => MetadataError::TooFewNodes { needed, live },
             Rejection::NodeIdInUse(node_id) => MetadataError::NodeIdInUse(node_id),
             Rejection::TooLarge(bytes) => MetadataError::TooLarge { bytes },
+            Rejection::TooManyPartitions(limit) => MetadataError::TooManyPartitions { limit },
             Rejection::Full => MetadataError::Full,
             Rejection::Unknown => MetadataError::Unknown,
         }

@@ -149,7 +149,7 @@ fn each_user_of_a_request_gets_its_own_result() {
 
 #[test]
 fn credentials_are_refused_on_a_network_without_tls() {
-    let flags = ["--listener", "a=127.0.0.1:0", "--listener", "b=0.0.0.0:0,advertise=localhost:1,plaintext,auth=none"];
+    let flags = ["--listener=a=127.0.0.1:0", "--listener=b=0.0.0.0:0,plaintext,auth=none"];
     let mut node = Node::start(&flags);
     node.allow("ANONYMOUS", Operation::Alter, Resource::Cluster);
     let mut wire = Wire::plain(listener(&node.broker, "b"));

@@ -4,4 +4,5 @@ mod any_node;
 mod fetch;
 mod kafka_admin;
 mod original_clients;
+mod partition_limit;
 mod rotation;

@@ -7,6 +7,7 @@
 pub(crate) mod decommission;
 pub(crate) mod failure_detector;
 pub(crate) mod membership;
+pub(crate) mod partition_limit;
 pub(crate) mod placement;
 
 use std::sync::Arc;
@@ -84,6 +85,8 @@ pub(crate) async fn run_queue(raft_node: Arc<RaftNode>, mut queue: mpsc::Receive
 struct PendingEntry {
     queued: Vec<Proposal>,
     bytes: usize,
+    /// The partitions that the commands have reserved under the limit.
+    new_partitions: usize,
     /// Partitions led per node. Computed when a command first needs it, then updated by each placement.
     led: Option<LeaderCounts>,
 }
@@ -95,8 +98,12 @@ impl PendingEntry {
             return;
         }
         let turn = self.queued.len() as u64;
-        match fill_in(raft_node, &mut queued.command, turn, &mut self.led) {
-            Ok(bytes) => {
+        let admitted = fill_in(raft_node, &mut queued.command, turn, &mut self.led).and_then(|bytes| {
+            Ok((bytes, raft_node.view.read(|state| raft_node.partition_limit.reserve(state, &queued.command))?))
+        });
+        match admitted {
+            Ok((bytes, new_partitions)) => {
+                self.new_partitions += new_partitions;
                 self.bytes += bytes;
                 self.queued.push(queued);
             }
@@ -106,7 +113,9 @@ impl PendingEntry {
 
     async fn commit(self, raft_node: &RaftNode) {
         let commands = self.queued.iter().map(|queued| queued.command.clone()).collect();
-        match write(raft_node, None, commands).await {
+        let written = write(raft_node, None, commands).await;
+        raft_node.partition_limit.release(self.new_partitions);
+        match written {
             Ok((index, outcomes)) => {
                 for (queued, outcome) in self.queued.into_iter().zip(outcomes) {
                     queued.respond(Ok((index, outcome)));

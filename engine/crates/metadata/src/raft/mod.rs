@@ -36,6 +36,7 @@ use self::read_index::ReadIndexBatcher;
 use self::state_machine::View;
 use self::types::{Raft, RaftId, node_of};
 use crate::controller::Proposal;
+use crate::controller::partition_limit::PartitionLimit;
 use crate::lease::renewal::{Event, Renewal};
 use crate::lease::self_check::SelfCheck;
 use crate::lease::{self, Granter, Lease};
@@ -81,6 +82,7 @@ pub(crate) struct RaftNode {
     pub(crate) reconciled: OnceLock<watch::Receiver<u64>>,
     /// True once this incarnation has had a lease.
     pub(crate) was_leased: AtomicBool,
+    pub(crate) partition_limit: PartitionLimit,
     pub(crate) granter: Mutex<Granter>,
     /// Notified when this node grants a lease.
     pub(crate) granted: Notify,

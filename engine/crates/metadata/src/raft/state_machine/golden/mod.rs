@@ -39,7 +39,10 @@ fn rpc_requests() {
 #[test]
 fn rpc_replies() {
     // Outcomes have their own fixture, and fatal errors belong to openraft.
-    golden::check_except::<Reply>(include_str!("level1/replies.json"), &["Applied", "Panicked"]);
+    golden::check_except::<Reply>(
+        concat!(include_str!("level1/replies.json"), include_str!("level2/replies.json")),
+        &["Applied", "Panicked"],
+    );
 }
 
 #[test]
