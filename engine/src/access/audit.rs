@@ -1,8 +1,8 @@
 //! The audit log: logins, denials and changes, as `tracing` events with the target `audit`.
 //!
 //! Text that comes from a client is logged with `Debug`, which escapes it, so that it cannot forge a line. Clients can
-//! fail far faster than a log can be written, so failures are limited. The limits and the counters belong to the process,
-//! as the log does.
+//! fail far faster than a log can be written, so failures are limited. The limits and the counters belong to the
+//! process, as the log does.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -97,7 +97,8 @@ struct Report(&'static Failures);
 impl Drop for Report {
     fn drop(&mut self) {
         let omitted = std::mem::take(&mut self.0.state.lock().omitted);
-        tracing::warn!(target: "audit", omitted, "left {} out of the log, beyond {FAILURES_MAX} per second", self.0.what);
+        let what = self.0.what;
+        tracing::warn!(target: "audit", omitted, "left {what} out of the log, beyond {FAILURES_MAX} per second");
     }
 }
 

@@ -92,7 +92,7 @@ impl Session {
             {
                 return;
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 

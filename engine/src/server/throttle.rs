@@ -28,7 +28,7 @@ impl<O: PendingResponses> Channel<O> {
     pub(super) async fn pause(&mut self, kind: QuotaKind, input: &mut Input) -> Result<(), Close> {
         input.release_memory();
         if input.holds_memory() {
-            // The input was read before the quota was set. It is charged all the same, which makes a later pause longer.
+            // The input was read before the quota was set. It is still charged, which makes a later pause longer.
             return Ok(());
         }
         while let Some(until) = self.meter.paused_until(kind).filter(|_| !self.broker.log.shutdown.is_stopping()) {

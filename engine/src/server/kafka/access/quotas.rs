@@ -28,7 +28,7 @@ impl Connection {
         let access = self.current_access().await?;
         match access.as_ref().map_err(Clone::clone).and_then(|access| select(&access.quotas, &filter)) {
             Ok(entries) => {
-                self.respond(request.header, &DescribeClientQuotasResponse { entries, ..Default::default() })
+                self.respond(request.header, &DescribeClientQuotasResponse { entries, ..Default::default() });
             }
             Err(error) => self.reject_describe_quotas(request, error)?,
         }
