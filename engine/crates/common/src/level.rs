@@ -31,7 +31,10 @@ impl Level {
     pub const CONSOLE: Level = Level(2);
     /// The metadata can hold users, ACLs and quotas.
     pub const ACCESS: Level = Level(2);
-//! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
+    /// No reply to a hello carries the whole cluster id unless the hello did.
+    pub const HIDDEN_CLUSTER_ID: Level = Level(2);
+    /// The Raft leader enforces `--max-partitions`.
+    pub const PARTITION_LIMIT: Level = Level(2);
 }
 
 impl Default for Level {
