@@ -1,6 +1,7 @@
 //! Open mode and secure mode, as the clients of one node see them.
 
 mod admin_port;
+mod authorization;
 mod login;
 mod manage;
 mod modes;
