@@ -6,6 +6,7 @@ use std::sync::Arc;
 use walrus_common::types::{NodeId, Rotation, TopicSettings};
 use walrus_metadata::state::{PartitionInfo, State};
 
+use super::admin::topics::check_name;
 use super::authorize::Guarded;
 use super::connection::{Connection, Request};
 use super::errors::Code;
@@ -14,7 +15,6 @@ use super::messages::topics::{
     MetadataResponseTopic,
 };
 use super::topic_ids::{find_topic, topic_id};
-use super::topics::check_name;
 use super::wire::{Malformed, Uuid, broker_id};
 use crate::access::{Operation, Resource, Session};
 use crate::broker::{Broker, topics};

@@ -10,12 +10,10 @@
 //! `Fetch` have quotas, so `throttle_time_ms` is 0 in all other responses.
 
 mod access;
+mod admin;
 mod authorize;
-mod cluster;
-mod configs;
 mod connection;
 mod errors;
-mod features;
 mod fetch;
 mod groups;
 mod leader_wait;
@@ -23,12 +21,9 @@ mod list_offsets;
 mod messages;
 mod metadata;
 mod offset_commit;
-mod partition_admin;
 mod produce;
-mod reassignments;
 mod sasl;
 mod topic_ids;
-mod topics;
 mod versions;
 mod wire;
 

@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 
 use walrus_common::level::Level;
 
+use super::admin::features;
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
-use super::features;
 use super::messages::cluster::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::wire::{Encoding, Malformed, broker_id};
 use crate::log::Log;

@@ -6,25 +6,25 @@ use std::sync::Arc;
 use walrus_common::types::{Offset, split_partition};
 use walrus_store::Segment;
 
-use super::authorize::Guarded;
-use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code, api_error, code_and_message};
-use super::internal_name;
-use super::messages::partitions::{
+use crate::access::{Operation, Session, audit};
+use crate::broker::{Broker, topics};
+use crate::server::connection::Close;
+use crate::server::kafka::authorize::Guarded;
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::internal_name;
+use crate::server::kafka::messages::partitions::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, DeleteRecordsPartitionResult,
     DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult, DescribableLogDirTopic,
     DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
     DescribeLogDirsTopic,
 };
-use crate::access::{Operation, Session, audit};
-use crate::broker::{Broker, topics};
-use crate::server::connection::Close;
 
 /// The offset that requests the deletion of all records.
 const ALL: i64 = -1;
 
 impl Connection {
-    pub(super) async fn delete_records(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn delete_records(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DeleteRecordsRequest { topics: requested, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut topics = Vec::new();
@@ -52,7 +52,7 @@ impl Connection {
     }
 
     /// Replica assignments are ignored, because the cluster places replicas itself.
-    pub(super) async fn create_partitions(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn create_partitions(&mut self, request: Request<'_>) -> Result<(), Close> {
         let CreatePartitionsRequest { topics, validate_only, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut results = Vec::with_capacity(topics.len());
@@ -66,7 +66,7 @@ impl Connection {
     }
 
     /// Lists the replicas on this node with their sizes.
-    pub(super) fn describe_log_dirs(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) fn describe_log_dirs(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DescribeLogDirsRequest { topics: requested } = request.decode()?;
         let log = &self.channel.broker.log;
         let mut sizes: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
@@ -101,7 +101,7 @@ impl Connection {
     }
 
     /// Before version 3 the response has no error code, so the client sees an empty list.
-    pub(super) fn reject_describe_log_dirs(
+    pub(in crate::server::kafka) fn reject_describe_log_dirs(
         &mut self,
         request: Request<'_>,
         (error_code, _): ApiError,

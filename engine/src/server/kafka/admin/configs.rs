@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use walrus_metadata::state::TopicConfig;
 
-use super::authorize::Guarded;
-use super::connection::{Connection, Header, Request};
-use super::errors::{ApiError, Code, api_error, code_and_message};
-use super::messages::configs::{
-    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
-    DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
-    DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
-};
-use super::messages::topics::CreatableTopicConfigs;
-use super::wire::Malformed;
 use crate::access::Operation::{AlterConfigs, DescribeConfigs};
 use crate::access::{Session, audit};
 use crate::broker::settings::{self, Change, Entry, Kind, Operation, Source, Value};
 use crate::broker::{Broker, topics};
 use crate::server::connection::Close;
+use crate::server::kafka::authorize::Guarded;
+use crate::server::kafka::connection::{Connection, Header, Request};
+use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::messages::configs::{
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
+    DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
+    DescribeConfigsSynonym, IncrementalAlterConfigsRequest,
+};
+use crate::server::kafka::messages::topics::CreatableTopicConfigs;
+use crate::server::kafka::wire::Malformed;
 
 /// The resource type of a topic.
 const TOPIC: i8 = 2;
@@ -36,7 +36,7 @@ struct Altered<'a> {
 }
 
 impl Connection {
-    pub(super) async fn describe_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn describe_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DescribeConfigsRequest { mut resources, include_synonyms, include_documentation } = request.decode()?;
         // Repeating a resource must not multiply the size of the response.
         let mut seen = HashSet::new();
@@ -56,7 +56,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) async fn alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
         let AlterConfigsRequest { resources, validate_only } = request.decode()?;
         let all = resources.into_iter().map(|it| {
             let changes = it.configs.iter().map(|it| Change::set(it.name, it.value)).collect();
@@ -65,7 +65,10 @@ impl Connection {
         self.alter(request.header, all.collect(), validate_only).await
     }
 
-    pub(super) async fn incremental_alter_configs(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn incremental_alter_configs(
+        &mut self,
+        request: Request<'_>,
+    ) -> Result<(), Close> {
         let IncrementalAlterConfigsRequest { resources, validate_only } = request.decode()?;
         let mut all = Vec::with_capacity(resources.len());
         for resource in resources {

@@ -7,21 +7,21 @@ use walrus_client::protocol::valid_name;
 use walrus_common::types::{PARTITIONS_MAX, Rotation, TopicSettings};
 use walrus_metadata::state::TopicConfig;
 
-use super::authorize::{Guarded, require};
 use super::configs::created_configs;
-use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code, api_error, code_and_message};
-use super::messages::topics::{
-    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
-    DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
-};
-use super::topic_ids::{find_topic, topic_id};
-use super::wire::Uuid;
 use crate::access::{Operation, Resource, Session, audit};
 use crate::broker::settings::Change;
 use crate::broker::{Broker, topics};
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::connection::Close;
+use crate::server::kafka::authorize::{Guarded, require};
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::messages::topics::{
+    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
+    DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
+};
+use crate::server::kafka::topic_ids::{find_topic, topic_id};
+use crate::server::kafka::wire::Uuid;
 
 impl CreatableTopic<'_> {
     fn settings(&self, broker: &Broker) -> Result<TopicSettings, ApiError> {
@@ -45,7 +45,7 @@ impl CreatableTopic<'_> {
 }
 
 impl Connection {
-    pub(super) async fn create_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn create_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
         let CreateTopicsRequest { topics: all, validate_only, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut topics = Vec::with_capacity(all.len());
@@ -75,7 +75,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) async fn delete_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn delete_topics(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DeleteTopicsRequest { mut topics, topic_names, .. } = request.decode()?;
         topics.extend(topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: 0 }));
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
@@ -123,7 +123,7 @@ async fn create(
 }
 
 /// Rejects invalid topic names.
-pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
+pub(in crate::server::kafka) fn check_name(name: &str) -> Result<(), ApiError> {
     if valid_name(name.as_bytes()) && !matches!(name, "." | "..") {
         return Ok(());
     }

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use walrus_common::level::Level;
 
-use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code, api_error, code_and_message};
-use super::messages::cluster::{
-    ApiVersionsResponse, FeatureUpdateKey, FinalizedFeatureKey, SupportedFeatureKey, UpdatableFeatureResult,
-    UpdateFeaturesRequest, UpdateFeaturesResponse,
-};
 use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::error::ErrorKind;
 use crate::log::Log;
 use crate::server::connection::Close;
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::{ApiError, Code, api_error, code_and_message};
+use crate::server::kafka::messages::cluster::{
+    ApiVersionsResponse, FeatureUpdateKey, FinalizedFeatureKey, SupportedFeatureKey, UpdatableFeatureResult,
+    UpdateFeaturesRequest, UpdateFeaturesResponse,
+};
 
 const FEATURE: &str = "metadata.version";
 /// The `upgrade_type` that raises a level. The others lower it.
 const UPGRADE: i8 = 1;
 
 /// Returns the feature fields of an `ApiVersions` response.
-pub(super) fn describe(log: &Log) -> ApiVersionsResponse<'static> {
+pub(in crate::server::kafka) fn describe(log: &Log) -> ApiVersionsResponse<'static> {
     let (supported, level) = (log.config.levels, log.metadata.level().0 as i16);
     let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
     ApiVersionsResponse {
@@ -40,7 +40,7 @@ pub(super) fn describe(log: &Log) -> ApiVersionsResponse<'static> {
 
 impl Connection {
     /// Applies all updates or none.
-    pub(super) async fn update_features(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn update_features(&mut self, request: Request<'_>) -> Result<(), Close> {
         let UpdateFeaturesRequest { feature_updates, validate_only, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let done =
@@ -59,7 +59,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn reject_update_features(
+    pub(in crate::server::kafka) fn reject_update_features(
         &mut self,
         request: Request<'_>,
         (error_code, text): ApiError,

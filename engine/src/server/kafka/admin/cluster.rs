@@ -8,20 +8,20 @@ use tokio::time::timeout;
 use walrus_metadata::state::State;
 use walrus_metadata::{QuorumMember, QuorumStatus};
 
-use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code};
-use super::messages::cluster::{
-    DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeQuorumRequest,
-    DescribeQuorumResponse, QuorumListener, QuorumNode, QuorumPartition, QuorumTopic, ReplicaState,
-};
-use super::messages::topics::MetadataResponseBroker;
-use super::metadata::{address_of, cluster_operations, controller_id, nodes};
-use super::wire::{Uuid, broker_id};
 use crate::broker::RETRY_INTERVAL;
 use crate::log::Log;
 use crate::log::rpc::call;
 use crate::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::server::connection::Close;
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::{ApiError, Code};
+use crate::server::kafka::messages::cluster::{
+    DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeQuorumRequest,
+    DescribeQuorumResponse, QuorumListener, QuorumNode, QuorumPartition, QuorumTopic, ReplicaState,
+};
+use crate::server::kafka::messages::topics::MetadataResponseBroker;
+use crate::server::kafka::metadata::{address_of, cluster_operations, controller_id, nodes};
+use crate::server::kafka::wire::{Uuid, broker_id};
 
 /// The endpoint type of brokers. Kafka's other type is for dedicated controllers.
 const BROKERS: i8 = 1;
@@ -30,7 +30,7 @@ const METADATA_TOPIC: &str = "__cluster_metadata";
 
 impl Connection {
     /// An unreachable node counts as fenced.
-    pub(super) async fn describe_cluster(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn describe_cluster(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DescribeClusterRequest {
             include_cluster_authorized_operations: with_operations,
             endpoint_type,
@@ -65,7 +65,7 @@ impl Connection {
     }
 
     /// Describes the Raft group. Offsets are indices of Raft entries, and the leader epoch is the term.
-    pub(super) async fn describe_quorum(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn describe_quorum(&mut self, request: Request<'_>) -> Result<(), Close> {
         let DescribeQuorumRequest { topics } = request.decode()?;
         let log = Arc::clone(&self.channel.broker.log);
         let limit = Duration::from_millis(log.config.request_timeout_ms);
@@ -89,7 +89,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn reject_describe_quorum(
+    pub(in crate::server::kafka) fn reject_describe_quorum(
         &mut self,
         request: Request<'_>,
         (error_code, text): ApiError,

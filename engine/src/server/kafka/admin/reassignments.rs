@@ -8,26 +8,26 @@ use std::sync::Arc;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{PartitionInfo, Phase, State};
 
-use super::connection::{Connection, Request};
-use super::errors::{ApiError, Code, admin_code, api_error, code_and_message};
-use super::messages::partitions::{
-    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest, ElectLeadersResponse,
-    ElectionResult, ElectionTopic, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
-    ReassignablePartition, ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
-    ReplicaElectionResult,
-};
 use crate::access::{Session, audit};
 use crate::broker::Broker;
 use crate::broker::reassign::{Assignment, reassign};
 use crate::error::ErrorKind;
 use crate::server::connection::Close;
+use crate::server::kafka::connection::{Connection, Request};
+use crate::server::kafka::errors::{ApiError, Code, admin_code, api_error, code_and_message};
+use crate::server::kafka::messages::partitions::{
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest, ElectLeadersResponse,
+    ElectionResult, ElectionTopic, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
+    ReassignablePartition, ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
+    ReplicaElectionResult,
+};
 
 /// The election type that returns leadership to the first replica. The other type is an unclean election.
 const PREFERRED: i8 = 0;
 
 impl Connection {
     /// Changes nothing, and reports for each partition whether it has a leader.
-    pub(super) async fn elect_leaders(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn elect_leaders(&mut self, request: Request<'_>) -> Result<(), Close> {
         let ElectLeadersRequest { election_type, topic_partitions, .. } = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
         if let Err(rejection) = self.channel.send_while(Box::pin(broker.log.catch_up())).await? {
@@ -74,7 +74,7 @@ impl Connection {
     }
 
     /// The assignments of a topic succeed or fail together.
-    pub(super) async fn alter_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) async fn alter_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
         let AlterPartitionReassignmentsRequest { allow_replication_factor_change, topics, .. } = request.decode()?;
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         let mut responses = Vec::with_capacity(topics.len());
@@ -102,14 +102,14 @@ impl Connection {
     }
 
     /// No reassignment is ever in progress.
-    pub(super) fn list_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
+    pub(in crate::server::kafka) fn list_reassignments(&mut self, request: Request<'_>) -> Result<(), Close> {
         request.decode::<ListPartitionReassignmentsRequest<'_>>()?;
         self.respond(request.header, &ListPartitionReassignmentsResponse::default());
         Ok(())
     }
 
     /// Version 0 has no error code of its own, so each partition gets the error too.
-    pub(super) fn reject_elect_leaders(
+    pub(in crate::server::kafka) fn reject_elect_leaders(
         &mut self,
         request: Request<'_>,
         (error_code, _): ApiError,
@@ -128,7 +128,7 @@ impl Connection {
     }
 
     /// Each partition gets the error too, because Kafka's admin client waits for a result for each.
-    pub(super) fn reject_alter_reassignments(
+    pub(in crate::server::kafka) fn reject_alter_reassignments(
         &mut self,
         request: Request<'_>,
         (error_code, text): ApiError,
@@ -153,7 +153,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn reject_list_reassignments(
+    pub(in crate::server::kafka) fn reject_list_reassignments(
         &mut self,
         request: Request<'_>,
         (error_code, text): ApiError,
