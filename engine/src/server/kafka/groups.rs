@@ -220,7 +220,8 @@ impl Connection {
         };
         let left = left.and_then(|left| if is_batched || left[0] { Ok(left) } else { Err(GroupError::UnknownMember) });
         let error_code = code(&left);
-        let left = left.unwrap_or_else(|_| vec![false; members.len()]);
+        // As in Kafka, an error of the whole request comes without members.
+        let left = left.unwrap_or_default();
         let members = members.into_iter().zip(left).map(|((member_id, group_instance_id), left)| MemberResponse {
             member_id,
             group_instance_id,
