@@ -68,7 +68,10 @@ comma := ,
 BUILT := $(if $(BOOTSTRAP),walrus-kafka,$(SYSTEMS))
 chosen = $(if $(BUILT),$(findstring $(comma)$(1),$(comma)$(BUILT)),yes)
 speaks_kafka = $(shell grep -ls '^protocol = "kafka"' $(patsubst %,drivers/systems/%/system.toml,$(subst $(comma), ,$(SYSTEMS))))
-FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb))
+# The TLS libraries take minutes to compile, so only a run of the workload `typical-tls` gets them, or TLS=1.
+wants_tls = $(if $(WORKLOAD),$(findstring typical-tls,$(WORKLOAD)),$(shell grep -ls typical-tls harness/profiles/$(PROFILE).toml $(PROFILE)))
+TLS := $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(wants_tls)))
+FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls))
 
 PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 # The profile whose results are published uses link-time optimisation and targets this CPU. The other profiles favour
@@ -93,7 +96,7 @@ help: ## Show this list
 	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
 
 setup: ## Install what the benchmark needs besides Rust, or print the command that does
-	@SYSTEMS=$(or $(BUILT),all) ROCKSDB=$(ROCKSDB) scripts/setup.sh
+	@SYSTEMS=$(or $(BUILT),all) ROCKSDB=$(ROCKSDB) TLS=$(if $(TLS),1) scripts/setup.sh
 
 build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
@@ -126,8 +129,8 @@ test-tla:
 	cd scripts && python3 -m unittest -q test_tlc
 	python3 scripts/tlc.py small --skip-if-missing
 
-test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB
-	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb
+test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
+	$(PLAIN) test --profile measure -p walrus-drivers --features kafka,rocksdb$(if $(TLS),$(comma)tls)
 
 test-harness: setup harness ## Test the benchmark harness
 	$(PLAIN) test --profile measure -p walrus-harness
@@ -238,7 +241,7 @@ ifneq ($(QUOTED),)
 	$(WITH_JARS) $(TUNED) build --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
 	$(if $(BOOTSTRAP),,@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus)
 else
-	$(WITH_JARS) $(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))")
+	$(WITH_JARS) $(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks the benchmark's dependencies other than Rust. Installs missing ones if it runs as root with apt, and otherwise
 # prints the command to run. `SYSTEMS=walrus,kafka` needs fewer packages, and `SYSTEMS=nats` also runs that system's
-# install.sh.
+# install.sh. `TLS=1` adds what librdkafka needs for TLS.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -67,6 +67,10 @@ if needs kafka || needs kafka-java; then
 fi
 if speaks_kafka; then
     want g++ g++
+fi
+if [ -n "${TLS:-}" ]; then
+    want pkg-config pkg-config
+    pkg-config --exists openssl 2>/dev/null || { packages+=(libssl-dev) && can_wait=false; }
 fi
 if needs rocksdb; then
     want g++ g++

@@ -98,6 +98,10 @@ pub struct Setup {
     /// Size at which a segment rolls over.
     #[serde(default)]
     pub segment_bytes: Option<u64>,
+    /// If set, clients use TLS and log in, with the certificates and the password in this directory. The first broker
+    /// that starts creates it. Only `kafka` and `walrus-kafka` support this.
+    #[serde(default)]
+    pub security_dir: Option<PathBuf>,
 }
 
 /// In a keyed setup, drivers send this many leading bytes of a record as its key, and rejoin key and value when they

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::ports::free_port;
 use crate::process::{ChildProcess, Launch};
-use crate::protocol::Protocol;
 use crate::{DriverError, Server};
 
 /// Generous, because a start includes crash recovery.
@@ -17,27 +16,31 @@ pub(crate) struct ServerProcess {
     launch: Launch,
     child: ChildProcess,
     endpoint: String,
-    protocol: Protocol,
+    is_responding: Box<dyn Fn(&str) -> bool + Send>,
 }
 
 impl ServerProcess {
     /// Starts the command that `launch` builds for a free port, and waits until the server responds.
     pub(crate) fn start(
         launch: impl FnOnce(u16) -> Result<Launch, DriverError>,
-        protocol: Protocol,
+        is_responding: impl Fn(&str) -> bool + Send + 'static,
     ) -> Result<ServerProcess, DriverError> {
         let port = free_port()?;
         let launch = launch(port)?;
         let endpoint = format!("127.0.0.1:{port}");
-        let child = spawn(&launch, &endpoint, protocol)?;
-        Ok(ServerProcess { launch, child, endpoint, protocol })
+        let child = spawn(&launch, &endpoint, &is_responding)?;
+        Ok(ServerProcess { launch, child, endpoint, is_responding: Box::new(is_responding) })
     }
 }
 
 /// Starts a process and waits until it answers at `endpoint`.
-pub(crate) fn spawn(launch: &Launch, endpoint: &str, protocol: Protocol) -> Result<ChildProcess, DriverError> {
+pub(crate) fn spawn(
+    launch: &Launch,
+    endpoint: &str,
+    is_responding: impl Fn(&str) -> bool,
+) -> Result<ChildProcess, DriverError> {
     let mut child = launch.spawn()?;
-    child.wait_ready(READY_TIMEOUT, || protocol.is_responding(endpoint))?;
+    child.wait_ready(READY_TIMEOUT, || is_responding(endpoint))?;
     Ok(child)
 }
 
@@ -55,7 +58,7 @@ impl Server for ServerProcess {
     }
 
     fn restart(&mut self) -> Result<(), DriverError> {
-        self.child = spawn(&self.launch, &self.endpoint, self.protocol)?;
+        self.child = spawn(&self.launch, &self.endpoint, &self.is_responding)?;
         Ok(())
     }
 

@@ -28,6 +28,7 @@ fn setup(data_dir: &Path) -> Setup {
         partitions: 1,
         retention_bytes: None,
         segment_bytes: None,
+        security_dir: None,
     }
 }
 

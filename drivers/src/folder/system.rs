@@ -97,7 +97,7 @@ impl System for FolderSystem {
             })?,
         };
         let start = |port| launch(&self.name, folder, &Placeholders { port, data: &setup.data_dir, server });
-        Ok(Some(Box::new(ServerProcess::start(start, protocol)?)))
+        Ok(Some(Box::new(ServerProcess::start(start, move |endpoint| protocol.is_responding(endpoint))?)))
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {

@@ -10,6 +10,7 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::types::RDKafkaType;
 
 use super::settings::Settings;
+use super::tls::{self, Tls};
 use super::{STOP_GRACE, libs};
 use crate::ports::free_ports;
 use crate::process::{ChildProcess, Launch, io_error};
@@ -79,6 +80,9 @@ impl Broker {
                 let metadata = client.fetch_metadata(None, Duration::from_millis(200));
                 metadata.is_ok_and(|metadata| metadata.brokers().len() == count)
             })?;
+            if self.settings.tls.is_some() {
+                tls::check_cipher(&node.endpoint)?;
+            }
             #[cfg(target_os = "linux")]
             if let Err(error) = super::unpace::unpace_listeners(child.pid()) {
                 eprintln!("warning: failed to disable TCP pacing for Kafka ({error}); BBR, if in use, slows it down");
@@ -107,9 +111,12 @@ impl Broker {
 
 /// Returns true if a broker at `endpoint` answers a metadata request.
 pub(crate) fn is_responding(endpoint: &str) -> bool {
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", endpoint).set_log_level(RDKafkaLogLevel::Emerg);
-    let client = metadata_client(&config);
+    answers(ClientConfig::new().set("bootstrap.servers", endpoint).set_log_level(RDKafkaLogLevel::Emerg))
+}
+
+/// Returns true if a client with this configuration gets an answer to a metadata request.
+pub(super) fn answers(config: &ClientConfig) -> bool {
+    let client = metadata_client(config);
     client.is_ok_and(|client| client.fetch_metadata(None, Duration::from_secs(1)).is_ok())
 }
 
@@ -138,7 +145,7 @@ fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) 
         .arg("-Dorg.slf4j.simpleLogger.showDateTime=true")
         .arg("-cp")
         .arg(libs::class_path(&setup.tools)?);
-    format_storage(&launch, &properties)?;
+    format_storage(&launch, &properties, settings.tls.as_ref())?;
     Ok(launch.arg("kafka.Kafka").arg(&properties))
 }
 
@@ -186,27 +193,31 @@ fn write_properties(dir: &Path, settings: &Settings, ports: &[Ports], node_id: u
     std::fs::create_dir_all(dir).map_err(|source| io_error(&format!("creating {}", dir.display()), source))?;
     let Ports { client, controller } = ports[node_id - 1];
     let voters = (1..).zip(ports).map(|(id, ports): (u32, _)| format!("{id}@127.0.0.1:{}", ports.controller));
-    let text = settings.server_properties(&[
+    let protocol = if settings.tls.is_some() { "SASL_SSL" } else { "PLAINTEXT" };
+    let mut fixed = vec![
         ("process.roles", "broker,controller".into()),
         ("node.id", node_id.to_string()),
         ("controller.quorum.voters", voters.collect::<Vec<_>>().join(",")),
         ("controller.listener.names", "CONTROLLER".into()),
-        ("listeners", format!("PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}")),
-        ("advertised.listeners", format!("PLAINTEXT://127.0.0.1:{client}")),
-        ("listener.security.protocol.map", "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT".into()),
+        ("listeners", format!("{protocol}://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}")),
+        ("advertised.listeners", format!("{protocol}://127.0.0.1:{client}")),
+        ("listener.security.protocol.map", format!("CONTROLLER:PLAINTEXT,{protocol}:{protocol}")),
         ("log.dirs", dir.join("logs").display().to_string()),
-    ]);
+    ];
+    fixed.extend(settings.tls.iter().flat_map(Tls::kafka_properties));
+    let text = settings.server_properties(&fixed);
     let path = dir.join("server.properties");
     std::fs::write(&path, text).map_err(|source| io_error(&format!("writing {}", path.display()), source))?;
     Ok(path)
 }
 
-/// Writes the cluster id to the storage directory. A broker does not start without it.
-fn format_storage(java: &Launch, properties: &Path) -> Result<(), DriverError> {
+/// Writes the cluster id, without which a broker does not start, and the user of `tls` to the storage directory.
+fn format_storage(java: &Launch, properties: &Path, tls: Option<&Tls>) -> Result<(), DriverError> {
     let output = Command::new(&java.program)
         .args(&java.args)
         .args(["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c"])
         .arg(properties)
+        .args(tls.iter().flat_map(|tls| tls.kafka_format_args()))
         .output()
         .map_err(|source| io_error("formatting Kafka's storage directory", source))?;
     if output.status.success() {

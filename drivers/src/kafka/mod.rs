@@ -7,6 +7,7 @@
 //! java.rs      the same broker with the Java client
 //! light/       a minimal client, for rows in which librdkafka would be the limit
 //! unpace.rs    the same congestion control as Walrus
+//! tls.rs       the same certificates, cipher and login for both brokers
 //! on_walrus.rs the same client with the Walrus broker
 //! ```
 //!
@@ -23,6 +24,7 @@ mod on_walrus;
 mod producer;
 mod session;
 mod settings;
+mod tls;
 #[cfg(target_os = "linux")]
 mod unpace;
 
@@ -91,7 +93,8 @@ fn start_broker(setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
 /// Returns a key of the broker-side settings only, so that runs with different clients can share a broker.
 fn server_key(setup: &Setup) -> String {
     let described = settings::Settings::new(setup).and_then(|settings| {
-        Ok(format!("kafka {} {} {}", setup.nodes, settings.jvm_flags()?.join(" "), settings.server_properties(&[])))
+        let (jvm, properties) = (settings.jvm_flags()?.join(" "), settings.server_properties(&[]));
+        Ok(format!("kafka {} {:?} {jvm} {properties}", setup.nodes, setup.security_dir))
     });
     // Invalid settings are reported when the broker starts.
     described.unwrap_or_else(|_| format!("{:?} {}", setup.durability, setup.settings))

@@ -1,7 +1,8 @@
 //! Drives Walrus with Kafka's client, so that only the broker differs from Kafka's row.
 
-use super::KafkaSession;
-use crate::walrus::Walrus;
+use super::settings::Settings;
+use super::{KafkaSession, broker, tls};
+use crate::walrus::{self, Walrus};
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 
 /// Setting for the broker: a table of its flags, as for the system `walrus`.
@@ -30,12 +31,26 @@ impl System for WalrusKafka {
     }
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
-        if setup.endpoint.is_some() { Ok(None) } else { Walrus.start(setup) }
+        if setup.endpoint.is_some() {
+            return Ok(None);
+        }
+        let Some(dir) = &setup.security_dir else { return Walrus.start(setup) };
+        // This also creates the directory.
+        let settings = Settings::new(&of_client(setup))?;
+        let launch = walrus::launch(setup, 1)?.arg("--security-dir").arg(dir);
+        let server = walrus::start_alone(launch, move |endpoint| broker::answers(&settings.client(endpoint)))?;
+        tls::check_cipher(server.endpoint())?;
+        Ok(Some(server))
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        let mut client = setup.clone();
-        client.settings.remove(SERVER);
-        Ok(Box::new(KafkaSession::open(&client)?))
+        Ok(Box::new(KafkaSession::open(&of_client(setup))?))
     }
+}
+
+/// Returns the setup without the broker's settings.
+fn of_client(setup: &Setup) -> Setup {
+    let mut client = setup.clone();
+    client.settings.remove(SERVER);
+    client
 }

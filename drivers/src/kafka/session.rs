@@ -322,6 +322,7 @@ pub(super) mod tests {
             partitions: 1,
             retention_bytes: None,
             segment_bytes: None,
+            security_dir: None,
         }
     }
 }

@@ -23,6 +23,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
 use super::light;
+use super::tls::Tls;
 use crate::{DriverError, Durability, Setup};
 
 /// Size limit for broker and clients. Records of 1 MiB exceed Kafka's default of 1,048,588 bytes per batch.
@@ -51,6 +52,7 @@ pub(super) struct Settings {
     is_light: bool,
     /// Set with one record in flight, where lingering only adds latency. The `vanilla` variant keeps the default.
     no_linger: bool,
+    pub(super) tls: Option<Tls>,
 }
 
 impl Settings {
@@ -79,6 +81,7 @@ impl Settings {
             idempotent: has_word("idempotent"),
             is_light: has_word("light"),
             no_linger: setup.one_in_flight && !has_word("vanilla"),
+            tls: Tls::of(setup)?,
         })
     }
 
@@ -182,6 +185,7 @@ impl Settings {
         // Reconnect quickly to a broker that is starting, instead of after librdkafka's default of 10 s.
         config.set("reconnect.backoff.max.ms", "200");
         config.extend(self.with_prefix("client.").map(|(k, v)| (k.into(), v.into())));
+        config.extend(self.tls.iter().flat_map(Tls::client_settings).map(|(k, v)| (k.into(), v)));
         config.set_log_level(RDKafkaLogLevel::Emerg);
         config
     }

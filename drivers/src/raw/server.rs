@@ -18,7 +18,6 @@ use super::files::{Layout, LogFile};
 use super::writeback::Writeback;
 use super::writer::{Flush, Mode, write_blocking};
 use crate::process::Launch;
-use crate::protocol::Protocol;
 use crate::server_process::ServerProcess;
 use crate::settings::Settings;
 use crate::walrus::ClientSession;
@@ -155,7 +154,7 @@ impl System for RawNetworked {
                 .arg(read_bytes.to_string());
             Ok(if setup.durability == Durability::Synced { launch.arg("--synced") } else { launch })
         };
-        Ok(Some(Box::new(ServerProcess::start(start, Protocol::Walrus)?)))
+        Ok(Some(Box::new(ServerProcess::start(start, crate::walrus::is_responding)?)))
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {

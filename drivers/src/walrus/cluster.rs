@@ -7,7 +7,6 @@ use walrus_client::{Client, ClientConfig};
 use super::server;
 use crate::ports::free_ports;
 use crate::process::{ChildProcess, Launch};
-use crate::protocol::Protocol;
 use crate::server_process::spawn;
 use crate::{DriverError, Server, Setup};
 
@@ -49,7 +48,7 @@ impl Cluster {
                 .arg(peer_port.to_string());
             let endpoint = format!("127.0.0.1:{client_port}");
             let joining = launch.clone().arg("--join").arg(join.join(","));
-            let child = spawn(if node_id == 1 { &launch } else { &joining }, &endpoint, Protocol::Walrus)?;
+            let child = spawn(if node_id == 1 { &launch } else { &joining }, &endpoint, super::is_responding)?;
             // At a restart, every node joins the others.
             nodes.push(Node { launch: joining, child: Some(child), endpoint });
         }

@@ -23,6 +23,8 @@ use std::process::Command;
 
 pub use baseline::{BASELINE, Baseline};
 pub(crate) use client::{ClientSession, is_responding};
+#[cfg(feature = "kafka")]
+pub(crate) use server::{launch, start_alone};
 
 use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
 

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use super::cluster::Cluster;
 use crate::process::Launch;
-use crate::protocol::Protocol;
 use crate::server_process::ServerProcess;
 use crate::{DriverError, Durability, Server, Setup, Tools};
 
@@ -27,14 +26,21 @@ pub(super) fn start(setup: &Setup) -> Result<Box<dyn Server>, DriverError> {
     if setup.nodes > 1 {
         return Ok(Box::new(Cluster::start(setup)?));
     }
-    let launch = launch(setup, 1)?;
+    start_alone(launch(setup, 1)?, super::is_responding)
+}
+
+/// Starts a single node, and waits until `is_responding` accepts its address.
+pub(crate) fn start_alone(
+    launch: Launch,
+    is_responding: impl Fn(&str) -> bool + Send + 'static,
+) -> Result<Box<dyn Server>, DriverError> {
     // No node joins this one, so any free Raft port will do.
     let start = |port: u16| Ok(launch.arg("--client-port").arg(port.to_string()).arg("--raft-port").arg("0"));
-    Ok(Box::new(ServerProcess::start(start, Protocol::Walrus)?))
+    Ok(Box::new(ServerProcess::start(start, is_responding)?))
 }
 
 /// Builds a node's command line, without its ports.
-pub(super) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError> {
+pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError> {
     let dir = if setup.nodes > 1 { setup.data_dir.join(format!("node{node_id}")) } else { setup.data_dir.clone() };
     let launch = Launch::new(binary(&setup.tools)?, dir.join("server.log"))
         .arg("--node-id")

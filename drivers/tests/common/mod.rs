@@ -40,6 +40,7 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
         partitions: 1,
         retention_bytes: None,
         segment_bytes: None,
+        security_dir: None,
     }
 }
 
@@ -105,13 +106,15 @@ pub fn read_back(session: &dyn Session, setup: &Setup) {
         let in_topic = |sequence_number: &u64| *sequence_number as usize % setup.topics.len() == topic;
         let mut expected: Vec<_> =
             (0..setup.producers).map(|_| (0..RECORDS_PER_PRODUCER).filter(in_topic).peekable()).collect();
+        // librdkafka's first fetch returns at once, without records.
+        let deadline = Instant::now() + Duration::from_secs(30);
         while expected.iter_mut().any(|sequences| sequences.peek().is_some()) {
             let count = consumer.fetch(Duration::from_secs(5), &mut |bytes| {
                 let producer = u32::from_le_bytes(bytes[..4].try_into().unwrap());
                 let sequence_number = expected[producer as usize].next().expect("one record too many");
                 assert!(bytes == record(producer, sequence_number), "producer {producer} sequence {sequence_number}");
             });
-            assert!(count.unwrap() > 0, "records are missing from topic {topic}");
+            assert!(count.unwrap() > 0 || Instant::now() < deadline, "records are missing from topic {topic}");
         }
         let more = consumer.fetch(Duration::ZERO, &mut |_| ()).unwrap();
         assert_eq!(more, 0, "unexpected records in topic {topic}");

@@ -34,13 +34,19 @@ impl std::fmt::Display for Skipped {
     }
 }
 
-/// Removes the `missing` systems, the rows whose durability a system lacks, and power cuts if they are impossible.
+/// Removes the `missing` systems, the rows whose durability a system lacks, and TLS and power cuts if they are
+/// impossible.
 pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, Finding>) -> BTreeSet<Skipped> {
     let can_run = |name: &str, deployment, durability| {
         !missing.contains_key(name)
             && registry::find(tools, name, deployment).is_some_and(|system| system.offers(durability))
     };
     let mut skipped = BTreeSet::new();
+    if !cfg!(feature = "tls") {
+        let reason = "this build has no TLS; build with --features tls, or run: make bench-all WORKLOAD=typical-tls";
+        let over_tls = plan.blocks.extract_if(.., |block| block.case.has_tls);
+        skipped.extend(over_tls.map(|block| Skipped::new(&block.workload, "", reason)));
+    }
     for block in &plan.blocks {
         let present = block.rows.iter().filter(|row| !missing.contains_key(&row.system));
         let unable = present.filter(|row| !can_run(&row.system, row.deployment, block.case.durability));
@@ -99,6 +105,7 @@ fn obstacle(case: &Case) -> Option<&'static str> {
         Kind::Failover => Some("the harness cannot kill a remote broker"),
         Kind::ReadCold => Some("cold reads need control over the brokers' page cache"),
         _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
+        _ if case.has_tls => Some("the harness has no certificate or login for a remote broker"),
         _ if case.nodes > 1 => Some("its three-node cases would repeat other rows, which all use REPLICAS"),
         _ => None,
     }

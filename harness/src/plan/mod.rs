@@ -76,10 +76,15 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, bool, bool) {
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 3]) {
         let case = &self.case;
         let system = row.system.trim_end_matches("-java");
-        (system, case.durability, case.nodes, row.variant.contains("vanilla"), case.kind == Kind::Failover)
+        (
+            system,
+            case.durability,
+            case.nodes,
+            [row.variant.contains("vanilla"), case.kind == Kind::Failover, case.has_tls],
+        )
     }
 }
 

@@ -14,6 +14,7 @@
 //! nodes = 3                 # a cluster, three replicas (default: 1)
 //! partitions = 16           # with keys, lz4, idempotence and retention (default: 1)
 //! groups = 1                # consumer groups that follow the writes (default: none)
+//! tls = true                # with TLS and a login (default: false)
 //! ```
 
 use serde::Deserialize;
@@ -24,7 +25,7 @@ use crate::worker::load::OPEN_LOOP_BYTES_MAX;
 use crate::worker::record::{COMPRESSION_RATIO, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 12] = [
+const TEXTS: [(&str, &str); 13] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -32,6 +33,7 @@ const TEXTS: [(&str, &str); 12] = [
     ("typical-fanout", include_str!("../../workloads/typical-fanout.toml")),
     ("typical-backlog", include_str!("../../workloads/typical-backlog.toml")),
     ("typical-replicated", include_str!("../../workloads/typical-replicated.toml")),
+    ("typical-tls", include_str!("../../workloads/typical-tls.toml")),
     ("latency", include_str!("../../workloads/latency.toml")),
     ("read", include_str!("../../workloads/read.toml")),
     ("scaling", include_str!("../../workloads/scaling.toml")),
@@ -104,6 +106,8 @@ pub struct Case {
     pub partitions: u32,
     /// Number of consumer groups.
     pub groups: u32,
+    /// Whether clients use TLS and log in.
+    pub has_tls: bool,
     /// Bytes to keep per partition. Set by the plan, because it depends on the machine.
     pub retention_bytes: Option<u64>,
     /// Volume of the backlog, if there is one. Set by the plan.
@@ -229,6 +233,8 @@ struct Cases {
     partitions: u32,
     #[serde(default)]
     groups: u32,
+    #[serde(default)]
+    tls: bool,
 }
 
 fn page_cache() -> Durability {
@@ -274,6 +280,7 @@ impl Cases {
                                 nodes: self.nodes,
                                 partitions: self.partitions,
                                 groups: self.groups,
+                                has_tls: self.tls,
                                 retention_bytes: None,
                                 backlog_bytes: 0,
                             });

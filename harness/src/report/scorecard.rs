@@ -17,19 +17,23 @@ use crate::results::{RowGroup, RowKey, labels};
 const COLUMNS_MAX: usize = 4;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
 const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
+/// The workload over TLS. Most builds cannot run it, so the scorecard does not list its lines as missing.
+const TLS: &[&str] = &["typical-tls"];
 
 /// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
 type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
 
-const SOURCES: [Source; 10] = [
+const SOURCES: [Source; 12] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
     ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
+    ("Typical workload over TLS", TLS, is_closed, Measure::RecordsPerS),
     ("Replicated burst", &["cluster"], is_closed, Measure::RecordsPerS),
     ("Reads from the page cache", &["read"], |case| case.phase == "warm", Measure::RecordsPerS),
     ("End-to-end p99 latency", FIXED_RATE, |case| case.load_mode == LoadMode::Tail, Measure::P99Us),
     ("Longest gap at full speed", &["sustained"], is_closed, Measure::GapMs),
     ("Broker CPU", FIXED_RATE, |case| case.offered_per_s > 0, Measure::ServerCores),
+    ("Broker CPU over TLS", TLS, is_closed, Measure::CpuPerMillion),
     ("Peak memory", FIXED_RATE, |case| case.offered_per_s > 0, Measure::MemoryMb),
     ("Failover time", &["failover"], |_| true, Measure::GapMs),
 ];
@@ -102,6 +106,7 @@ impl Scorecard {
             };
             match workloads.iter().find_map(of_workload) {
                 Some(line) => card.lines.push(line),
+                None if workloads == TLS => {}
                 None => card.missing.push(label),
             }
         }

@@ -102,6 +102,19 @@ fn a_fixed_rate_line_uses_the_highest_rate_that_both_systems_sustain() {
 }
 
 #[test]
+fn tls_follows_plaintext_and_is_never_listed_as_missing() {
+    let mut f = fixture::full();
+    assert!(!card(&f).missing.iter().any(|label| label.contains("TLS")));
+    for (system, per_s, cpu_s) in [("walrus-kafka", 180e3, 2.0), ("kafka", 120e3, 8.0)] {
+        f.add(&plain_row("typical-tls", system, "tuned", per_s), |row| row.cpu_s_per_million_server = Some(cpu_s));
+    }
+    let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
+    assert!(labels.windows(2).any(|pair| pair == ["Typical workload", "Typical workload over TLS"]), "{labels:?}");
+    assert_eq!(ratio(&line(&f, "Typical workload over TLS")).as_deref(), Some("1.50 better"));
+    assert_eq!(ratio(&line(&f, "Broker CPU over TLS")).as_deref(), Some("0.25 better"));
+}
+
+#[test]
 fn overlapping_repeats_are_similar() {
     let f = duel(|row| row.records_per_s *= if row.repeat == 3 { 1.5 } else { 1.0 });
     assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 similar"));

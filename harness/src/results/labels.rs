@@ -46,6 +46,7 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "typical-fanout" => ("Typical with fan-out", "Ten consumer groups read every record."),
         "typical-backlog" => ("Typical with a backlog", "A consumer group drains a backlog beside the writes."),
         "typical-replicated" => ("Typical workload", "The typical workload with replicated partitions."),
+        "typical-tls" => ("Typical workload over TLS", "The typical workload with TLS 1.3, AES-256-GCM and SCRAM."),
         "latency" => ("Fixed rate", "Records are sent on a fixed schedule."),
         "everyday" => ("Everyday load", "Records are sent on a fixed schedule."),
         "read" => ("Reads", "Consumers read records that were written before."),

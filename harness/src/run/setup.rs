@@ -46,6 +46,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         partitions: task.case.partitions,
         retention_bytes: task.case.retention_bytes,
         segment_bytes: task.case.segment_bytes(),
+        security_dir: task.case.has_tls.then(|| env.bench_dir.join("security")),
     })
 }
 

@@ -99,6 +99,7 @@ fn setup(env: &Env, system: &str, trial: Trial, dir: &Path) -> Result<Setup, Run
         partitions: 1,
         retention_bytes: None,
         segment_bytes: None,
+        security_dir: None,
     })
 }
 

@@ -109,7 +109,12 @@ impl WarmUp {
             Part::new(system, setup, load, word)
         };
         // The keyed client adds idempotence, lz4 and a consumer group.
-        if is_failover { vec![part("plain", 1)] } else { vec![part("plain", 1), part("light", 1), part("keyed", 16)] }
+        match (is_failover, &setup.security_dir) {
+            (true, _) => vec![part("plain", 1)],
+            (false, None) => vec![part("plain", 1), part("light", 1), part("keyed", 16)],
+            // The light client has no TLS.
+            (false, Some(_)) => vec![part("plain", 1), part("keyed", 16)],
+        }
     }
 
     /// Runs rounds of all `parts` at once, until the compiler is quiet during one or the time is up.
