@@ -59,6 +59,8 @@ const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
+/// The same in secure mode, where that contact and its confirmation each need a TLS handshake.
+const FOUNDING_PAUSE_TLS: Duration = Duration::from_secs(2);
 /// How long the stopping Raft thread waits for the peer port to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -278,7 +280,8 @@ async fn find_cluster(
         return Ok(Identity::joined(setup.node_id, joined));
     }
     if join.is_empty() && setup.address_is_known && !is_alone {
-        let called = timeout(FOUNDING_PAUSE, foreign.wait_for(Option::is_some)).await;
+        let pause = if setup.tls.is_some() { FOUNDING_PAUSE_TLS } else { FOUNDING_PAUSE };
+        let called = timeout(pause, foreign.wait_for(Option::is_some)).await;
         if let Ok(Ok(hello)) = called
             && let Some(hello) = &*hello
         {

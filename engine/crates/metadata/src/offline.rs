@@ -24,6 +24,8 @@ use walrus_security::tls::Tls;
 
 use crate::MetadataError;
 use crate::identity::{Identity, MISMATCH};
+use crate::lease::DEFAULT_LENGTH;
+use crate::lease::DEFAULT_LENGTH;
 use crate::raft::log::file;
 use crate::raft::log::stored::{self, StoredLog};
 use crate::raft::state_machine::stored::{StoredState, write_first_snapshot};
@@ -117,7 +119,9 @@ impl StoppedMetadata {
             level: Arc::new(LevelTracker::new(Levels::SUPPORTED)),
             tls,
         };
-        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), Backoff::default());
+        // Five times the usual timeouts, because a busy member must not pass for a stopped one.
+        let patience = Backoff::new(5 * DEFAULT_LENGTH);
+        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), patience);
         for node_id in self.other_members() {
             match peers.probe(&self.state.nodes[&node_id].peer_address).await {
                 Ok(reply) if fingerprint(reply.membership.cluster_id) == fingerprint(self.identity.cluster_id()) => {
