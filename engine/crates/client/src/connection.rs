@@ -7,28 +7,35 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, Socket, Type};
 use walrus_common::platform::net::unpace_loopback;
 use walrus_common::records::PREFIX_BYTES;
+use walrus_security::tls::{ClientStream, ClientTls};
 
 use crate::error::ClientError;
+use crate::login::Login;
 use crate::protocol::frame::Frames;
-use crate::protocol::{ErrorCode, Reply, Request};
+use crate::protocol::{ErrorCode, Reply, Request, Retry};
 use crate::read_buffer::ReadBuffer;
 use crate::socket::{Interest, wait_until_ready};
 
 /// Maximum size of a reply. The buffer grows only as bytes arrive.
 const MAX_REPLY_BYTES: usize = 1 << 30;
 
-/// The broker address and timeouts of a client.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The broker address, timeouts and credentials of a client.
+#[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// `host:port` of any node, or of several nodes separated by commas. Default `127.0.0.1:9091`.
     ///
     /// With several nodes, each new connection goes to the first one that is ready. `Client` and `Reader` reconnect
     /// after `NotReady` or `Timeout`, so a retried request leaves a node that is cut off from its cluster.
     pub addr: String,
-    /// Timeout for connecting. Default 5 s.
+    /// Timeout for each step of connecting: TCP, TLS and the login. Default 5 s.
     pub connect_timeout: Duration,
     /// Timeout for sending a request, and for receiving its reply. Default 30 s.
     pub request_timeout: Duration,
+    /// The trusted CAs and the client's certificate. A node's certificate must include its host in `addr`. Default:
+    /// plaintext.
+    pub tls: Option<ClientTls>,
+    /// The user as whom each connection logs in. Default: no login.
+    pub login: Option<Login>,
 }
 
 impl Default for ClientConfig {
@@ -44,6 +51,8 @@ impl ClientConfig {
             addr: addr.into(),
             connect_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(30),
+            tls: None,
+            login: None,
         }
     }
 
@@ -67,49 +76,76 @@ pub(crate) fn deadline(timeout: Duration) -> Instant {
 /// A non-blocking socket with explicit waits, so that a sender can read replies while its writes are blocked.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    pub(crate) stream: TcpStream,
+    pub(crate) stream: ClientStream,
     pub(crate) addr: String,
+    /// The node's position in [`ClientConfig::addr`].
+    pub(crate) index: usize,
 }
 
 impl Connection {
     /// Connects to the first configured node that is ready, or else to the first one that responds.
     pub(crate) fn open(config: &ClientConfig) -> Result<Self, ClientError> {
+        Self::reopen(config, None)
+    }
+
+    /// Like [`Connection::open`], to replace a connection to the node at index `previous`. A user who may not ask
+    /// whether a node is ready gets the nodes in turn.
+    pub(crate) fn reopen(config: &ClientConfig, previous: Option<usize>) -> Result<Self, ClientError> {
         if !config.has_several_nodes() {
-            return Self::open_node(config);
+            return Self::open_node(&config.addr, 0, config);
         }
         let mut fallback = Err(ClientError::Refused { addr: config.addr.clone() });
-        for addr in config.addr.split(',') {
-            let probed = Self::open_node(&ClientConfig { addr: addr.trim().into(), ..*config })
+        for (index, addr) in config.addr.split(',').enumerate() {
+            let probed = Self::open_node(addr.trim(), index, config)
                 .and_then(|mut connection| Ok((connection.is_ready(config.connect_timeout)?, connection)));
             match probed {
-                Ok((true, connection)) => return Ok(connection),
+                Ok((is_ready, connection)) if is_ready.unwrap_or(Some(index) > previous) => return Ok(connection),
+                // The other nodes have the same users.
+                Err(error) if error.code() == Some(ErrorCode::Unauthenticated) => return Err(error),
+                // A node that is down must not hide a wrong configuration.
+                Err(_) if fallback.as_ref().is_err_and(is_misconfigured) => {}
                 probed => fallback = fallback.or(probed.map(|(_, connection)| connection)),
             }
         }
         fallback
     }
 
-    /// Asks the node whether it serves requests.
-    fn is_ready(&mut self, timeout: Duration) -> Result<bool, ClientError> {
+    /// Asks the node whether it serves requests. Returns `None` if the user may not know.
+    fn is_ready(&mut self, timeout: Duration) -> Result<Option<bool>, ClientError> {
         let (mut request, mut input) = (Vec::new(), ReadBuffer::new(16 << 10));
         Request::Metrics.encode(&mut request);
         self.write_all(&mut [IoSlice::new(&request)], None, timeout)?;
         let body_bytes = self.read_frame(&mut input, timeout)?;
-        let metrics = serde_json::from_slice::<serde_json::Value>(&input.filled()[PREFIX_BYTES..][..body_bytes]);
-        Ok(metrics.is_ok_and(|metrics| metrics["walrus"]["ready"] == true))
+        let body = &input.filled()[PREFIX_BYTES..][..body_bytes];
+        if matches!(Reply::parse(body), Ok(Reply::Err { code: ErrorCode::Forbidden, .. })) {
+            return Ok(None);
+        }
+        let metrics = serde_json::from_slice::<serde_json::Value>(body);
+        Ok(Some(metrics.is_ok_and(|metrics| metrics["walrus"]["ready"] == true)))
     }
 
-    fn open_node(config: &ClientConfig) -> Result<Self, ClientError> {
-        let stream = connect(config)?;
-        let ready = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
-        ready.map_err(|source| ClientError::Connect { addr: config.addr.clone(), source })?;
-        Ok(Connection { stream, addr: config.addr.clone() })
+    fn open_node(addr: &str, index: usize, config: &ClientConfig) -> Result<Self, ClientError> {
+        let failed = |source: io::Error| match source.kind() {
+            io::ErrorKind::InvalidData => ClientError::Tls { addr: addr.into(), source },
+            _ => ClientError::Connect { addr: addr.into(), source },
+        };
+        let socket = connect(addr, config.connect_timeout)?;
+        let stream = match &config.tls {
+            Some(tls) => tls.connect_to(addr, socket, config.connect_timeout).map_err(failed)?,
+            None => socket.into(),
+        };
+        stream.socket().set_nodelay(true).and_then(|()| stream.socket().set_nonblocking(true)).map_err(failed)?;
+        let mut connection = Connection { stream, addr: addr.into(), index };
+        if let Some(login) = &config.login {
+            login.send(&mut connection, config.connect_timeout)?;
+        }
+        Ok(connection)
     }
 
     /// Returns a second handle to the same socket.
     pub(crate) fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.try_clone().map_err(|source| self.io(source))?;
-        Ok(Connection { stream, addr: self.addr.clone() })
+        Ok(Connection { stream, addr: self.addr.clone(), index: self.index })
     }
 
     /// Writes without blocking and returns the number of bytes written, which is 0 if the socket is full.
@@ -124,12 +160,21 @@ impl Connection {
         }
     }
 
+    /// Sends the bytes that TLS still holds, without blocking. Returns false if the socket is full.
+    fn try_flush(&mut self) -> Result<bool, ClientError> {
+        match self.stream.flush() {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
+            Err(error) => Err(self.io(error)),
+        }
+    }
+
     /// Reads into `buffer` without blocking. Returns false if no data was available.
     pub(crate) fn try_read(&mut self, buffer: &mut ReadBuffer) -> Result<bool, ClientError> {
         loop {
             match self.stream.read(buffer.space()) {
                 Ok(0) => {
-                    return Err(ClientError::Closed { addr: self.addr.clone() });
+                    return Err(self.explain(buffer, ClientError::Closed { addr: self.addr.clone() }));
                 }
                 Ok(read_bytes) => {
                     buffer.advance(read_bytes);
@@ -137,14 +182,17 @@ impl Connection {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(self.io(error)),
+                Err(error) => return Err(self.explain(buffer, self.io(error))),
             }
         }
     }
 
     /// Waits until the socket is ready for `interest`. Returns false on timeout.
     pub(crate) fn wait(&self, interest: Interest, timeout: Duration) -> Result<bool, ClientError> {
-        wait_until_ready(&self.stream, interest, timeout).map_err(|source| self.io(source))
+        if interest != Interest::Write && self.stream.has_input() {
+            return Ok(true);
+        }
+        wait_until_ready(self.stream.socket(), interest, timeout).map_err(|source| self.io(source))
     }
 
     /// Writes all of `pieces`, reading into `replies` meanwhile so that client and broker cannot deadlock.
@@ -176,11 +224,15 @@ impl Connection {
         let deadline = deadline(timeout);
         // Drop leading empty slices, so that an empty list means that everything is written.
         IoSlice::advance_slices(&mut pieces, 0);
-        while !pieces.is_empty() {
-            let written = self.try_write(pieces)?;
-            IoSlice::advance_slices(&mut pieces, written);
-            if written > 0 {
-                continue;
+        loop {
+            if !pieces.is_empty() {
+                let written = self.try_write(pieces)?;
+                IoSlice::advance_slices(&mut pieces, written);
+                if written > 0 {
+                    continue;
+                }
+            } else if self.try_flush()? {
+                return Ok(());
             }
             let interest = if replies.is_some() { Interest::Either } else { Interest::Write };
             if !self.wait(interest, deadline.saturating_duration_since(Instant::now()))? {
@@ -190,7 +242,6 @@ impl Connection {
                 self.try_read(replies)?;
             }
         }
-        Ok(())
     }
 
     /// Reads until `buffer` starts with a complete frame, and returns the length of its body.
@@ -215,7 +266,15 @@ impl Connection {
     /// Returns true if the broker has closed this idle connection or sent unsolicited bytes.
     pub(crate) fn is_stale(&self) -> bool {
         let nothing_there = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
-        !self.stream.peek(&mut [0]).is_err_and(nothing_there)
+        !self.stream.peek().is_err_and(nothing_there)
+    }
+
+    /// Replaces `error` if all that the broker sent is a TLS alert, which is how a TLS port answers plaintext.
+    pub(crate) fn explain(&self, input: &ReadBuffer, error: ClientError) -> ClientError {
+        match input.filled() {
+            [0x15, 0x03, _, 0x00, 0x02, _, _] => ClientError::TlsRequired { addr: self.addr.clone() },
+            _ => error,
+        }
     }
 
     pub(crate) fn timed_out(&self, after: Duration) -> ClientError {
@@ -232,19 +291,25 @@ impl Connection {
             io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionAborted => {
                 ClientError::Closed { addr }
             }
+            // In TLS 1.3, the first read reports that the broker has rejected the client's certificate.
+            io::ErrorKind::InvalidData => ClientError::Tls { addr, source },
             _ => ClientError::Io { addr, source },
         }
     }
 }
 
+fn is_misconfigured(error: &ClientError) -> bool {
+    error.retry() == Retry::FailsAgain && !matches!(error, ClientError::Resolve { .. })
+}
+
 /// Connects to the first address of the host that accepts.
-fn connect(config: &ClientConfig) -> Result<TcpStream, ClientError> {
-    let addr = || config.addr.clone();
+fn connect(node: &str, timeout: Duration) -> Result<TcpStream, ClientError> {
+    let addr = || node.to_owned();
     let resolve = |source| ClientError::Resolve { addr: addr(), source };
-    let candidates: Vec<SocketAddr> = config.addr.to_socket_addrs().map_err(resolve)?.collect();
+    let candidates: Vec<SocketAddr> = node.to_socket_addrs().map_err(resolve)?.collect();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
     for candidate in candidates {
-        match connect_to(candidate, config.connect_timeout) {
+        match connect_to(candidate, timeout) {
             Ok(stream) => return Ok(stream),
             Err(error) => last = error,
         }

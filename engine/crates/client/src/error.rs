@@ -31,6 +31,26 @@ pub enum ClientError {
         /// The underlying error.
         source: io::Error,
     },
+    /// One side does not accept the other's certificate, or the port does not use TLS.
+    #[error("TLS with {addr} failed: {source}")]
+    Tls {
+        /// The broker's address.
+        addr: String,
+        /// The cause and its remedy.
+        source: io::Error,
+    },
+    /// The port uses TLS, and the client does not.
+    #[error("{addr} accepts only TLS connections")]
+    TlsRequired {
+        /// The broker's address.
+        addr: String,
+    },
+    /// The password was not sent, because the connection is neither encrypted nor on loopback.
+    #[error("the password was not sent to {addr}, because a login beyond loopback needs TLS")]
+    PasswordNeedsTls {
+        /// The broker's address.
+        addr: String,
+    },
     /// The broker did not reply in time. A write may still have been stored.
     #[error("no reply from {addr} within {} ms; a write may have been stored, and `get` may have consumed a record", .after.as_millis())]
     TimedOut {
@@ -91,9 +111,12 @@ impl ClientError {
             ClientError::Rejected { code, .. } => code.retry(),
             ClientError::Refused { .. } | ClientError::Connect { .. } => Retry::Safe,
             ClientError::TimedOut { .. } | ClientError::Closed { .. } | ClientError::Io { .. } => Retry::MayRepeat,
-            ClientError::Resolve { .. } | ClientError::NotWalrus { .. } | ClientError::BadRequest(_) => {
-                Retry::FailsAgain
-            }
+            ClientError::Resolve { .. }
+            | ClientError::NotWalrus { .. }
+            | ClientError::BadRequest(_)
+            | ClientError::Tls { .. }
+            | ClientError::TlsRequired { .. }
+            | ClientError::PasswordNeedsTls { .. } => Retry::FailsAgain,
         }
     }
 

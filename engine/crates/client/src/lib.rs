@@ -33,6 +33,22 @@
 //! All of them block the calling thread, and none needs an async runtime. The crate's `examples` folder has a producer
 //! that uses a pipeline, and a consumer that uses a reader.
 //!
+//! # Secure mode
+//!
+//! Set [`ClientConfig::tls`], which needs the feature `tls`, and [`ClientConfig::login`]. They apply to every
+//! connection, including those that replace a lost one.
+//!
+//! ```no_run
+//! use walrus_client::{Client, ClientConfig, ClientTls, Login, Password};
+//!
+//! let client = Client::with_config(ClientConfig {
+//!     tls: Some(ClientTls::load("ca.pem".as_ref(), None)?),
+//!     login: Some(Login { user: "alice".into(), password: Password::read("alice.password".as_ref())? }),
+//!     ..ClientConfig::new("node1.example.com:9091")
+//! })?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
 //! # Errors
 //!
 //! Writes are never retried automatically. [`ClientError::retry`] says whether a retry is safe, and
@@ -41,6 +57,7 @@
 
 mod connection;
 mod error;
+mod login;
 mod pipeline;
 pub mod protocol;
 mod read_buffer;
@@ -55,10 +72,13 @@ pub use walrus_common::level::Level;
 pub use walrus_common::records::Records;
 use walrus_common::records::{PREFIX_BYTES, put_record};
 pub use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation, SeekTo, TopicSettings};
+pub use walrus_security::tls::{ClientTls, KeyPairPaths};
+pub use walrus_security::{Password, SecurityError};
 
 pub use self::connection::ClientConfig;
 use self::connection::Connection;
 pub use self::error::ClientError;
+pub use self::login::Login;
 pub use self::pipeline::{Outcome, Pipeline, PipelineConfig, Receiver, Sender};
 use self::protocol::frame::put_frame;
 pub use self::protocol::reply::{Appended, Fetched};
@@ -79,6 +99,8 @@ const IDLE_BEFORE_CHECK: Duration = Duration::from_millis(1);
 pub struct Client {
     config: ClientConfig,
     connection: Option<Connection>,
+    /// The position of the latest connection's node in the configured list.
+    node_index: usize,
     used_at: Instant,
     out: Vec<u8>,
     input: ReadBuffer,
@@ -94,10 +116,11 @@ impl Client {
 
     /// Connects with the given configuration.
     pub fn with_config(config: ClientConfig) -> Result<Self, ClientError> {
-        let connection = Some(Connection::open(&config)?);
+        let connection = Connection::open(&config)?;
         Ok(Client {
             config,
-            connection,
+            node_index: connection.index,
+            connection: Some(connection),
             used_at: Instant::now(),
             out: Vec::new(),
             input: ReadBuffer::new(64 << 10),
@@ -279,7 +302,7 @@ impl Client {
         }
         self.input.consume(self.input.filled().len());
         self.reply_bytes = 0;
-        Connection::open(&self.config)
+        Connection::reopen(&self.config, Some(self.node_index)).inspect(|connection| self.node_index = connection.index)
     }
 
     fn expect_ok(&mut self, request: &Request<'_>) -> Result<(), ClientError> {

@@ -216,7 +216,7 @@ impl Sender {
         let written = self.connection.write_all(pieces, replies, self.timeout);
         if written.is_err() {
             // A frame may be partly written. The broker would store any further bytes as the rest of that frame.
-            let _ = self.connection.stream.shutdown(Shutdown::Write);
+            let _ = self.connection.stream.socket().shutdown(Shutdown::Write);
         }
         self.out.clear();
         written.map(|_| ())
@@ -276,7 +276,8 @@ impl Receiver {
         let mut run = 0;
         let mut frames = Frames::new(self.input.filled(), MAX_REPLY_BYTES);
         for body in frames.by_ref() {
-            let body = body.map_err(|error| self.connection.not_walrus(error.to_string()))?;
+            let body = body
+                .map_err(|error| self.connection.explain(&self.input, self.connection.not_walrus(error.to_string())))?;
             replies += 1;
             if body.starts_with(b"OK") {
                 run += 1;

@@ -84,13 +84,13 @@ impl Reader {
                 // If no bytes arrived at all, the connection may be dead, so force a reconnect. Otherwise it is only
                 // slow.
                 if self.input.filled().len() == before {
-                    let _ = self.connection.stream.shutdown(Shutdown::Both);
+                    let _ = self.connection.stream.socket().shutdown(Shutdown::Both);
                 }
                 return Err(error);
             }
             // The broker closes idle connections. A fetch has no side effects, so it is safe to repeat.
             Err(ClientError::Closed { .. } | ClientError::Io { .. }) => {
-                self.connection = Connection::open(&self.client)?;
+                self.connection = Connection::reopen(&self.client, Some(self.connection.index))?;
                 self.input.consume(self.input.filled().len());
                 self.in_flight = false;
                 self.receive()?
@@ -103,14 +103,14 @@ impl Reader {
         let body = &input.filled()[PREFIX_BYTES..PREFIX_BYTES + body_bytes];
         if client.should_fail_over(body) {
             // The next call reconnects.
-            let _ = connection.stream.shutdown(Shutdown::Both);
+            let _ = connection.stream.socket().shutdown(Shutdown::Both);
         }
         let fetched = parse(body, &client.addr)?;
         config.offset = fetched.next_offset;
         *in_flight = send_fetch(connection, client, out, topic, config).is_ok();
         if !*in_flight {
             // The request may be partly written. The next call reconnects.
-            let _ = connection.stream.shutdown(Shutdown::Both);
+            let _ = connection.stream.socket().shutdown(Shutdown::Both);
         }
         Ok(fetched)
     }

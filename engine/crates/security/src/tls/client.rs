@@ -5,6 +5,7 @@ use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -24,10 +25,18 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
+    /// Reads the PEM files of the trusted CAs and of the client's own certificate.
     pub fn load(ca: &Path, own: Option<&KeyPairPaths>) -> Result<Self, SecurityError> {
         crypto::check_available()?;
         let own = own.map(KeyPairFiles::read).transpose()?;
         ClientConfig::new(&PemFile::read(ca)?, own.as_ref()).map(ClientTls)
+    }
+
+    /// Like [`ClientTls::connect`], for the host of `addr`, which is `host:port`. Sets the socket's timeouts.
+    pub fn connect_to(&self, addr: &str, socket: TcpStream, timeout: Duration) -> io::Result<ClientStream> {
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
+        self.connect(addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']), socket)
     }
 
     /// Completes the handshake on a blocking socket, whose timeouts apply. The server's certificate must include
@@ -78,6 +87,22 @@ impl fmt::Debug for ClientStream {
 impl ClientStream {
     pub fn is_tls(&self) -> bool {
         self.session.is_some()
+    }
+
+    /// Returns true if the connection may carry secrets: it is encrypted, or it does not leave this machine.
+    pub fn is_confidential(&self) -> io::Result<bool> {
+        Ok(self.is_tls() || self.socket.peer_addr()?.ip().to_canonical().is_loopback())
+    }
+
+    /// Waits as a read does for data or for the end of the input, and consumes neither.
+    pub fn peek(&self) -> io::Result<()> {
+        let Some(session) = &self.session else { return self.socket.peek(&mut [0]).map(drop) };
+        let mut session = session.lock();
+        // The socket may hold only a message of TLS itself, such as a session ticket.
+        while !session.is_readable() {
+            session.read_handshake(|space| Ok(((&self.socket).read(space)?, false)))?;
+        }
+        Ok(())
     }
 
     /// Returns the socket, for its options, to wait for it and to shut it down.
