@@ -33,8 +33,9 @@ BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 PREVIOUS_RELEASE := 442936809c2d
 PREVIOUS = $(TARGET)/previous-release/$(PREVIOUS_RELEASE)
 
-# Local cluster options: make cluster-bootstrap NODES=5, make cluster-kill N=2
+# Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2
 NODES ?=
+SECURE ?=
 N ?=
 PORT_OFFSET ?=
 
@@ -168,8 +169,8 @@ test-kafka-clients: build ## Run librdkafka during failovers, and the test suite
 	  $(KAFKA_CLIENTS)/python/bin/python scripts/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
 	python3 scripts/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
 
-cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes (client ports from 9091, data in .cluster/)
-	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES))
+cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
+	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES)) $(if $(filter-out 0,$(SECURE)),--secure)
 
 cluster-status: ## Show the nodes, leases, leaders and segments of the local cluster
 	@$(CLUSTER) status

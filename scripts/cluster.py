@@ -2,6 +2,7 @@
 """A Walrus cluster of plain processes on this machine, for trying things out.
 
     cluster.py bootstrap [--nodes 3]    start or restart all nodes, and wait until the cluster is healthy
+    cluster.py bootstrap --secure       the same with TLS and logins; later commands keep this mode
     cluster.py status                   nodes, leases, leaders, segments
     cluster.py kill N                   SIGKILL node N, as a crash would
     cluster.py stop N                   shut node N down cleanly
@@ -9,15 +10,19 @@
     cluster.py down                     stop all nodes and keep their data
 
 Everything is below one directory (--dir, default .cluster): nodeN/data, nodeN/log, nodeN/pid.
+The cluster is in secure mode if that directory has security/, with the certificates and the clients' settings.
 Node N has client port 9090+N, peer port 6000+N, admin port 8090+N (--port-offset adds to all).
 All nodes get the same --seeds, which lists every node, at every start.
 """
 
 import argparse
+import base64
 import json
 import os
+import shlex
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -30,8 +35,6 @@ START_TIMEOUT_S = 60
 STOP_TIMEOUT_S = 20
 RESPONSE_TIMEOUT_S = 3
 POLL_S = 0.1
-# Bypass proxies, which would resolve 127.0.0.1 to their own machine.
-DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class Problem(Exception):
@@ -63,6 +66,16 @@ class Node:
         return self.dir / "log"
 
     @property
+    def security_dir(self) -> Path | None:
+        """Returns the node's --security-dir, or None in open mode."""
+        security = self.dir.parent / "security"
+        return security / "nodes" / self.dir.name if security.is_dir() else None
+
+    @property
+    def admin_url(self) -> str:
+        return f"{'https' if self.security_dir else 'http'}://{HOST}:{self.admin_port}"
+
+    @property
     def has_data(self) -> bool:
         return (self.dir / "data").is_dir()
 
@@ -89,7 +102,13 @@ class Node:
 
     def get(self, path: str) -> str:
         """Returns the body of an admin page. Raises OSError on any failure, including a 503."""
-        with DIRECT.open(f"http://{HOST}:{self.admin_port}{path}", timeout=RESPONSE_TIMEOUT_S) as answer:
+        # Bypass proxies, which would resolve 127.0.0.1 to their own machine.
+        handlers, headers = [urllib.request.ProxyHandler({})], {}
+        if files := self.security_dir:
+            handlers.append(urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=files / "ca.pem")))
+            headers["Authorization"] = "Basic " + base64.b64encode(f"admin:{admin_password(files)}".encode()).decode()
+        request = urllib.request.Request(self.admin_url + path, headers=headers)
+        with urllib.request.build_opener(*handlers).open(request, timeout=RESPONSE_TIMEOUT_S) as answer:
             return answer.read().decode()
 
     def status(self) -> dict | None:
@@ -102,6 +121,22 @@ class Node:
     def log_tail(self) -> str:
         lines = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
         return "".join(f"    {line}\n" for line in lines[-8:])
+
+
+def admin_password(directory: Path) -> str:
+    return (directory / "admin.password").read_text().rstrip("\r\n")
+
+
+def write_private(path: Path, lines: list[str]) -> None:
+    """Writes a file that only this user can read."""
+    path.unlink(missing_ok=True)
+    path.touch(mode=0o600)
+    path.write_text("".join(f"{line}\n" for line in lines))
+
+
+def shown(path: Path) -> str:
+    """Returns a path as the user can type it into a shell."""
+    return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
 
 
 def command_line(pid: int) -> str:
@@ -119,6 +154,7 @@ class Cluster:
 
     def __init__(self, directory: Path, port_offset: int | None, walrus: Path):
         self.dir, self.walrus = directory.resolve(), walrus
+        self.cli, self.security = walrus.with_name("walrus-cli"), self.dir / "security"
         remembered = self.dir / "port-offset"
         self.port_offset = int(remembered.read_text()) if remembered.exists() else 0
         if port_offset not in (None, self.port_offset):
@@ -129,6 +165,41 @@ class Cluster:
     def remember_ports(self) -> None:
         self.dir.mkdir(parents=True, exist_ok=True)
         (self.dir / "port-offset").write_text(f"{self.port_offset}\n")
+
+    def cert(self, *arguments: str) -> None:
+        """Runs `walrus-cli cert`."""
+        if not self.cli.exists():
+            raise Problem(f"there is no {self.cli}; `make build` makes it")
+        done = subprocess.run([self.cli, "cert", *arguments, "--dir", self.security], capture_output=True, text=True)
+        if done.returncode != 0:
+            raise Problem(f"failed to create the certificates: {done.stderr.strip()}")
+
+    def secure(self, nodes: list[Node]) -> None:
+        """Creates the certificates that are missing, and writes the clients' settings."""
+        if not self.security.is_dir():
+            if any(node.pid() for node in self.nodes()):
+                raise Problem("nodes are running in open mode; stop them with `make cluster-down` before adding SECURE=1")
+            self.cert("ca")
+        for node in nodes:
+            if not node.security_dir.is_dir():
+                self.cert("node", node.dir.name, "--host", f"{HOST},localhost")
+        ca, password = self.security / "ca.pem", admin_password(self.security)
+        variables = {
+            "WALRUS_ADDR": ",".join(f"{HOST}:{node.client_port}" for node in nodes),
+            "WALRUS_CLI_TLS_CA": ca,
+            "WALRUS_CLI_USER": "admin",
+            "WALRUS_CLI_PASSWORD_FILE": self.security / "admin.password",
+        }
+        write_private(self.security / "admin.env",
+                      [f"export {name}={shlex.quote(str(value))}" for name, value in variables.items()])
+        common = ["security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-256"]
+        write_private(self.security / "kcat.properties",
+                      [*common, f"ssl.ca.location={ca}", "sasl.username=admin", f"sasl.password={password}"])
+        write_private(self.security / "java.properties", [
+            *common, "ssl.truststore.type=PEM", f"ssl.truststore.location={ca}",
+            "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required "
+            f'username="admin" password="{password}";',
+        ])
 
     def node(self, number: int) -> Node:
         return Node(number, self.dir / f"node{number}", self.port_offset)
@@ -157,6 +228,7 @@ class Cluster:
             "--raft-host", HOST, "--raft-port", str(node.peer_port),
             "--admin-host", HOST, "--admin-port", str(node.admin_port),
             *(["--seeds", ",".join(seeds)] if len(seeds) > 1 else []),
+            *(["--security-dir", str(node.security_dir)] if node.security_dir else []),
         ]
         with open(node.log, "ab") as log:
             # Use a new session, so that Ctrl-C in this terminal does not stop the cluster.
@@ -225,7 +297,7 @@ def wait_healthy(cluster: Cluster, started: dict[Node, subprocess.Popen], nodes:
             time.sleep(POLL_S)
 
 
-def bootstrap(cluster: Cluster, count: int) -> None:
+def bootstrap(cluster: Cluster, count: int, secure: bool) -> None:
     known = cluster.nodes()
     if len(known) > count:
         raise Problem(f"the cluster in {cluster.dir} has {len(known)} nodes, so NODES={count} is too few.\n"
@@ -239,6 +311,8 @@ def bootstrap(cluster: Cluster, count: int) -> None:
         check_ports(node)
     started = {}
     cluster.remember_ports()
+    if secure or cluster.security.is_dir():
+        cluster.secure(nodes)
     for node in stopped:
         node.dir.mkdir(parents=True, exist_ok=True)
     for node in stopped:
@@ -246,13 +320,26 @@ def bootstrap(cluster: Cluster, count: int) -> None:
         started[node] = cluster.start(node)
     wait_healthy(cluster, started, nodes)
     show_status(cluster)
-    print_next_steps(cluster, nodes)
+    (print_secure_steps if cluster.security.is_dir() else print_next_steps)(cluster, nodes)
+
+
+def print_secure_steps(cluster: Cluster, nodes: list[Node]) -> None:
+    cli, files, address = shown(cluster.cli), shown(cluster.security), f"{HOST}:{nodes[0].client_port}"
+    print(f"""
+One healthy cluster, with TLS and logins. What next?
+  . {files}/admin.env      # walrus-cli now logs in as admin
+  {cli} topic create orders
+  {cli} user create alice
+  {cli} acl add --user alice --producer --topic orders
+  kcat -b {address} -F {files}/kcat.properties -L
+  kafka-topics.sh --bootstrap-server {address} --command-config {files}/java.properties --list
+  make cluster-down           # the data stay in {cluster.dir}; to return to open mode, also remove {files}
+Console: {nodes[0].admin_url}/
+  Log in as admin with the password in {files}/admin.password. The browser warns unless it trusts {files}/ca.pem.""")
 
 
 def print_next_steps(cluster: Cluster, nodes: list[Node]) -> None:
-    cli = cluster.walrus.with_name("walrus-cli")
-    cli = cli.relative_to(Path.cwd()) if cli.is_relative_to(Path.cwd()) else cli
-    last = nodes[-1]
+    cli, last = shown(cluster.cli), nodes[-1]
     print(f"""
 One healthy cluster. What next?
   {cli} --addr {HOST}:{nodes[0].client_port} register logs
@@ -261,7 +348,7 @@ One healthy cluster. What next?
   make cluster-kill N=1       # then read and write on: --addr {HOST}:{last.client_port}
   make cluster-restart N=1
   make cluster-down           # the data stay in {cluster.dir}
-Console: http://{HOST}:{nodes[0].admin_port}/""")
+Console: {nodes[0].admin_url}/""")
 
 
 def restart(cluster: Cluster, number: int) -> None:
@@ -321,7 +408,7 @@ def show_status(cluster: Cluster) -> None:
             row = {**row, "reachable": False, "lease_left_ms": None, "applied": None}
         rows.append((str(node.number), str(pids[node.number] or "–"), state_of(pids[node.number], row), raft_of(status, row),
                      milliseconds(row.get("lease_left_ms")), str(row.get("leads", "–")), str(row.get("segments", "–")),
-                     behind(status, row), f"{HOST}:{node.client_port}", f"http://{HOST}:{node.admin_port}/"))
+                     behind(status, row), f"{HOST}:{node.client_port}", f"{node.admin_url}/"))
     print_table(rows)
     if status is None:
         print("\nno node answers" + ("; `make cluster-bootstrap` starts them again" if not any(pids.values()) else ""))
@@ -376,7 +463,9 @@ def main() -> int:
     parser.add_argument("--port-offset", type=int, help="added to every port; stored for later commands (default 0)")
     parser.add_argument("--walrus", type=Path, default=root / "target/release/walrus", help="the server to run")
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("bootstrap").add_argument("--nodes", type=int, help="default: the current number, or 3")
+    start = commands.add_parser("bootstrap")
+    start.add_argument("--nodes", type=int, help="default: the current number, or 3")
+    start.add_argument("--secure", action="store_true", help="use TLS and logins")
     for name in ("status", "down"):
         commands.add_parser(name)
     for name in ("kill", "stop", "restart"):
@@ -388,7 +477,7 @@ def main() -> int:
             case "bootstrap" if arguments.nodes is not None and arguments.nodes < 1:
                 raise Problem("NODES must be at least 1")
             case "bootstrap":
-                bootstrap(cluster, arguments.nodes or len(cluster.nodes()) or 3)
+                bootstrap(cluster, arguments.nodes or len(cluster.nodes()) or 3, arguments.secure)
             case "status":
                 show_status(cluster)
             case "kill":
