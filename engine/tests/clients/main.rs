@@ -8,3 +8,5 @@ mod examples;
 #[cfg(feature = "cli")]
 mod records;
 mod rust_examples;
+#[cfg(feature = "cli")]
+mod secure;

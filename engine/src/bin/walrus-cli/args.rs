@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use walrus_client::ClientConfig;
 
 use crate::admin::cluster::ClusterCommand;
@@ -12,6 +12,11 @@ use crate::admin::group::GroupCommand;
 use crate::admin::topic::TopicCommand;
 use crate::failure::Failure;
 use crate::records::{ConsumeArgs, ProduceArgs};
+use crate::security::acl::AclCommand;
+use crate::security::cert::CertCommand;
+use crate::security::credentials::{Credentials, accept_late_user};
+use crate::security::quota::QuotaCommand;
+use crate::security::user::UserCommand;
 use crate::session::Session;
 use crate::verbs::VerbCommand;
 
@@ -51,6 +56,8 @@ pub(crate) struct Args {
     /// When to use colours.
     #[arg(long, global = true, value_enum, default_value_t = ColorChoice::Auto, value_name = "WHEN")]
     pub(crate) color: ColorChoice,
+    #[command(flatten)]
+    pub(crate) credentials: Credentials,
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
 }
@@ -61,7 +68,7 @@ const DESTRUCTIVE: [&str; 5] = ["decommission", "delete", "delete-group", "leave
 impl Args {
     /// Parses the arguments of this process, or prints the usage error and exits.
     pub(crate) fn from_command_line() -> Self {
-        Self::try_parse().unwrap_or_else(|mut error| {
+        let matches = accept_late_user(Self::command()).try_get_matches().unwrap_or_else(|mut error| {
             if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
                 similar.retain(|name| !DESTRUCTIVE.contains(&name.as_str()));
                 if !similar.is_empty() {
@@ -69,7 +76,10 @@ impl Args {
                 }
             }
             error.exit()
-        })
+        });
+        let mut args = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        args.credentials.read_late_user(&matches);
+        args
     }
 
     pub(crate) fn client_config(&self) -> ClientConfig {
@@ -124,6 +134,18 @@ pub(crate) enum Command {
     /// Check the cluster's health, and manage its nodes
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Manage users and their passwords
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Manage what users may do
+    #[command(subcommand)]
+    Acl(AclCommand),
+    /// Limit how fast users may produce and consume
+    #[command(subcommand)]
+    Quota(QuotaCommand),
+    /// Create the certificates for secure mode
+    #[command(subcommand)]
+    Cert(CertCommand),
     /// Print a completion script for a shell
     Completions {
         /// The shell that will load the script
@@ -142,6 +164,10 @@ impl Command {
             Command::Consume(args) => args.run(session),
             Command::Group(command) => command.run(session),
             Command::Cluster(command) => command.run(session),
+            Command::User(command) => command.run(session),
+            Command::Acl(command) => command.run(session),
+            Command::Quota(command) => command.run(session),
+            Command::Cert(command) => command.run(&session.output),
             Command::Completions { shell } => {
                 // The generator panics if a write fails, so it does not get stdout.
                 let mut script = Vec::new();

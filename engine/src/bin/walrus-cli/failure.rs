@@ -5,10 +5,18 @@ use std::process::ExitCode;
 
 use walrus_client::ClientError;
 use walrus_client::protocol::ErrorCode;
+use walrus_security::SecurityError;
 
 use crate::admin::cluster::Health;
 use crate::kafka::KafkaError;
 use crate::verbs::BulkError;
+
+/// The remedies for the errors of secure mode, which both protocols share.
+pub(crate) const ADD_TLS: &str = "; add --tls-ca with the cluster's ca.pem";
+pub(crate) const DROP_TLS: &str = ", or remove --tls-ca";
+pub(crate) const CHECK_TLS: &str = " (see --tls-ca, --tls-cert and --tls-key)";
+pub(crate) const CHECK_LOGIN: &str = "; check --user and --password-file";
+pub(crate) const ADD_ACL: &str = "; an administrator can grant the permission with `walrus-cli acl add`";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +30,9 @@ pub(crate) enum Failure {
     /// An upload from stdin failed.
     #[error(transparent)]
     Bulk(#[from] BulkError),
+    /// A certificate, a key or a password is unusable.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
@@ -66,6 +77,23 @@ impl Failure {
             Failure::Client(error) => error.code(),
             Failure::Bulk(error) => error.code(),
             _ => None,
+        }
+    }
+
+    /// Returns the remedy, in terms of this program, for an error of the text protocol's client.
+    pub(crate) fn hint(&self) -> &'static str {
+        match (self.code(), self) {
+            (Some(ErrorCode::UnknownTopic), _) => "; `topic list` lists the topics, and `topic create` creates one",
+            (Some(ErrorCode::Unauthenticated), _) => CHECK_LOGIN,
+            (Some(ErrorCode::Forbidden), _) => ADD_ACL,
+            (_, Failure::Client(error) | Failure::Bulk(BulkError::Client { source: error, .. })) => match error {
+                ClientError::TlsRequired { .. } | ClientError::PasswordNeedsTls { .. } => ADD_TLS,
+                ClientError::Tls { .. } => CHECK_TLS,
+                // The broker closed the connection during the handshake.
+                ClientError::Connect { source, .. } if source.kind() == io::ErrorKind::UnexpectedEof => DROP_TLS,
+                _ => "",
+            },
+            _ => "",
         }
     }
 

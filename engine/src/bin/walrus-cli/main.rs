@@ -10,6 +10,7 @@ mod output;
 mod records;
 #[cfg(test)]
 mod reference;
+mod security;
 mod session;
 mod shell;
 mod units;
@@ -31,10 +32,7 @@ fn main() -> ExitCode {
     session.needs_confirmation = !args.yes && std::io::stdin().is_terminal();
     // A broken pipe is an error for `get`, which has already consumed its record, and for a script, which ends early.
     let may_be_cut_off = !matches!(args.command, None | Some(Command::Verb(VerbCommand::Get { .. })));
-    let result = match args.command {
-        Some(command) => command.run(&mut session),
-        None => shell::run(&mut session),
-    };
+    let result = run(&args, &mut session);
     match result {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe on purpose, as in `walrus-cli fetch logs | head`.
@@ -45,5 +43,16 @@ fn main() -> ExitCode {
             session.output.failure(&failure);
             failure.exit_code()
         }
+    }
+}
+
+fn run(args: &Args, session: &mut Session) -> Result<(), Failure> {
+    // These commands do not connect, and `cert` may be about to create the files that the environment names.
+    if !matches!(args.command, Some(Command::Cert(_) | Command::Completions { .. })) {
+        args.credentials.load(&mut session.config)?;
+    }
+    match &args.command {
+        Some(command) => command.run(session),
+        None => shell::run(session),
     }
 }

@@ -103,8 +103,10 @@ impl Disks {
         self.0.keys().copied()
     }
 
-    /// Returns the bytes of all replicas, by topic and partition.
-    pub(super) fn bytes_by_partition(&self) -> BTreeMap<(&str, i32), u64> {
+    /// Returns the bytes of all replicas, by topic and partition. Returns `None` if no node listed a directory, which
+    /// is the answer to a user who may not describe the cluster.
+    pub(super) fn bytes_by_partition(&self) -> Option<BTreeMap<(&str, i32), u64>> {
+        self.0.values().flatten().next()?;
         let mut sizes = BTreeMap::new();
         for topic in self.0.values().flatten().flat_map(|directory| &directory.topics) {
             for replica in &topic.partitions {
@@ -112,7 +114,7 @@ impl Disks {
                     replica.partition_size as u64;
             }
         }
-        sizes
+        Some(sizes)
     }
 
     /// Returns the bytes of all replicas on one node.

@@ -1,16 +1,23 @@
-//! One connection to one node: framing and version negotiation.
+//! One connection to one node: framing, version negotiation and the login.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::api_versions_response::ApiVersion;
-use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader};
+use kafka_protocol::messages::{
+    ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest,
+};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
-use walrus_client::ClientConfig;
+use walrus_client::{ClientConfig, Login};
+use walrus_security::sasl::ScramClient;
+use walrus_security::tls::ClientStream;
+use walrus_security::{Scram, SecurityError};
 
-use super::{KafkaError, check};
+use super::{KafkaError, check, text};
+use crate::failure::{ADD_TLS, CHECK_TLS};
 
 /// The highest versions that the CLI uses of some APIs. Later ones replace topic names with ids, or one group with a
 /// list, so callers would have to fill in different fields depending on the broker.
@@ -25,7 +32,7 @@ const VERSION_LIMITS: [(ApiKey, i16); 7] = [
 ];
 
 /// A healthy node answers these from memory, so they get the short connect timeout and skip a stalled node quickly.
-const QUICK: [ApiKey; 3] = [ApiKey::ApiVersions, ApiKey::Metadata, ApiKey::FindCoordinator];
+const QUICK: [ApiKey; 4] = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::Metadata, ApiKey::FindCoordinator];
 
 /// How long a request waits for its response before a second connection checks that the node is still running.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,21 +42,24 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Debug)]
 pub(super) struct Connection {
-    stream: TcpStream,
+    stream: ClientStream,
     addr: String,
     versions: Vec<ApiVersion>,
     correlation_id: i32,
 }
 
 /// Opens a socket. Every connection of the Kafka client starts here.
-fn open_socket(addr: &str, config: &ClientConfig) -> io::Result<TcpStream> {
+fn open_socket(addr: &str, config: &ClientConfig) -> io::Result<ClientStream> {
     let mut result = Err(io::Error::new(io::ErrorKind::NotFound, "the host name has no address"));
     for resolved in addr.to_socket_addrs()? {
         result = result.or_else(|_| TcpStream::connect_timeout(&resolved, config.connect_timeout));
     }
-    let stream = result?;
-    stream.set_nodelay(true)?;
-    stream.set_write_timeout(Some(config.request_timeout))?;
+    let stream = match &config.tls {
+        Some(tls) => tls.connect_to(addr, result?, config.connect_timeout)?,
+        None => result?.into(),
+    };
+    stream.socket().set_nodelay(true)?;
+    stream.socket().set_write_timeout(Some(config.request_timeout))?;
     Ok(stream)
 }
 
@@ -57,10 +67,58 @@ fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
+fn tls_failed(addr: &str, error: &io::Error) -> KafkaError {
+    KafkaError::Security(format!("TLS with {addr} failed: {error}{CHECK_TLS}"))
+}
+
 impl Connection {
+    /// Connects to `addr` and logs in. A user may have only one SCRAM mechanism, and the broker does not reveal which,
+    /// so this tries `mechanisms` in order and leaves the one that worked first.
+    pub(super) fn open(addr: &str, config: &ClientConfig, mechanisms: &mut [Scram; 2]) -> Result<Self, KafkaError> {
+        let Some(login) = &config.login else { return Self::connect(addr, config) };
+        let attempt = |scram| Self::connect(addr, config)?.log_in(scram, login, config);
+        match attempt(mechanisms[0]) {
+            Err(error) if error.code() == Some(ResponseError::SaslAuthenticationFailed) => {
+                attempt(mechanisms[1]).inspect(|_| mechanisms.reverse())
+            }
+            result => result,
+        }
+    }
+
+    /// Returns true if the listener expects a login. It closes other connections without saying why.
+    pub(super) fn expects_login(addr: &str, config: &ClientConfig) -> bool {
+        Self::connect(addr, config).and_then(|mut connection| connection.start_login(Scram::Sha256, config)).is_ok()
+    }
+
+    fn start_login(&mut self, scram: Scram, config: &ClientConfig) -> Result<(), KafkaError> {
+        if self.version::<SaslHandshakeRequest>().is_ok() {
+            let response = self.call(&SaslHandshakeRequest::default().with_mechanism(text(scram.name())), config)?;
+            if response.error_code != ResponseError::IllegalSaslState.code() {
+                return check(response.error_code, Some("the listener does not offer SCRAM"));
+            }
+        }
+        Err(KafkaError::Security(format!("{} does not use passwords; remove --user and --password-file", self.addr)))
+    }
+
+    fn log_in(mut self, scram: Scram, login: &Login, config: &ClientConfig) -> Result<Self, KafkaError> {
+        self.start_login(scram, config)?;
+        let failed = |error: SecurityError| KafkaError::Security(format!("failed to log in: {error}"));
+        let mut send = |message: Vec<u8>| {
+            let response = self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message.into()), config)?;
+            check(response.error_code, response.error_message.as_deref()).map(|()| response.auth_bytes)
+        };
+        let (mut client, first) = ScramClient::start(scram, &login.user, &login.password).map_err(failed)?;
+        let proof = client.answer(&send(first)?).map_err(failed)?;
+        client.finish(&send(proof)?).map_err(failed)?;
+        Ok(self)
+    }
+
     /// Connects to `addr` and asks for the node's API versions.
-    pub(super) fn open(addr: &str, config: &ClientConfig) -> Result<Self, KafkaError> {
-        let stream = open_socket(addr, config).map_err(|error| KafkaError::Connect { addr: addr.into(), error })?;
+    fn connect(addr: &str, config: &ClientConfig) -> Result<Self, KafkaError> {
+        let stream = open_socket(addr, config).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => tls_failed(addr, &error),
+            _ => KafkaError::Connect { addr: addr.into(), error },
+        })?;
         let versions = vec![ApiVersion::default().with_api_key(ApiKey::ApiVersions as i16)];
         let mut connection = Connection { stream, addr: addr.into(), versions, correlation_id: 0 };
         let response = connection.call(&ApiVersionsRequest::default(), config)?;
@@ -72,12 +130,20 @@ impl Connection {
     /// Sends a request and waits for its response. The connection is unusable after an error.
     pub(super) fn call<R: Request>(&mut self, request: &R, config: &ClientConfig) -> Result<R::Response, KafkaError> {
         let version = self.version::<R>()?;
+        // A salted password is enough to log in.
+        if R::KEY == ApiKey::AlterUserScramCredentials as i16 && self.stream.is_confidential().is_ok_and(|is| !is) {
+            return Err(KafkaError::Security(format!("changing users through {} needs TLS{ADD_TLS}", self.addr)));
+        }
         let frame = self.encode(request, version)?;
         let is_quick = QUICK.iter().any(|&key| key as i16 == R::KEY);
         let mut body = self.exchange(&frame, is_quick, config).map_err(|error| {
             let error = match error.kind() {
                 io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
                 io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the broker closed the connection"),
+                io::ErrorKind::InvalidData if self.stream.is_tls() => return tls_failed(&self.addr, &error),
+                io::ErrorKind::Unsupported => {
+                    return KafkaError::Security(format!("{} accepts only TLS connections{ADD_TLS}", self.addr));
+                }
                 _ => error,
             };
             KafkaError::Connection { addr: self.addr.clone(), error }
@@ -129,13 +195,13 @@ impl Connection {
     /// probe tells it from a slow one before the request timeout.
     fn await_response(&mut self, config: &ClientConfig) -> io::Result<u8> {
         let (started, mut first) = (Instant::now(), [0]);
-        self.stream.set_read_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
+        self.stream.socket().set_read_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
         while let Err(error) = self.stream.read_exact(&mut first) {
             if !is_timeout(&error) || started.elapsed() >= config.request_timeout {
                 return Err(error);
             }
             if let Err(KafkaError::Connect { error, .. } | KafkaError::Connection { error, .. }) =
-                Connection::open(&self.addr, config)
+                Connection::connect(&self.addr, config)
                 && is_timeout(&error)
             {
                 return Err(error);
@@ -144,15 +210,20 @@ impl Connection {
         Ok(first[0])
     }
 
+    /// Fails with `Unsupported` if the answer is a TLS alert, which is how a TLS port answers plaintext.
     fn exchange(&mut self, frame: &[u8], is_quick: bool, config: &ClientConfig) -> io::Result<Bytes> {
         self.stream.write_all(frame)?;
+        self.stream.flush()?;
         let mut prefix = [0; 4];
         if !is_quick {
             prefix[0] = self.await_response(config)?;
         }
         // A running node does not pause within a response.
-        self.stream.set_read_timeout(Some(config.connect_timeout))?;
+        self.stream.socket().set_read_timeout(Some(config.connect_timeout))?;
         self.stream.read_exact(&mut prefix[usize::from(!is_quick)..])?;
+        if matches!(prefix, [0x15, 0x03, _, 0x00]) {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         let body_bytes = u32::from_be_bytes(prefix) as usize;
         if body_bytes > RESPONSE_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the port does not speak the Kafka protocol"));

@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
 
+use crate::failure::{ADD_ACL, CHECK_LOGIN, DROP_TLS};
+
 /// Why a Kafka request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KafkaError {
     /// No connection could be opened.
-    #[error("failed to connect to {addr}: {error}; check that the broker is running and that --addr is correct")]
+    #[error("failed to connect to {addr}: {error}{}", connect_hint(error))]
     Connect { addr: String, error: io::Error },
     /// The connection broke or timed out. The broker may have executed the request.
     #[error("no response from {addr}: {error}; check the cluster with `walrus-cli cluster status`")]
@@ -27,6 +29,9 @@ pub(crate) enum KafkaError {
     /// The broker answered with an error code.
     #[error("{}", describe(*code, message.as_deref()))]
     Broker { code: ResponseError, message: Option<String> },
+    /// The client's TLS or login options do not suit the listener.
+    #[error("{0}")]
+    Security(String),
     /// A message could not be encoded or decoded, or the broker lacks the API.
     #[error("{0}")]
     Protocol(String),
@@ -46,8 +51,16 @@ impl KafkaError {
         match self {
             Self::Connect { .. } | Self::Connection { .. } | Self::NoNode(_) | Self::NoLeader { .. } => true,
             Self::Broker { code, .. } => code.is_retriable() && *code != ResponseError::CorruptMessage,
-            Self::NoTopic(_) | Self::NoPartition { .. } | Self::Protocol(_) => false,
+            Self::NoTopic(_) | Self::NoPartition { .. } | Self::Security(_) | Self::Protocol(_) => false,
         }
+    }
+}
+
+fn connect_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        // The broker closed the connection during the TLS handshake.
+        io::ErrorKind::UnexpectedEof => DROP_TLS,
+        _ => "; check that the broker is running and that --addr is correct",
     }
 }
 
@@ -60,7 +73,12 @@ fn describe(code: ResponseError, message: Option<&str>) -> String {
         }
         name.push(char.to_ascii_uppercase());
     }
-    format!("{} ({name})", message.unwrap_or("the broker rejected the request"))
+    let hint = match code {
+        ResponseError::SaslAuthenticationFailed => CHECK_LOGIN,
+        _ if name.ends_with("AUTHORIZATION_FAILED") => ADD_ACL,
+        _ => "",
+    };
+    format!("{} ({name}){hint}", message.unwrap_or("the broker rejected the request"))
 }
 
 /// Turns a response's error code and message into a result: `check(topic.error_code, topic.error_message.as_deref())`.

@@ -19,6 +19,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_client::ClientConfig;
+use walrus_security::Scram;
 
 use connection::Connection;
 pub(crate) use error::{Backoff, KafkaError, check};
@@ -59,6 +60,8 @@ pub(crate) struct Cluster {
     connections: BTreeMap<String, Connection>,
     /// The addresses whose latest request got no response. [`To::Any`] tries them last.
     failed: BTreeSet<String>,
+    /// The order in which a login tries the mechanisms.
+    mechanisms: [Scram; 2],
 }
 
 impl Cluster {
@@ -69,6 +72,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             connections: BTreeMap::new(),
             failed: BTreeSet::new(),
+            mechanisms: Scram::ALL,
         };
         cluster.try_metadata(Some(&[]))?;
         Ok(cluster)
@@ -202,7 +206,7 @@ impl Cluster {
         self.failed.insert(addr.into());
         let idle = self.connections.remove(addr);
         let was_idle = idle.is_some();
-        let mut connection = idle.map_or_else(|| Connection::open(addr, &self.config), Ok)?;
+        let mut connection = idle.map_or_else(|| Connection::open(addr, &self.config, &mut self.mechanisms), Ok)?;
         match connection.call(request, &self.config) {
             Ok(response) => {
                 self.failed.remove(addr);
@@ -212,6 +216,13 @@ impl Cluster {
             // The node may have closed the idle connection, or restarted.
             Err(KafkaError::Connection { error, .. }) if was_idle && error.kind() != std::io::ErrorKind::TimedOut => {
                 self.call_addr(addr, request)
+            }
+            Err(KafkaError::Connection { error, .. })
+                if error.kind() != std::io::ErrorKind::TimedOut
+                    && self.config.login.is_none()
+                    && Connection::expects_login(addr, &self.config) =>
+            {
+                Err(KafkaError::Security(format!("{addr} requires a login; add --user and --password-file")))
             }
             Err(error) => Err(error),
         }

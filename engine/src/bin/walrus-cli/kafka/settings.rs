@@ -16,12 +16,13 @@ pub(crate) const SOURCE_TOPIC: i8 = 1;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 
-/// Reads the settings named in `keys`, or all, of each topic that still exists.
+/// Reads the settings named in `keys`, or all, of each topic that still exists. They are `None` if the user
+/// may not read them.
 pub(crate) fn describe(
     cluster: &mut Cluster,
     topics: &[&str],
     keys: Option<&[&str]>,
-) -> Result<BTreeMap<String, Vec<DescribeConfigsResourceResult>>, KafkaError> {
+) -> Result<BTreeMap<String, Option<Vec<DescribeConfigsResourceResult>>>, KafkaError> {
     let resource = |topic: &&str| {
         DescribeConfigsResource::default()
             .with_resource_type(TOPIC_RESOURCE)
@@ -32,17 +33,27 @@ pub(crate) fn describe(
     cluster.retry(|cluster| {
         let mut all = BTreeMap::new();
         for result in cluster.call(To::Any, &request)?.results {
-            if result.error_code != ResponseError::UnknownTopicOrPartition.code() {
+            if result.error_code == ResponseError::TopicAuthorizationFailed.code() {
+                all.insert(result.resource_name.to_string(), None);
+            } else if result.error_code != ResponseError::UnknownTopicOrPartition.code() {
                 check(result.error_code, result.error_message.as_deref())?;
-                all.insert(result.resource_name.to_string(), result.configs);
+                all.insert(result.resource_name.to_string(), Some(result.configs));
             }
         }
         Ok(all)
     })
 }
 
-fn describe_one(cluster: &mut Cluster, topic: &str) -> Result<Vec<DescribeConfigsResourceResult>, KafkaError> {
-    describe(cluster, &[topic], None)?.remove(topic).ok_or_else(|| KafkaError::NoTopic(topic.into()))
+/// Reads all settings of one topic.
+pub(crate) fn describe_one(
+    cluster: &mut Cluster,
+    topic: &str,
+) -> Result<Vec<DescribeConfigsResourceResult>, KafkaError> {
+    let found = describe(cluster, &[topic], None)?.remove(topic).ok_or_else(|| KafkaError::NoTopic(topic.into()))?;
+    found.ok_or_else(|| KafkaError::Broker {
+        code: ResponseError::TopicAuthorizationFailed,
+        message: Some(format!("reading the settings of `{topic}` needs the permission DescribeConfigs")),
+    })
 }
 
 /// Returns the settings that are set on the topic, as opposed to defaults.

@@ -116,12 +116,8 @@ impl Output {
             let code = failure.code().map(ErrorCode::name);
             writeln!(io::stderr(), "{}", json!({ "ok": false, "code": code, "error": failure.to_string() }))
         } else {
-            let hint = match failure.code() {
-                Some(ErrorCode::UnknownTopic) => "; `topic list` lists the topics, and `topic create` creates one",
-                _ => "",
-            };
             let label = paint(self.color_stderr, "31;1", "error:");
-            writeln!(io::stderr(), "{label} {failure}{hint}")
+            writeln!(io::stderr(), "{label} {failure}{}", failure.hint())
         };
     }
 

@@ -5,8 +5,10 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::InitProducerIdRequest;
 use serde_json::json;
+use walrus_client::protocol::DEFAULT_MAX_FRAME_BYTES;
 use walrus_common::records::kafka::{BatchBuilder, HEADER_BYTES, Headers, RecordView};
 
 use super::input::{Input, Lines, parse_json};
@@ -21,6 +23,8 @@ use crate::units::{now_ms, show_size};
 const LINGER: Duration = Duration::from_millis(5);
 /// Upper bound for the bytes that a partition adds to a request besides its records.
 const PARTITION_OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
+/// The size of a request if the topic's limit is unknown. It is the default batch size of Kafka's Java client.
+const CAUTIOUS_REQUEST_BYTES: usize = 16 << 10;
 /// JSON needs up to six characters for one byte.
 const JSON_EXPANSION: usize = 6;
 
@@ -180,6 +184,7 @@ struct Producer<'a> {
     id: i64,
     epoch: i16,
     batch_bytes_max: usize,
+    request_bytes: usize,
     /// The number of records that each partition has acknowledged.
     sequences: Vec<u64>,
     pending: BTreeMap<i32, BatchBuilder>,
@@ -198,7 +203,15 @@ struct Producer<'a> {
 impl<'a> Producer<'a> {
     fn new(cluster: &'a mut Cluster, topic: &'a str) -> Result<Self, KafkaError> {
         let partitions = cluster.topic(topic)?.partitions.len();
-        let batch_bytes_max = settings::batch_bytes_max(cluster, topic)?;
+        let (batch_bytes_max, request_bytes) = match settings::batch_bytes_max(cluster, topic) {
+            // The broker's limit for a request is at least its limit for a batch.
+            Ok(limit) => (limit, limit.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES)),
+            // Write does not imply `DescribeConfigs`.
+            Err(error) if error.code() == Some(ResponseError::TopicAuthorizationFailed) => {
+                (DEFAULT_MAX_FRAME_BYTES, CAUTIOUS_REQUEST_BYTES)
+            }
+            Err(error) => return Err(error),
+        };
         let identity = cluster.retry(|cluster| {
             let response = cluster.call(To::Any, &InitProducerIdRequest::default().with_transactional_id(None))?;
             check(response.error_code, Some("failed to get a producer id")).map(|()| response)
@@ -209,6 +222,7 @@ impl<'a> Producer<'a> {
             id: identity.producer_id.0,
             epoch: identity.producer_epoch,
             batch_bytes_max,
+            request_bytes,
             sequences: vec![0; partitions],
             pending: BTreeMap::new(),
             pending_bytes: 0,
@@ -241,9 +255,7 @@ impl<'a> Producer<'a> {
         if HEADER_BYTES + record.bytes_max() > self.batch_bytes_max {
             return Err(self.too_large());
         }
-        // The broker's limit for a request is at least its limit for a batch.
-        let request_bytes = self.batch_bytes_max.saturating_sub(REQUEST_OVERHEAD_BYTES).min(REQUEST_BYTES);
-        if self.pending_bytes + PARTITION_OVERHEAD_BYTES + record.bytes_max() > request_bytes {
+        if self.pending_bytes + PARTITION_OVERHEAD_BYTES + record.bytes_max() > self.request_bytes {
             self.flush()?;
         }
         let partition = partition.unwrap_or_else(|| {

@@ -1,25 +1,25 @@
 //! The shell. On a terminal it is a prompt with history and completion; otherwise it runs stdin as a script.
 
 mod complete;
+mod history;
 mod words;
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use nu_ansi_term::Style;
 use reedline::{
-    Color, ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder, Prompt,
-    PromptEditMode, PromptHistorySearch, Reedline, ReedlineEvent, ReedlineMenu, Signal, default_emacs_keybindings,
+    Color, ColumnarMenu, DefaultHinter, Emacs, KeyCode, KeyModifiers, MenuBuilder, Prompt, PromptEditMode,
+    PromptHistorySearch, Reedline, ReedlineEvent, ReedlineMenu, Signal, default_emacs_keybindings,
 };
 use walrus_client::protocol::Verb;
 
 use self::complete::{CommandHighlighter, SETTINGS, ShellCompleter};
+use self::history::{ShellHistory, has_auth};
 use crate::args::{Command, ShellLine};
 use crate::failure::Failure;
 use crate::output::{escape, paint};
@@ -28,9 +28,6 @@ use crate::verbs::VerbCommand;
 
 /// The shell's own commands, with their help texts.
 const BUILTINS: [(&str, &str); 2] = [("help", "list the commands, or explain one"), ("exit", "quit the shell")];
-
-/// Maximum number of lines in the history.
-const HISTORY_LINES: usize = 10_000;
 
 /// A parsed line of input.
 enum Line {
@@ -162,6 +159,10 @@ fn run_command(session: &mut Session, command: &Command) -> Result<(), Failure> 
 }
 
 fn parse(line: &str) -> Result<Line, Failure> {
+    // Any other error could quote the password.
+    if has_auth(line) {
+        return Err(Failure::Usage("the shell logs in when it starts; run `walrus-cli --user NAME`".into()));
+    }
     let mut words = words::split(line)
         .map_err(|words::OpenQuote(quote)| Failure::Usage(format!("the quote {quote} is not closed")))?;
     let Some(first) = words.first_mut() else {
@@ -294,25 +295,13 @@ fn editor(session: &Session) -> Reedline {
             .with_highlighter(Box::new(CommandHighlighter::new()))
             .with_hinter(Box::new(DefaultHinter::default().with_style(hint)));
     }
-    match history() {
+    match ShellHistory::open() {
         Ok(history) => editor.with_history(Box::new(history)),
         Err(reason) => {
             session.output.note(&format!("failed to open the history: {reason}"));
             editor
         }
     }
-}
-
-/// Opens the history file, `$XDG_STATE_HOME/walrus/cli-history`, by default under `~/.local/state`.
-fn history() -> Result<FileBackedHistory, String> {
-    let state = std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let home = || std::env::home_dir().map(|home| home.join(".local/state"));
-    let dir = state.or_else(home).ok_or("there is no home directory")?.join("walrus");
-    let failed = |error| format!("{}: {error}", dir.display());
-    std::fs::create_dir_all(&dir).map_err(failed)?;
-    // The history may contain sensitive records.
-    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).map_err(failed)?;
-    FileBackedHistory::with_file(HISTORY_LINES, dir.join("cli-history")).map_err(|error| error.to_string())
 }
 
 /// The prompt, such as `walrus 127.0.0.1:9091> `.

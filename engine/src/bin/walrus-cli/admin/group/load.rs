@@ -188,6 +188,11 @@ fn kafka_groups(
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
         let wanted = listed.groups.into_iter().map(|group| group.group_id).filter(|id| is_wanted(id));
         for group in cluster.call(node, &DescribeGroupsRequest::default().with_groups(wanted.collect()))?.groups {
+            // Describe on the cluster lists all groups, but does not allow describing them.
+            if group.error_code == ResponseError::GroupAuthorizationFailed.code() {
+                names.remove(group.group_id.as_str());
+                continue;
+            }
             // The group was deleted after it was listed.
             if group.error_code == ResponseError::GroupIdNotFound.code() {
                 continue;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use serde::Serialize;
 
 use crate::failure::Failure;
-use crate::kafka::settings::{SOURCE_TOPIC, describe};
+use crate::kafka::settings::{SOURCE_TOPIC, describe, describe_one};
 use crate::kafka::{Cluster, KafkaError};
 use crate::units::{self, show_duration, show_size};
 
@@ -141,17 +142,17 @@ pub(super) fn load(
     cluster: &mut Cluster,
     topics: &[&str],
     keys: Option<&[&str]>,
-) -> Result<BTreeMap<String, Settings>, KafkaError> {
-    let described = describe(cluster, topics, keys)?.into_iter().map(|(topic, settings)| {
-        let settings = settings.iter();
-        (topic, settings.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect())
-    });
-    Ok(described.collect())
+) -> Result<BTreeMap<String, Option<Settings>>, KafkaError> {
+    Ok(describe(cluster, topics, keys)?.into_iter().map(|(topic, all)| (topic, all.as_deref().map(by_name))).collect())
 }
 
 /// Reads all settings of one topic.
 pub(super) fn load_one(cluster: &mut Cluster, topic: &str) -> Result<Settings, KafkaError> {
-    load(cluster, &[topic], None)?.remove(topic).ok_or_else(|| KafkaError::NoTopic(topic.into()))
+    Ok(by_name(&describe_one(cluster, topic)?))
+}
+
+fn by_name(settings: &[DescribeConfigsResourceResult]) -> Settings {
+    settings.iter().map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect()
 }
 
 /// Returns true if the topic fsyncs every write.

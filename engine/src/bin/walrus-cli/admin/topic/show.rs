@@ -26,11 +26,12 @@ struct Summary {
     partitions: usize,
     replicas: usize,
     records: u64,
-    /// On disk, summed over the replicas.
-    bytes: u64,
+    /// On disk, summed over the replicas. Unknown without Describe on the cluster.
+    bytes: Option<u64>,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
-    durability: &'static str,
+    /// Unknown, like the retention, without `DescribeConfigs` on the topic.
+    durability: Option<&'static str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -42,7 +43,7 @@ struct PartitionRow {
     first_offset: Option<u64>,
     next_offset: Option<u64>,
     records: u64,
-    bytes: u64,
+    bytes: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -54,7 +55,7 @@ struct Description {
 }
 
 impl Summary {
-    fn new(topic: &MetadataResponseTopic, rows: &[PartitionRow], settings: &Settings) -> Self {
+    fn new(topic: &MetadataResponseTopic, rows: &[PartitionRow], settings: Option<&Settings>) -> Self {
         Summary {
             topic: name(topic).into(),
             internal: topic.is_internal,
@@ -62,13 +63,16 @@ impl Summary {
             replicas: rows.iter().map(|row| row.replicas.len()).max().unwrap_or(0),
             records: rows.iter().map(|row| row.records).sum(),
             bytes: rows.iter().map(|row| row.bytes).sum(),
-            retention_ms: settings.get(RETENTION_MS).and_then(Setting::limit),
-            retention_bytes: settings.get(RETENTION_BYTES).and_then(Setting::limit),
-            durability: if settings::is_synced(settings) { "synced" } else { "page-cache" },
+            retention_ms: settings.and_then(|all| all.get(RETENTION_MS)).and_then(Setting::limit),
+            retention_bytes: settings.and_then(|all| all.get(RETENTION_BYTES)).and_then(Setting::limit),
+            durability: settings.map(|all| if settings::is_synced(all) { "synced" } else { "page-cache" }),
         }
     }
 
     fn retention(&self) -> String {
+        if self.durability.is_none() {
+            return "-".into();
+        }
         let time = self.retention_ms.map(|ms| show_duration(Duration::from_millis(ms)));
         let size = self.retention_bytes.map(|bytes| format!("{} per partition", show_size(bytes)));
         let limits: Vec<String> = time.into_iter().chain(size).collect();
@@ -80,7 +84,11 @@ fn name(topic: &MetadataResponseTopic) -> &str {
     topic.name.as_ref().map_or("", |name| name.as_str())
 }
 
-fn rows(topic: &MetadataResponseTopic, all: &Partitions, sizes: &BTreeMap<(&str, i32), u64>) -> Vec<PartitionRow> {
+fn rows(
+    topic: &MetadataResponseTopic,
+    all: &Partitions,
+    sizes: Option<&BTreeMap<(&str, i32), u64>>,
+) -> Vec<PartitionRow> {
     let ids = |nodes: &[BrokerId]| nodes.iter().map(|node| node.0).collect();
     let rows = topic.partitions.iter().map(|partition| {
         let index = partition.partition_index;
@@ -93,7 +101,7 @@ fn rows(topic: &MetadataResponseTopic, all: &Partitions, sizes: &BTreeMap<(&str,
             first_offset: offsets.map(|it| it.first_offset),
             next_offset: offsets.map(|it| it.next_offset),
             records: offsets.map_or(0, |it| it.records_from(0)),
-            bytes: sizes.get(&(name(topic), index)).copied().unwrap_or(0),
+            bytes: sizes.map(|sizes| sizes.get(&(name(topic), index)).copied().unwrap_or(0)),
         }
     });
     rows.collect()
@@ -120,7 +128,9 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
     let (partitions, sizes) = (Partitions::load(session)?, disks.bytes_by_partition());
     let summaries: Vec<Summary> = topics
         .iter()
-        .filter_map(|(name, topic)| Some(Summary::new(topic, &rows(topic, &partitions, &sizes), settings.get(*name)?)))
+        .filter_map(|(name, topic)| {
+            Some(Summary::new(topic, &rows(topic, &partitions, sizes.as_ref()), settings.get(*name)?.as_ref()))
+        })
         .collect();
     let output = &session.output;
     partitions.warn_if_unavailable(output, |topic| topics.contains_key(topic));
@@ -140,7 +150,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
             partitions,
             replicas,
             thousands(it.records),
-            show_size(it.bytes),
+            or_dash(it.bytes.map(show_size)),
             it.retention(),
         ]);
     }
@@ -156,8 +166,8 @@ pub(super) fn describe(session: &mut Session, topic: &str, all_settings: bool) -
     let partitions = Partitions::load(session)?;
     partitions.warn_if_unavailable(&session.output, |name| name == topic);
     warn_if_unrestored(&mut cluster, &disks, &session.output, |name| name == topic);
-    let partition_details = rows(&described, &partitions, &disks.bytes_by_partition());
-    let summary = Summary::new(&described, &partition_details, &settings);
+    let partition_details = rows(&described, &partitions, disks.bytes_by_partition().as_ref());
+    let summary = Summary::new(&described, &partition_details, Some(&settings));
     settings.retain(|_, setting| all_settings || setting.source == "topic");
     let description = Description { summary, settings, partition_details };
     Ok(if session.output.is_json() { session.output.json(&description) } else { description.print(&session.output) }?)
@@ -171,9 +181,9 @@ impl Description {
             ("PARTITIONS", summary.partitions.to_string()),
             ("REPLICAS", summary.replicas.to_string()),
             ("RECORDS", thousands(summary.records)),
-            ("SIZE", format!("{} on all replicas", show_size(summary.bytes))),
+            ("SIZE", or_dash(summary.bytes.map(|bytes| format!("{} on all replicas", show_size(bytes))))),
             ("RETENTION", summary.retention()),
-            ("DURABILITY", summary.durability.into()),
+            ("DURABILITY", or_dash(summary.durability)),
         ];
         print_fields(output, &fields)?;
         if !self.settings.is_empty() {
@@ -201,7 +211,7 @@ impl Description {
                 or_dash(row.first_offset),
                 or_dash(row.next_offset),
                 thousands(row.records),
-                show_size(row.bytes),
+                or_dash(row.bytes.map(show_size)),
                 problem.into(),
             ]);
         }

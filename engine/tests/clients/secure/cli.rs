@@ -1,0 +1,176 @@
+//! `walrus-cli` in secure mode, with the certificates that it creates itself.
+
+use std::io::{Seek, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Output};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use walrus_testkit::process::Broker;
+
+const ADMIN: &str = "--tls-ca walrus-certs/ca.pem --user admin --password-file walrus-certs/admin.password";
+const ALICE: &str = "--tls-ca walrus-certs/ca.pem --user alice --password-file one";
+
+/// Runs `walrus-cli` in a directory that has a CA, a node's certificate, and the password files `one` and `two`.
+struct Cli {
+    broker: Option<Broker>,
+    dir: TempDir,
+}
+
+impl Cli {
+    fn new() -> Self {
+        let cli = Cli { broker: None, dir: tempfile::tempdir().expect("a temporary directory") };
+        cli.run("cert ca");
+        cli.run("cert node n1 --host 127.0.0.1 --host localhost");
+        for name in ["one", "two"] {
+            std::fs::write(cli.path(name), format!("password {name}\n")).expect("is written");
+        }
+        cli
+    }
+
+    fn start(mut self, flags: &[&str]) -> Self {
+        let dir = self.path("walrus-certs/nodes/n1");
+        self.broker = Some(Broker::start_with(&[&["--security-dir", &dir], flags].concat()));
+        self
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.dir.path().join(name).display().to_string()
+    }
+
+    fn output(&self, arguments: &str, input: &str) -> Output {
+        let mut stdin = tempfile::tempfile().expect("a temporary file");
+        stdin.write_all(input.as_bytes()).and_then(|()| stdin.rewind()).expect("is written");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
+        command.env_clear().envs(self.broker.iter().map(|broker| ("WALRUS_ADDR", broker.address.to_string())));
+        command.current_dir(self.dir.path()).args(arguments.split(' ')).stdin(stdin).output().expect("walrus-cli runs")
+    }
+
+    #[track_caller]
+    fn run(&self, arguments: &str) -> String {
+        let output = self.output(arguments, "");
+        assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("text")
+    }
+
+    #[track_caller]
+    fn admin(&self, arguments: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{ADMIN} --json {arguments}"))).expect("JSON")
+    }
+
+    #[track_caller]
+    fn fails(&self, arguments: &str, text: &str) {
+        let output = self.output(arguments, "");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(matches!(output.status.code(), Some(1 | 2)) && stderr.contains(text), "{arguments}: {stderr}");
+    }
+}
+
+#[test]
+fn certificates_are_private_and_are_replaced_only_on_request() {
+    let cli = Cli::new();
+    let read = |name: &str| std::fs::read(cli.path(&format!("walrus-certs/{name}"))).expect(name);
+    let (ca, node) = (read("ca.key"), read("nodes/n1/node.key"));
+    cli.fails("cert ca", "never replaced");
+    cli.fails("cert node n1 --host localhost", "--renew");
+    cli.fails("cert node n2 --host localhost --renew", "does not exist");
+    cli.fails("cert node n2 --host localhost:9091", "omit ports");
+    cli.fails("cert client ../ca", "expected a letter");
+    assert_eq!(read("nodes/n1/node.key"), node);
+    cli.run("cert node n1 --host localhost --renew");
+    cli.run("cert client app");
+    assert!(read("ca.key") == ca && read("nodes/n1/node.key") != node);
+    for name in ["ca.key", "admin.password", "nodes/n1/node.key", "nodes/n1/admin.password", "clients/app.key"] {
+        let mode = std::fs::metadata(cli.path(&format!("walrus-certs/{name}"))).expect(name).permissions().mode();
+        assert_eq!(mode & 0o777, 0o600, "{name}");
+    }
+    assert_eq!(std::fs::read_dir(cli.path("walrus-certs/nodes/n1")).expect("a directory").count(), 4);
+}
+
+#[test]
+fn each_mistake_names_its_remedy_in_both_protocols() {
+    let (cli, open) = (Cli::new().start(&[]), Broker::start());
+    cli.run("cert ca --dir other");
+    for command in ["topics", "topic list"] {
+        cli.run(&format!("{command} {ADMIN}"));
+        for (options, text) in [
+            ("--yes", "add --tls-ca"),
+            ("--tls-ca walrus-certs/ca.pem", "--user and --password-file"),
+            ("--tls-ca other/ca.pem", "not issued by a trusted CA"),
+            ("--tls-ca walrus-certs/ca.pem --user admin --password-file one", "invalid user name or password"),
+            ("--user admin", "add --password-file"),
+            (&format!("--tls-ca walrus-certs/ca.pem --addr {}", open.address), "remove --tls-ca"),
+        ] {
+            cli.fails(&format!("{options} {command}"), text);
+        }
+    }
+    let script = cli.output(ADMIN, "ping\nauth admin 'hunter2\n");
+    let stderr = String::from_utf8_lossy(&script.stderr);
+    assert!(stderr.contains("line 2 failed") && stderr.contains("--user") && !stderr.contains("hunter2"), "{stderr}");
+}
+
+#[test]
+fn a_client_certificate_replaces_the_password() {
+    let cli = Cli::new();
+    cli.run("cert client app");
+    let ca = cli.path("walrus-certs/ca.pem");
+    let cli = cli.start(&["--listener", "main=127.0.0.1:0,auth=cert", "--client-ca", &ca]);
+    let own = "--tls-cert walrus-certs/clients/app.pem --tls-key walrus-certs/clients/app.key";
+    for command in ["topics", "topic list"] {
+        cli.run(&format!("--tls-ca walrus-certs/ca.pem {own} {command}"));
+        cli.fails(&format!("--tls-ca walrus-certs/ca.pem {command}"), "requires a client certificate");
+    }
+}
+
+#[test]
+fn commands_need_only_the_permissions_of_kafkas_tools() {
+    let cli = Cli::new().start(&[]);
+    cli.admin("topic create orders --config max.message.bytes=20000");
+    cli.admin("topic create hidden");
+    cli.admin("user create alice --new-password-file one");
+    cli.fails(&format!("{ALICE} produce orders x"), "acl add");
+    cli.fails(&format!("{ALICE} put orders x"), "acl add");
+    cli.admin("acl add --user alice --operation write --topic orders");
+    let lines = format!("{}\n", "x".repeat(99)).repeat(1000);
+    let produced = cli.output(&format!("{ALICE} produce orders"), &lines);
+    assert!(produced.status.success(), "{produced:?}");
+    cli.fails(&format!("{ALICE} consume orders"), "acl add");
+    cli.admin("acl delete --user alice");
+    cli.admin("acl add --user alice --operation read --topic ord --prefix");
+    assert_eq!(cli.run(&format!("{ALICE} consume orders")), lines);
+    let topics: Value = serde_json::from_str(&cli.run(&format!("{ALICE} --json topic list"))).expect("JSON");
+    assert_eq!((&topics[0]["topic"], &topics[0]["records"]), (&json!("orders"), &json!(1000)));
+    assert!(topics[0]["bytes"].is_null() && topics[1].is_null(), "{topics}");
+}
+
+#[test]
+fn users_acls_and_quotas_are_created_listed_and_deleted() {
+    let cli = Cli::new().start(&[]);
+    cli.admin("user create alice --new-password-file two");
+    cli.fails(&format!("{ADMIN} user create alice --new-password-file one"), "already exists");
+    cli.fails(&format!("{ADMIN} user password bob --new-password-file one"), "does not exist");
+    cli.admin("user password alice --new-password-file one");
+    assert_eq!(cli.admin("user list"), json!([{ "user": "alice", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"] }]));
+    cli.fails(&format!("{ALICE} user list"), "acl add");
+
+    let count = |options: &str| cli.admin(&format!("acl list {options}")).as_array().expect("a list").len();
+    cli.admin("acl add --user alice --producer --consumer --topic orders --group g --transactional-id t");
+    cli.admin("acl add --user * --deny --operation All --topic or --prefix --host 10.0.0.1");
+    cli.fails(&format!("{ADMIN} acl add --user alice --operation Write --group g"), "needs an --operation out of");
+    assert_eq!(["--user alice", "--topic orders", "--deny", "--cluster"].map(count), [7, 5, 1, 0]);
+    cli.admin("acl delete --topic orders");
+    cli.fails(&format!("{ADMIN} acl delete --user *"), "--deny");
+    assert_eq!(["--user alice", "--topic orders"].map(count), [3, 1]);
+
+    cli.admin("quota set --user alice --produce 1MiB --consume 2000");
+    cli.admin("quota set --default --consume 5000");
+    cli.admin("quota delete --user alice --consume");
+    let quotas = json!([
+        { "user": null, "producer_byte_rate": null, "consumer_byte_rate": 5000 },
+        { "user": "alice", "producer_byte_rate": 1 << 20, "consumer_byte_rate": null },
+    ]);
+    assert_eq!(cli.admin("quota list"), quotas);
+
+    cli.admin("user delete alice");
+    assert_eq!(cli.admin("user list"), json!([]));
+}

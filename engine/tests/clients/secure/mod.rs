@@ -1,0 +1,4 @@
+//! `walrus-client` and `walrus-cli` against a broker in secure mode.
+
+mod cli;
+mod library;
