@@ -55,7 +55,7 @@ fn a_client_and_a_reader_log_in_again_after_the_broker_has_closed_their_connecti
     let broker = Broker::start_secure(&files, &["--idle-timeout-ms", "500"]);
     let config = as_admin(&broker, &files);
     let mut client = Client::with_config(config.clone()).expect("connected");
-    client.put("t", b"one").expect("stored");
+    client.register("t", TopicSettings::default()).and_then(|()| client.put("t", b"one")).expect("stored");
     let limits = ReaderConfig { wait: Duration::ZERO, ..ReaderConfig::default() };
     let mut reader = Reader::open(config.clone(), "t", limits).expect("connected");
     // The newest connection is the last one to become idle for too long.
