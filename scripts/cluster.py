@@ -192,12 +192,13 @@ class Cluster:
         }
         write_private(self.security / "admin.env",
                       [f"export {name}={shlex.quote(str(value))}" for name, value in variables.items()])
-        common = ["security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-256"]
+        # The SCRAM of librdkafka 2.6.0 and older is rejected, as it is by Kafka. TLS protects the password.
+        common = ["security.protocol=SASL_SSL", "sasl.mechanism=PLAIN"]
         write_private(self.security / "kcat.properties",
                       [*common, f"ssl.ca.location={ca}", "sasl.username=admin", f"sasl.password={password}"])
         write_private(self.security / "java.properties", [
             *common, "ssl.truststore.type=PEM", f"ssl.truststore.location={ca}",
-            "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required "
+            "sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required "
             f'username="admin" password="{password}";',
         ])
 

@@ -67,7 +67,7 @@ fn load(cluster: &mut Cluster) -> Result<BTreeMap<String, Vec<Scram>>, KafkaErro
     })
 }
 
-/// Sends one change. Kafka's API rejects a request that changes a user twice, even for different mechanisms.
+/// Changes both mechanisms of a user atomically.
 fn alter(cluster: &mut Cluster, request: &AlterUserScramCredentialsRequest) -> Result<(), KafkaError> {
     cluster.call(To::Any, request)?.results.iter().try_for_each(|it| check(it.error_code, it.error_message.as_deref()))
 }
@@ -108,7 +108,8 @@ impl PasswordArgs {
             _ => {}
         }
         let password = self.new_password(name)?;
-        for (index, scram) in Scram::ALL.into_iter().enumerate() {
+        let mut request = AlterUserScramCredentialsRequest::default();
+        for scram in Scram::ALL {
             let (salt, salted) = scram.salt_password(&password, Credential::DEFAULT_ITERATIONS)?;
             let upsertion = ScramCredentialUpsertion::default()
                 .with_name(text(name))
@@ -116,16 +117,9 @@ impl PasswordArgs {
                 .with_iterations(Credential::DEFAULT_ITERATIONS as i32)
                 .with_salt(salt.into())
                 .with_salted_password(Bytes::copy_from_slice(salted.expose()));
-            match alter(&mut cluster, &AlterUserScramCredentialsRequest::default().with_upsertions(vec![upsertion])) {
-                Err(error) if index > 0 => {
-                    let scram = scram.name();
-                    return Err(Failure::Refused(format!(
-                        "the password is not set for {scram}; run `user password {name}` to finish: {error}"
-                    )));
-                }
-                result => result?,
-            }
+            request.upsertions.push(upsertion);
         }
+        alter(&mut cluster, &request)?;
         let message = if is_new {
             format!("created `{name}`; grant access with `acl add --user {name}`")
         } else {
@@ -158,10 +152,9 @@ fn delete(session: &Session, name: &str) -> Result<(), Failure> {
     let mut cluster = Cluster::connect(&session.config)?;
     let mechanisms = load(&mut cluster)?.remove(name).ok_or_else(|| no_user(name))?;
     session.confirm(&format!("Delete the user `{name}`?"))?;
-    for scram in mechanisms {
-        let deletion = ScramCredentialDeletion::default().with_name(text(name)).with_mechanism(scram.code());
-        alter(&mut cluster, &AlterUserScramCredentialsRequest::default().with_deletions(vec![deletion]))?;
-    }
+    let deletion = |scram: Scram| ScramCredentialDeletion::default().with_name(text(name)).with_mechanism(scram.code());
+    let deletions = mechanisms.into_iter().map(deletion).collect();
+    alter(&mut cluster, &AlterUserScramCredentialsRequest::default().with_deletions(deletions))?;
     let message = format!("deleted `{name}`; any ACLs remain until you run `acl delete --user {name}`");
     Ok(session.output.done(json!({ "user": name }), &message)?)
 }
