@@ -184,8 +184,8 @@ cluster-restart: ## Restart node N=2 with its data
 cluster-down: ## Stop the local cluster and keep its data
 	@$(CLUSTER) down
 
-cluster-test: build ## Run all cluster scenarios, including the long ones (network partitions need root)
-	$(PLAIN) test --release -p walrus-engine --test cluster -- --include-ignored --nocapture --test-threads=1
+cluster-test: build ## Run all cluster scenarios, including the long ones (SECURE=1; network partitions need root)
+	WALRUS_TEST_SECURE=$(SECURE) $(PLAIN) test --release -p walrus-engine --test cluster -- --include-ignored --nocapture --test-threads=1
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
 power-cuts: needs-root build ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)

@@ -15,5 +15,6 @@ mod network;
 mod nodes;
 mod power_cuts;
 mod replication;
+mod security;
 mod soak;
 mod status;

@@ -1,11 +1,15 @@
 //! Encoders for Kafka requests and record batches.
 
+use std::io::{self, Read, Write};
+
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::indexmap::IndexMap;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use kafka_protocol::messages::{IncrementalAlterConfigsRequest, ProduceRequest, RequestHeader, TopicName};
-use kafka_protocol::protocol::{Encodable, Request, StrBytes};
+use kafka_protocol::messages::{
+    IncrementalAlterConfigsRequest, ProduceRequest, RequestHeader, ResponseHeader, TopicName,
+};
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 
 pub fn name(name: &str) -> TopicName {
@@ -103,4 +107,17 @@ fn encode(
     let options = RecordEncodeOptions { version: 2, compression };
     RecordBatchEncoder::encode(&mut out, &records, &options).expect("the value can be encoded");
     out.freeze()
+}
+
+/// Sends one request and reads its response.
+pub fn call<R: Request>(stream: &mut (impl Read + Write), request: &R, version: i16) -> io::Result<R::Response> {
+    stream.write_all(&frame(request, version, 1))?;
+    stream.flush()?;
+    let mut length = [0; 4];
+    stream.read_exact(&mut length)?;
+    let mut body = vec![0; u32::from_be_bytes(length) as usize];
+    stream.read_exact(&mut body)?;
+    let mut body = Bytes::from(body);
+    ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
+    Ok(R::Response::decode(&mut body, version).expect("a response of this version"))
 }

@@ -141,7 +141,9 @@ fn records_that_the_survivor_lacks_are_reported_and_a_running_member_prevents_th
     let mut expected = records(&cluster, 2);
     let dir = cluster.node(2).data_dir();
     cluster.node_mut(2).kill();
-    assert!(tool(&["force-new-cluster", "--yes"], &dir).with_code(1).stderr.contains("of this cluster is running"));
+    let security = cluster.node(2).security_dir.as_ref().map(|dir| format!("--security-dir={}", dir.display()));
+    let command: Vec<&str> = ["force-new-cluster", "--yes"].into_iter().chain(security.as_deref()).collect();
+    assert!(tool(&command, &dir).with_code(1).stderr.contains("of this cluster is running"));
     kill_all(&mut cluster);
 
     let segments = tool(&["dump", "--json"], &dir).with_code(0).json_lines();

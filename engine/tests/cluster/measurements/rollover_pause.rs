@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use walrus_client::{ClientConfig, Outcome, Pipeline, PipelineConfig};
-use walrus_testkit::cluster::Cluster;
+use walrus_testkit::cluster::{Cluster, client_config};
 
 /// Records per segment.
 const SEGMENT_RECORDS: u64 = 2_500;
@@ -55,7 +55,7 @@ fn measures_the_rollover_pause() {
 /// Sends records at a fixed rate (open loop) and returns each record's latency from its scheduled send time. Panics on
 /// any error.
 fn offer(cluster: &Cluster, records: u64) -> Vec<Duration> {
-    let config = ClientConfig { request_timeout: WAIT_TIMEOUT, ..ClientConfig::new(cluster.node(1).client_address()) };
+    let config = ClientConfig { request_timeout: WAIT_TIMEOUT, ..client_config(&cluster.node(1).client_address()) };
     let pipeline = Pipeline::connect(&config, PipelineConfig::default()).expect("a connection");
     let (mut sender, mut receiver) = pipeline.split();
     let (due, dues) = mpsc::channel();

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use walrus_testkit::cluster::client_config;
 use walrus_testkit::eventually;
 
 use super::support::{AckLog, read_all, spawn, start};
@@ -19,7 +20,7 @@ fn a_rolling_restart_fails_no_request_of_clients_on_the_other_nodes() {
         let address = cluster.node(through).client_address();
         let ack_log = std::thread::scope(|scope| {
             let producer = scope.spawn(|| {
-                let mut client = walrus_client::Client::connect(&address).unwrap();
+                let mut client = walrus_client::Client::with_config(client_config(&address)).unwrap();
                 let mut ack_log = AckLog::default();
                 let mut longest = Duration::ZERO;
                 for index in 0.. {

@@ -1,22 +1,19 @@
 //! A fake peer that lets tests send late or stale messages of the node-to-node protocol.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde_json::Value;
-use walrus_common::level::{Level, Levels};
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_engine::broker::forward::messages::put_group;
 use walrus_engine::log::replication::messages::{Message, Purpose, next_message};
 use walrus_metadata::state::SegmentAt;
+use walrus_security::tls::ClientStream;
 use walrus_store::SplitPolicy;
-use walrus_testkit::WAIT_TIMEOUT;
 use walrus_testkit::cluster::Cluster;
 
-/// The fake peer's node id, which no test cluster uses.
-const NODE: u64 = 99;
-const DATA: u32 = 2;
+use crate::support::hello::{DATA, Hello, WELCOME};
+
 const WRITE: u8 = 1;
 /// Status codes in the reply to a write.
 const NOTHING_LEFT: u8 = 0;
@@ -24,7 +21,7 @@ const MOVED: u8 = 1;
 
 /// A data connection to a node.
 pub struct Peer {
-    stream: TcpStream,
+    stream: ClientStream,
     input: BytesMut,
 }
 
@@ -38,10 +35,10 @@ pub enum WriteOutcome {
 impl Peer {
     /// Connects to `node` as the given incarnation of the fake peer.
     pub fn connect(cluster: &Cluster, node: u64, incarnation: u64, purpose: Purpose) -> Self {
-        let address = cluster.node(node).peer_address();
-        // The first handshake only discovers the cluster id.
-        let (_, cluster_id) = handshake(&address, 1, incarnation);
-        let (stream, _) = handshake(&address, cluster_id, incarnation);
+        let mut stream = cluster.node(node).connect_peer().unwrap();
+        let hello =
+            Hello { purpose: DATA, cluster_id: cluster.node(node).cluster_id(), incarnation, ..Hello::default() };
+        assert_eq!(hello.send(&mut stream).unwrap().0, WELCOME);
         let mut peer = Peer { stream, input: BytesMut::new() };
         peer.stream.write_all(&[purpose as u8]).unwrap();
         peer
@@ -87,26 +84,6 @@ impl Peer {
             self.input.extend_from_slice(&piece[..bytes]);
         }
     }
-}
-
-/// Connects and performs the handshake. Returns the stream and the node's cluster id.
-fn handshake(address: &str, cluster_id: u128, incarnation: u64) -> (TcpStream, u128) {
-    let mut hello = b"WALRPEER".to_vec();
-    hello.put_u32_le(10);
-    hello.put_u32_le(DATA);
-    hello.put_u128_le(cluster_id);
-    // Generation 0, no particular recipient, and an empty sender address.
-    [0, NODE, incarnation, 0].into_iter().for_each(|number| hello.put_u64_le(number));
-    hello.put_u32_le(0);
-    [Levels::SUPPORTED.min, Levels::SUPPORTED.max, Level::FIRST]
-        .into_iter()
-        .for_each(|level| hello.put_u32_le(level.0));
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    stream.write_all(&hello).unwrap();
-    let mut answer = [0; 68];
-    stream.read_exact(&mut answer).unwrap();
-    (stream, (&answer[16..]).get_u128_le())
 }
 
 /// Returns the last segment of `topic` and its epoch, as `node` sees them.

@@ -73,7 +73,8 @@ fn every_node_shows_all_records_groups_and_failovers() {
 
 #[test]
 fn at_level_1_the_console_asks_no_other_node() {
-    let cluster = Cluster::start_with(3, &["--test-levels", "1"]);
+    // Level 1 has no ACLs.
+    let cluster = Cluster::start_open(3, &["--test-levels", "1"]);
     wait_for(&cluster, 1, "cluster", |all| {
         let (own, other) = (&all["nodes"][0], &all["nodes"][1]);
         all["needs_upgrade"] == true && own["ready"] == true && other["reachable"] == true && other["ready"].is_null()
@@ -83,7 +84,7 @@ fn at_level_1_the_console_asks_no_other_node() {
 #[test]
 #[ignore = "long: starts a browser"]
 fn the_pages_render_untrusted_records_and_a_failed_node() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_open(3, &[]);
     cluster.register("clicks", &["partitions=3"]);
     fill(&cluster, "clicks", MARKUP);
     let steps = json!([
@@ -111,7 +112,7 @@ fn the_pages_render_untrusted_records_and_a_failed_node() {
 #[test]
 #[ignore = "long: starts a browser"]
 fn the_pages_render_10000_partitions() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_open(3, &[]);
     cluster.register("wide", &["partitions=10000"]);
     eventually("the last partition has a record", || cluster.client(1).put("wide/9999", b"needle").ok());
     let steps = json!([

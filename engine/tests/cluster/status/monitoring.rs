@@ -49,7 +49,7 @@ fn the_dashboard_has_data_and_alerts_fire_only_after_a_node_is_killed() {
     if ["prometheus", "promtool"].iter().any(|program| Command::new(program).arg("--version").output().is_err()) {
         return skipped("prometheus or promtool is not installed");
     }
-    let mut cluster = Cluster::start_with(3, &["--flush-interval-ms", "500"]);
+    let mut cluster = Cluster::start_open(3, &["--flush-interval-ms", "500"]);
     let prometheus = Prometheus::start(&cluster);
     let mut load = Load::new(&cluster);
     for query in dashboard_queries().into_iter().chain(metrics_in_rules()) {

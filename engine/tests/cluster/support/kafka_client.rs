@@ -4,20 +4,19 @@
 //! node that it is already connected to, and tries another node only after that connection has failed. So a node
 //! that keeps answering from stale metadata holds this client forever, as it holds real ones.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::TcpStream;
 
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use kafka_protocol::messages::{
-    FetchRequest, FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest, ResponseHeader,
-};
-use kafka_protocol::protocol::{Decodable, HeaderVersion, Request, StrBytes};
+use kafka_protocol::messages::{FetchRequest, FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest};
+use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::RecordBatchDecoder;
 use walrus_testkit::WAIT_TIMEOUT;
-use walrus_testkit::frames::{frame, name, produce_request};
+pub use walrus_testkit::frames::call;
+use walrus_testkit::frames::{name, produce_request};
 
 use super::load::CONNECT_TIMEOUT;
 
@@ -27,18 +26,6 @@ pub fn connect(address: &str) -> io::Result<TcpStream> {
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
-}
-
-/// Sends one request and reads its response.
-pub fn call<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> io::Result<R::Response> {
-    stream.write_all(&frame(request, version, 1))?;
-    let mut length = [0; 4];
-    stream.read_exact(&mut length)?;
-    let mut body = vec![0; u32::from_be_bytes(length) as usize];
-    stream.read_exact(&mut body)?;
-    let mut body = Bytes::from(body);
-    ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
-    Ok(R::Response::decode(&mut body, version).expect("a response of this version"))
 }
 
 /// A client of partition 0 of one topic. Each method makes one attempt, and returns `None` if it should be retried.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use walrus_client::protocol::ErrorCode;
 use walrus_client::protocol::error_code::Retry;
 use walrus_client::{Client, ClientConfig, ClientError, Pipeline, PipelineConfig};
-use walrus_testkit::cluster::Cluster;
+use walrus_testkit::cluster::{Cluster, client_config};
 use walrus_testkit::eventually;
 use walrus_testkit::history::{
     Delivery, Fetch, FetchResult, History, Id, Outcome, Sent, decode, encode, now, outcome_of,
@@ -183,7 +183,7 @@ impl Shared {
         ClientConfig {
             connect_timeout: CONNECT_TIMEOUT,
             request_timeout: REPLY_TIMEOUT,
-            ..ClientConfig::new(self.address(node))
+            ..client_config(self.address(node))
         }
     }
 

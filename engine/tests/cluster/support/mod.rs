@@ -1,5 +1,6 @@
 //! The clients and the load that the scenarios share.
 
+pub mod hello;
 pub mod idempotent_producer;
 pub mod kafka_client;
 pub mod load;

@@ -3,6 +3,7 @@
 mod loopback;
 mod network;
 mod node;
+mod secure;
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -16,8 +17,10 @@ use walrus_faults::{DiskCache, cut_power};
 
 pub use self::network::Network;
 pub use self::node::Node;
+pub use self::secure::{allow_all, client_config};
 use crate::checker::{self, Log, Violation};
 use crate::history::{Fetch, FetchResult, FinalState, History, Id, Outcome, decode, now};
+use crate::secure::SecurityFiles;
 use crate::serial::{self, SerialGuard};
 use crate::{eventually, poll_until_timeout};
 
@@ -44,6 +47,9 @@ pub struct Verdict {
 pub struct Cluster {
     nodes: Vec<Node>,
     dir: Option<TempDir>,
+    /// `None` in open mode.
+    security: Option<SecurityFiles>,
+    lacks_anonymous_acls: bool,
     // Declared last, so that it is released after everything else has been dropped.
     _serial_guard: SerialGuard,
 }
@@ -87,7 +93,11 @@ impl Cluster {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let node = |id| Node::new(id, host(id), dir.path().join(format!("node{id}")), &flags);
-        Cluster { nodes: (1..=count).map(node).collect(), dir: Some(dir), _serial_guard: serial_guard }
+        let nodes = (1..=count).map(node).collect();
+        let mut cluster =
+            Cluster { nodes, dir: Some(dir), security: None, lacks_anonymous_acls: false, _serial_guard: serial_guard };
+        cluster.set_secure(secure::is_default());
+        cluster
     }
 
     /// Bootstraps the cluster: node 1 founds it, and the others join.
@@ -229,6 +239,7 @@ impl Cluster {
                 "node {id} never became part of a healthy cluster of {voters:?}; its metrics are {last:?}"
             );
         }
+        self.allow_anonymous();
     }
 
     /// Returns the voters as node `asked` sees them, or nothing if it does not respond or they are changing.

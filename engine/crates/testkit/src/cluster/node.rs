@@ -2,15 +2,17 @@
 
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use walrus_client::{Client, ClientConfig};
 use walrus_faults::{DiskSize, Machine, or_skip};
 
+use super::client_config;
 use crate::process::{Process, binary};
+use crate::secure::ADMIN_PASSWORD;
 use crate::{eventually, poll_until_timeout};
 
 /// All nodes use the same ports, each on its own address.
@@ -35,6 +37,8 @@ pub struct Node {
     /// The simulated machine, if the node runs on one.
     machine: Option<Machine>,
     dir: PathBuf,
+    /// The security directory for the next start. See [`Node::set_security`].
+    pub security_dir: Option<PathBuf>,
     /// The broker binary for the next start.
     pub binary: PathBuf,
     /// Flags for the next start.
@@ -57,6 +61,7 @@ impl Node {
             process: None,
             machine: None,
             dir,
+            security_dir: None,
             binary: binary(),
             flags,
             log_filter,
@@ -97,7 +102,7 @@ impl Node {
         let config = ClientConfig {
             connect_timeout: Duration::from_secs(2),
             request_timeout: Duration::from_secs(20),
-            ..ClientConfig::new(self.client_address())
+            ..client_config(&self.client_address())
         };
         eventually(&format!("node {} accepts a connection", self.id), || Client::with_config(config.clone()).ok())
     }
@@ -119,13 +124,9 @@ impl Node {
             }
         };
         command.args(["--node-id", &self.id.to_string(), "--data-dir"]).arg(self.data_dir());
-        command.args(["--client-host", &self.host, "--client-port", &CLIENT_PORT.to_string()]);
+        command.args(self.client_flags());
         command.args(["--raft-host", &self.host, "--raft-port", &PEER_PORT.to_string()]);
         command.args(["--admin-host", &self.host, "--admin-port", &ADMIN_PORT.to_string()]);
-        // Only the addresses in a namespace are beyond loopback. Older releases lack the flag.
-        if self.namespace.is_some() {
-            command.arg("--insecure");
-        }
         if !join.is_empty() {
             command.args(["--join", &join.join(",")]);
         }
@@ -144,7 +145,7 @@ impl Node {
             let config = ClientConfig {
                 connect_timeout: Duration::from_secs(1),
                 request_timeout: Duration::from_secs(2),
-                ..ClientConfig::new(self.client_address())
+                ..client_config(&self.client_address())
             };
             Client::with_config(config).ok()?.ping().ok()
         });
@@ -218,17 +219,16 @@ impl Node {
     pub fn metrics(&self) -> Option<serde_json::Value> {
         let limit = Duration::from_secs(1);
         let config =
-            ClientConfig { connect_timeout: limit, request_timeout: limit, ..ClientConfig::new(self.client_address()) };
+            ClientConfig { connect_timeout: limit, request_timeout: limit, ..client_config(&self.client_address()) };
         serde_json::from_str(Client::with_config(config).ok()?.metrics().ok()?).ok()
     }
 
     /// Returns the status code and body of a `GET` on the admin port, if the node responds.
     pub fn admin_get(&self, path: &str) -> Option<(u16, String)> {
-        let mut stream = TcpStream::connect(self.admin_address()).ok()?;
-        stream.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
-        stream
-            .write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())
-            .ok()?;
+        let mut stream = self.connect_admin(Duration::from_secs(20)).ok()?;
+        let login = BASE64_STANDARD.encode(format!("admin:{ADMIN_PASSWORD}"));
+        let headers = format!("host: localhost\r\nauthorization: Basic {login}\r\nconnection: close");
+        stream.write_all(format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).ok()?;
         let mut response = String::new();
         stream.read_to_string(&mut response).ok()?;
         let (head, body) = response.split_once("\r\n\r\n")?;
@@ -265,6 +265,13 @@ impl Node {
         let lines: Vec<&str> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         format!("--- node {} ({}):\n{tail}\n", self.id, self.log_path().display())
+    }
+
+    /// Returns the id of the cluster that the node has joined.
+    pub fn cluster_id(&self) -> u128 {
+        let identity = std::fs::read(self.data_dir().join("metadata/cluster.json")).expect("the node has joined");
+        let identity: serde_json::Value = serde_json::from_slice(&identity).expect("JSON");
+        u128::from_str_radix(identity["cluster_id"].as_str().expect("a cluster id"), 16).expect("hexadecimal")
     }
 
     pub fn data_dir(&self) -> PathBuf {
