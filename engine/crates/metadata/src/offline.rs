@@ -25,7 +25,6 @@ use walrus_security::tls::Tls;
 use crate::MetadataError;
 use crate::identity::{Identity, MISMATCH};
 use crate::lease::DEFAULT_LENGTH;
-use crate::lease::DEFAULT_LENGTH;
 use crate::raft::log::file;
 use crate::raft::log::stored::{self, StoredLog};
 use crate::raft::state_machine::stored::{StoredState, write_first_snapshot};
@@ -120,8 +119,8 @@ impl StoppedMetadata {
             tls,
         };
         // Five times the usual timeouts, because a busy member must not pass for a stopped one.
-        let patience = Backoff::new(5 * DEFAULT_LENGTH);
-        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), patience);
+        let backoff = Backoff::new(5 * DEFAULT_LENGTH);
+        let peers = Peers::new(Arc::new(local), Arc::new(|_| NodeRecord::default()), backoff);
         for node_id in self.other_members() {
             match peers.probe(&self.state.nodes[&node_id].peer_address).await {
                 Ok(reply) if fingerprint(reply.membership.cluster_id) == fingerprint(self.identity.cluster_id()) => {
