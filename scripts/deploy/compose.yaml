@@ -1,7 +1,8 @@
 # A three-node cluster: docker compose -f scripts/deploy/compose.yaml up --build --wait
 #
 # Clients on the host use localhost:9091 to 9093, and other containers use node1:9091 to node3:9091. The consoles are at
-# http://localhost:8091/ to 8093. The ports are published on loopback only, because clients are not authenticated.
+# http://localhost:8091/ to 8093. The nodes run with --insecure, without TLS or logins, so the ports are published on
+# loopback only.
 name: walrus
 
 x-node: &node

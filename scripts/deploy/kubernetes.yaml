@@ -1,5 +1,5 @@
-# A three-node cluster for Kubernetes 1.31 or newer. Clients in the same namespace use walrus:9091.
-# See docs/install.md.
+# A three-node cluster in secure mode, for Kubernetes 1.31 or newer. Clients in the same namespace use walrus:9091.
+# The pods wait for the Secret `walrus-security`. docs/install.md shows how to create it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -79,8 +79,7 @@ spec:
           image: registry.example/walrus:0.1.0
           imagePullPolicy: IfNotPresent
           args:
-            # Every pod that can connect has full access, so restrict the ports with a network policy.
-            - --insecure
+            - --security-dir=/etc/walrus/security
             - --node-id=$(ORDINAL)
             - --seeds=walrus-1.$(DOMAIN):6000,walrus-2.$(DOMAIN):6000,walrus-3.$(DOMAIN):6000
             - --raft-host=0.0.0.0
@@ -98,18 +97,22 @@ spec:
                   fieldPath: metadata.namespace
             - name: DOMAIN
               value: walrus.$(NAMESPACE).svc
+            # With these, walrus-cli logs in as admin under `kubectl exec`.
+            - {name: WALRUS_CLI_TLS_CA, value: /etc/walrus/security/ca.pem}
+            - {name: WALRUS_CLI_USER, value: admin}
+            - {name: WALRUS_CLI_PASSWORD_FILE, value: /etc/walrus/security/admin.password}
           ports:
             - {name: client, containerPort: 9091}
             - {name: peer, containerPort: 6000}
             - {name: admin, containerPort: 8091}
           # /healthz also answers during recovery, so there is no need for a startup probe.
           livenessProbe:
-            httpGet: {path: /healthz, port: admin}
+            httpGet: {path: /healthz, port: admin, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
           # /readyz fails until the node has caught up, which holds back updates and evictions.
           readinessProbe:
-            httpGet: {path: /readyz, port: admin}
+            httpGet: {path: /readyz, port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
@@ -123,6 +126,11 @@ spec:
               drop: [ALL]
           volumeMounts:
             - {name: data, mountPath: /var/lib/walrus}
+            - {name: security, mountPath: /etc/walrus/security, readOnly: true}
+      volumes:
+        - name: security
+          # The broker reads the files through `fsGroup`, and refuses a key that all users can read.
+          secret: {secretName: walrus-security, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Usage, from the top of the repository: test.sh package DEB | compose | kubernetes CONTEXT IMAGE
+# Usage, from the top of the repository: test.sh package DEB | compose | kubernetes CONTEXT IMAGE WALRUS_CLI
 # Deploys Walrus for real, writes records, restarts it and reads them back. See docs/install.md.
 set -euo pipefail
 here=scripts/deploy
@@ -65,12 +65,15 @@ test_compose() {
 # Runs the StatefulSet at the `restricted` Pod Security level, rolls it, and then replaces all pods at once.
 test_kubernetes() {
     needs kubectl
-    context=$1
+    context=$1 certs=$(mktemp -d)
     kube() { kubectl --context "$context" --namespace walrus-test "$@"; }
     cli() { kube exec -i walrus-1 -- walrus-cli --addr walrus:9091 "$@"; }
     kube create namespace walrus-test
-    trap 'kube delete namespace walrus-test' EXIT
+    trap 'rm -r "$certs"; kube delete namespace walrus-test' EXIT
     kube label namespace walrus-test pod-security.kubernetes.io/{enforce,warn}=restricted
+    "$3" cert ca --dir "$certs"
+    "$3" cert node pods --dir "$certs" --host 'walrus,*.walrus.walrus-test.svc'
+    kube create secret generic walrus-security --from-file "$certs/nodes/pods"
     # No machine has the label `none`, so the pods may share one machine.
     sed -e "s|image: .*|image: $2|" -e 's|topologyKey: .*|topologyKey: none|' $here/kubernetes.yaml |
         kube apply --validate=strict --warnings-as-errors --filename -
@@ -84,5 +87,5 @@ test_kubernetes() {
     cli consume test < /dev/null | expect_records
 }
 
-"test_${1:?usage: test.sh package DEB | compose | kubernetes CONTEXT IMAGE}" "${@:2}"
+"test_${1:?usage: test.sh package DEB | compose | kubernetes CONTEXT IMAGE WALRUS_CLI}" "${@:2}"
 echo "PASSED: $1"

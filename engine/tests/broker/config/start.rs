@@ -8,6 +8,7 @@ use walrus_engine::config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::WAIT_TIMEOUT;
 use walrus_testkit::process::{Process, binary};
+use walrus_testkit::secure::SecurityFiles;
 
 use crate::support::config;
 
@@ -39,7 +40,11 @@ fn the_broker_accepts_the_arguments_of_the_container_manifests() {
         all.push(service.split_whitespace().take_while(|word| *word != "ports:").map(str::to_owned).collect());
     }
     let pod = include_str!("../../../../scripts/deploy/kubernetes.yaml").split_whitespace();
-    let expand = |flag: &str| flag.replace("$(ORDINAL)", "1").replace("$(DOMAIN)", "example");
+    let files = SecurityFiles::generate();
+    let secret = files.node_dir(1, "127.0.0.1").display().to_string();
+    let expand = |flag: &str| {
+        flag.replace("$(ORDINAL)", "1").replace("$(DOMAIN)", "example").replace("/etc/walrus/security", &secret)
+    };
     all.push(pod.filter(|word| word.starts_with("--") && *word != "---").map(expand).collect());
     assert_eq!(all.len(), 5);
     for arguments in all {
