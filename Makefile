@@ -88,7 +88,8 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  dist test-deploy test-examples test-upgrade sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
+  test-secure-clients dist test-deploy test-examples test-upgrade \
+  sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
   power-cuts power-cuts-control soak needs-root raft-entries rollover-pause cluster-starved cluster-segments
@@ -159,7 +160,7 @@ test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (ne
 test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
 	scripts/deploy/test.sh package $(TARGET)/dist/walrus_*.deb
 	scripts/deploy/test.sh compose
-	$(if $(KUBE_CONTEXT),scripts/deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus),@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
+	$(if $(KUBE_CONTEXT),scripts/deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(TARGET)/release/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
 
 KAFKA_CLIENTS := $(TARGET)/kafka-suites
 test-kafka-clients: build ## Run librdkafka during failovers, and the test suites of two clients (needs Go, Python, C++)
@@ -168,6 +169,15 @@ test-kafka-clients: build ## Run librdkafka during failovers, and the test suite
 	for scenario in producer plain-producer group; do \
 	  $(KAFKA_CLIENTS)/python/bin/python scripts/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
 	python3 scripts/kafka_suites.py --walrus $(TARGET)/release/walrus --work $(KAFKA_CLIENTS)
+
+SECURE_CLIENTS := $(TARGET)/secure-clients
+test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secure cluster (needs Python, Java, Maven, OpenSSL 3)
+	$(PLAIN) build --bin walrus --bin walrus-cli
+	python3 -m venv $(SECURE_CLIENTS)/python
+	$(SECURE_CLIENTS)/python/bin/pip install -q -r scripts/secure_clients/requirements.txt
+	rm -rf $(SECURE_CLIENTS)/jars
+	mvn -q -B -f scripts/secure_clients/pom.xml dependency:copy-dependencies -DoutputDirectory=$(SECURE_CLIENTS)/jars
+	$(SECURE_CLIENTS)/python/bin/python scripts/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(SECURE_CLIENTS)/jars
 
 cluster-bootstrap: build ## Start a local cluster of NODES=3 nodes in .cluster/ (ports from 9091; SECURE=1 for TLS and logins)
 	$(CLUSTER) bootstrap $(if $(NODES),--nodes $(NODES)) $(if $(filter-out 0,$(SECURE)),--secure)

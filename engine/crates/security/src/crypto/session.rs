@@ -196,7 +196,10 @@ pub(super) fn explain(error: &Error) -> String {
         Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
             "the other side does not use TLS; enable TLS on both sides or on neither"
         }
-        Error::NoCertificatesPresented => "the other side sent no certificate; configure it with one and with its key",
+        // Java and librdkafka withhold a certificate unless the server names its CA.
+        Error::NoCertificatesPresented => {
+            "the other side sent no certificate; configure it with one from a trusted CA, and with its key"
+        }
         Error::AlertReceived(Alert::CertificateRequired) => {
             "the other side requires a client certificate; configure one and its key"
         }

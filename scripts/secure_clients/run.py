@@ -1,0 +1,360 @@
+#!/usr/bin/env python3
+"""Runs real Kafka clients and tools against a secure cluster of three nodes. Use `make test-secure-clients`."""
+
+import argparse
+import base64
+import contextlib
+import json
+import logging
+import os
+import re
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import clients
+import confluent_kafka
+from clients import VALUES, Login
+
+MECHANISMS = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"]
+# Less than the clients' default timeouts, so that a client that retries until then fails the test.
+PROMPT_S = 10
+# Timeout for the cluster to form, and for a log line to appear.
+SETTLE_S = 20
+
+# What each client reports for the same mistake against Kafka 4.4. The two Python clients hide why a login has failed.
+ERRORS = {
+    "java": {
+        "password": "SaslAuthenticationException",
+        "client certificate": "SslAuthenticationException",
+        "node certificate": "SslAuthenticationException",
+        "topic": "TopicAuthorizationException",
+        "group": "GroupAuthorizationException",
+    },
+    "librdkafka": {
+        "password": "code=_AUTHENTICATION",
+        "client certificate": "SSL alert number",
+        "node certificate": "code=_SSL",
+        "topic": "code=TOPIC_AUTHORIZATION_FAILED",
+        "group": "code=GROUP_AUTHORIZATION_FAILED",
+    },
+    "kafka-python": {
+        "password": "KafkaTimeoutError",
+        "client certificate": "KafkaTimeoutError",
+        "node certificate": "KafkaTimeoutError",
+        "topic": "TopicAuthorizationFailedError",
+        "group": "GroupAuthorizationFailedError",
+    },
+    "aiokafka": {
+        "password": "KafkaConnectionError",
+        "client certificate": "KafkaConnectionError",
+        "node certificate": "KafkaConnectionError",
+        "topic": "TopicAuthorizationFailedError",
+        "group": "GroupAuthorizationFailedError",
+    },
+}
+
+
+def run(*command, **options) -> str:
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=120, **options)
+    assert done.returncode == 0, f"{command} exited with {done.returncode}: {done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def eventually(check):
+    """Repeats `check` until it raises no AssertionError."""
+    deadline = time.monotonic() + SETTLE_S
+    while True:
+        try:
+            return check()
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.2)
+
+
+def free_ports(count: int) -> list[int]:
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+class Cluster:
+    """Three nodes that log at trace level, each with a listener for passwords and one for certificates."""
+
+    def __init__(self, walrus: Path, jars: Path, work: Path):
+        self.walrus, self.jars, self.work = walrus, jars, work
+        self.certs, self.nodes, self.passwords = work / "walrus-certs", [], []
+        self.logs = [work / f"node{number}.log" for number in (1, 2, 3)]
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("WALRUS_")}
+
+    def start(self) -> None:
+        self.cli("cert", "ca")
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(9)]
+        peers, by_password, by_certificate = addresses[:3], addresses[3:6], addresses[6:]
+        for index, log in enumerate(self.logs):
+            self.cli("cert", "node", log.stem, "--host", "127.0.0.1")
+            command = [
+                self.walrus, f"--node-id={index + 1}", f"--data-dir={self.work / log.stem}", "--log=trace",
+                f"--raft-port={peers[index].split(':')[1]}", f"--seeds={','.join(peers)}", "--disable-admin",
+                f"--security-dir={self.certs / 'nodes' / log.stem}", f"--client-ca={self.certs / 'ca.pem'}",
+                f"--listener=default={by_password[index]}", f"--listener=mutual={by_certificate[index]},auth=cert",
+            ]
+            with log.open("wb") as output:
+                self.nodes.append(subprocess.Popen(command, stdout=output, stderr=output, env=self.environment))
+        self.passwords.append((self.certs / "admin.password").read_text().strip())
+        self.admin = Login(",".join(by_password), self.certs / "ca.pem", user="admin", password=self.passwords[0])
+        self.certificate_address = ",".join(by_certificate)
+        self.environment |= {"WALRUS_ADDR": self.admin.address, "WALRUS_CLI_TLS_CA": str(self.admin.ca),
+                             "WALRUS_CLI_USER": "admin", "WALRUS_CLI_PASSWORD_FILE": str(self.certs / "admin.password")}
+        eventually(lambda: self.cli("cluster", "status"))
+
+    def stop(self) -> None:
+        for node in self.nodes:
+            node.kill()
+            node.wait()
+
+    def cli(self, *arguments):
+        command = [self.walrus.with_name("walrus-cli"), "--json", "--yes", *arguments]
+        return json.loads(run(*command, cwd=self.work, env=self.environment))
+
+    def tool(self, main_class: str, *arguments) -> str:
+        """Runs one of Kafka's tools as admin, as its shell script would."""
+        properties = self.admin.write_java_properties(self.work / "admin.properties")
+        return run(*clients.JAVA, "-cp", f"{self.jars}/*", main_class, "--bootstrap-server", self.admin.address,
+                   "--command-config", properties, *arguments)
+
+    def new_password(self) -> str:
+        self.passwords.append(secrets.token_hex(12))
+        return self.passwords[-1]
+
+    def create_user(self, name: str) -> Login:
+        login, file = replace(self.admin, user=name, password=self.new_password()), self.work / "new.password"
+        file.write_text(login.password)
+        self.cli("user", "create", name, "--new-password-file", file)
+        return login
+
+    def certified(self, name: str, certs: Path, expired: bool = False) -> Login:
+        """Returns a login with a new certificate from the CA in `certs`."""
+        self.cli("cert", "client", name, "--dir", certs)
+        certificate, key = certs / "clients" / f"{name}.pem", certs / "clients" / f"{name}.key"
+        text = certificate.read_text()
+        if expired:
+            request = run("openssl", "req", "-new", "-key", key, "-subj", f"/CN={name}",
+                          "-addext", "extendedKeyUsage=clientAuth")
+            text = run("openssl", "x509", "-req", "-copy_extensions", "copy", "-days", "0", "-CA", certs / "ca.pem",
+                       "-CAkey", certs / "ca.key", input=request)
+        both = certificate.with_suffix(".both")
+        both.write_text(key.read_text() + text)
+        return Login(self.certificate_address, self.admin.ca, certificate=both)
+
+    def allow(self, user: str) -> None:
+        self.cli("acl", "add", "--user", user, "--producer", "--consumer", "--topic", "ok.", "--group", "ok.", "--prefix")
+
+    def new_topic(self, prefix: str = "ok.") -> str:
+        name = prefix + secrets.token_hex(4)
+        self.cli("topic", "create", name, "--partitions", "3")
+        return name
+
+    @contextlib.contextmanager
+    def expect_log(self, pattern: str):
+        """Requires that the block makes some node write a matching line to its audit log."""
+        starts = [log.stat().st_size for log in self.logs]
+        yield
+
+        def check():
+            lines = []
+            for log, start in zip(self.logs, starts):
+                with log.open(errors="replace") as file:
+                    file.seek(start)
+                    lines += [line for line in file if " audit: " in line]
+            assert any(re.search(pattern, line) for line in lines), f"no audit line has {pattern!r}: {lines[-3:]}"
+
+        eventually(check)
+
+
+def works(cluster: Cluster, client, login: Login) -> None:
+    topic = cluster.new_topic()
+    values = client(login, topic, topic)
+    assert sorted(values) == sorted(VALUES), f"read {values}"
+
+
+def fails(cluster: Cluster, client, login: Login, error: str, advice: str, topic="ok.", group="ok.") -> None:
+    topic = cluster.new_topic(topic)
+    with cluster.expect_log(advice):
+        start = time.monotonic()
+        try:
+            reported = f"success, and read {len(client(login, topic, group + topic))} records"
+        except Exception as raised:  # Each client has its own exceptions.
+            reported = f"{type(raised).__name__}: {raised}"
+        assert error in reported, f"expected {error}, but the client reported {reported}"
+        seconds = time.monotonic() - start
+        assert seconds < PROMPT_S, f"the client reported the error only after {seconds:.0f} s"
+
+
+def client_cases(cluster: Cluster, by_name: dict):
+    """Yields the name, the function and the arguments of each case."""
+    other_certs = cluster.work / "other-certs"
+    cluster.cli("cert", "ca", "--dir", other_certs)
+    expired = cluster.certified("expired", cluster.certs, expired=True)
+    certified, foreign = cluster.certified("billing", cluster.certs), cluster.certified("billing", other_certs)
+    alice = cluster.create_user("alice")
+    for user in "alice", "CN=billing", "CN=expired":
+        cluster.allow(user)
+    wrong = replace(alice, password=cluster.new_password())
+    mistakes = [
+        *((f"a wrong password with {mechanism}", replace(wrong, mechanism=mechanism), "password",
+           'user="alice".*password is wrong', {}) for mechanism in MECHANISMS),
+        ("an unknown user", replace(alice, user="mallory"), "password", 'user="mallory".*walrus-cli user create', {}),
+        ("a foreign certificate", foreign, "client certificate", "trusted CA", {}),
+        ("an expired certificate", expired, "client certificate", "has expired; renew it", {}),
+        ("another cluster's CA", replace(alice, ca=other_certs / "ca.pem"), "node certificate",
+         "trusts the issuing CA", {}),
+        ("no ACL for the topic", alice, "topic", "acl add --user alice .* --topic secret", {"topic": "secret."}),
+        ("no ACL for the group", alice, "group", "acl add --user alice .* --group secret", {"group": "secret."}),
+    ]
+    for name, client in by_name.items():
+        for mechanism in MECHANISMS:
+            yield f"{name} works with {mechanism}", works, (client, replace(alice, mechanism=mechanism)), {}
+        yield f"{name} works with a certificate", works, (client, certified), {}
+        for mistake, login, kind, advice, names in mistakes:
+            yield f"{name} fails with {mistake}", fails, (client, login, ERRORS[name][kind], advice), names
+
+
+def kafka_acls_agrees_with_walrus_cli(cluster: Cluster) -> None:
+    def acls(*arguments):
+        return cluster.tool("org.apache.kafka.tools.AclCommand", *arguments)
+
+    def listed(user):
+        return [{**acl, "principal": None} for acl in cluster.cli("acl", "list", "--user", user)]
+
+    both = ["--producer", "--consumer", "--topic", "orders", "--group", "billing"]
+    acls("--add", "--allow-principal", "User:by-kafka", *both)
+    acls("--add", "--deny-principal", "User:by-kafka", "--deny-host", "192.0.2.1", "--operation", "Read",
+         "--topic", "logs.", "--resource-pattern-type", "prefixed")
+    cluster.cli("acl", "add", "--user", "by-walrus", *both)
+    cluster.cli("acl", "add", "--user", "by-walrus", "--deny", "--host", "192.0.2.1", "--operation", "Read",
+                "--topic", "logs.", "--prefix")
+    assert listed("by-kafka") == listed("by-walrus") and len(listed("by-kafka")) == 6, cluster.cli("acl", "list")
+    shown = re.findall(r"principal=(\S+), host=(\S+), operation=(\w+), permissionType=(\w+)", acls("--list"))
+    assert sorted(shown) == sorted((acl["principal"], acl["host"], acl["operation"].upper(), acl["permission"].upper())
+                                   for acl in cluster.cli("acl", "list")), shown
+
+    acls("--remove", "--force", "--allow-principal", "User:by-walrus", *both)
+    cluster.cli("acl", "delete", "--user", "by-kafka", *both)
+    assert listed("by-kafka") == listed("by-walrus") and len(listed("by-kafka")) == 1, cluster.cli("acl", "list")
+
+
+def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
+    def configs(*arguments):
+        return cluster.tool("kafka.admin.ConfigCommand", "--entity-type", "users", *arguments)
+
+    bob = replace(cluster.admin, mechanism="SCRAM-SHA-512", user="bob", password=cluster.new_password())
+    configs("--alter", "--entity-name", "bob", "--add-config", f"SCRAM-SHA-512=[password={bob.password}]")
+    configs("--alter", "--entity-name", "bob", "--add-config", "producer_byte_rate=1048576")
+    assert {"user": "bob", "mechanisms": ["SCRAM-SHA-512"]} in cluster.cli("user", "list")
+    assert cluster.cli("quota", "list") == [{"user": "bob", "producer_byte_rate": 1 << 20, "consumer_byte_rate": None}]
+    cluster.allow("bob")
+    works(cluster, clients.librdkafka, bob)
+
+    cluster.create_user("carol")
+    cluster.cli("quota", "set", "--user", "carol", "--consume", "2MiB")
+    cluster.cli("quota", "set", "--default", "--produce", "8MiB")
+    shown = configs("--describe")
+    for line in ("'carol' are consumer_byte_rate=2097152", "default user-principal are producer_byte_rate=8388608",
+                 "'carol' are SCRAM-SHA-256=iterations=", "'bob' are SCRAM-SHA-512=iterations="):
+        assert line in shown, shown
+
+    configs("--alter", "--entity-name", "bob", "--delete-config", "producer_byte_rate")
+    configs("--alter", "--entity-name", "bob", "--delete-config", "SCRAM-SHA-512")
+    cluster.cli("quota", "delete", "--user", "carol")
+    cluster.cli("quota", "delete", "--default")
+    assert cluster.cli("quota", "list") == []
+    fails(cluster, clients.librdkafka, bob, ERRORS["librdkafka"]["password"], 'user="bob"')
+
+
+def quotas_limit_librdkafka(cluster: Cluster) -> None:
+    rate, records, value = 200_000, 1200, bytes(1000)
+    # One second's worth is a burst, and the last request is not delayed.
+    expected_s = records * len(value) / rate
+    login, topic, throttled = cluster.create_user("slow"), cluster.new_topic(), []
+    cluster.allow("slow")
+    cluster.cli("quota", "set", "--user", "slow", "--produce", rate, "--consume", rate)
+    settings = {**login.librdkafka(), "throttle_cb": throttled.append}
+
+    @contextlib.contextmanager
+    def limited(verb):
+        start = time.monotonic()
+        throttled.clear()
+        yield
+        seconds = time.monotonic() - start
+        assert expected_s - 1.5 < seconds < 2 * expected_s, f"{verb} {expected_s:.0f} s of quota took {seconds:.1f} s"
+        assert any(event.throttle_time > 0 for event in throttled), f"{verb} reported no throttle time"
+
+    with limited("producing"):
+        producer = confluent_kafka.Producer({**settings, "batch.size": 20_000})
+        for _ in range(records):
+            producer.produce(topic, value, partition=0)
+        assert producer.flush(30) == 0
+    consumer = confluent_kafka.Consumer({**settings, "group.id": topic, "max.partition.fetch.bytes": 20_000})
+    with contextlib.closing(consumer), limited("consuming"):
+        consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
+        assert [message.value() for message in consumer.consume(records, 30)] == [value] * records
+
+
+def no_password_leaks(cluster: Cluster) -> None:
+    places = {f"the command line of process {node.pid}": run("ps", "-ww", "-o", "args=", "-p", node.pid).encode()
+              for node in cluster.nodes}
+    for log in cluster.logs:
+        places[log] = log.read_bytes()
+        assert b" TRACE " in places[log], f"{log} is not at trace level"
+        places |= {file: file.read_bytes() for file in (cluster.work / log.stem).rglob("*")
+                   if file.is_file() and file.stat().st_size < 1 << 20}
+    for password in map(str.encode, cluster.passwords):
+        # Rust's `Debug` prints bytes as a list of numbers.
+        forms = [password, password.hex().encode(), base64.b64encode(password), str(list(password))[1:-1].encode()]
+        for place, contents in places.items():
+            assert not any(form in contents for form in forms), f"a password is in {place}"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
+    parser.add_argument("--jars", type=Path, required=True, help="the directory of the jars that pom.xml names")
+    parser.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
+    arguments = parser.parse_args()
+    logging.disable()
+    work, failures = Path(tempfile.mkdtemp(prefix="walrus-secure-clients-")), 0
+    cluster = Cluster(arguments.walrus.resolve(), arguments.jars.resolve(), work)
+    by_name = {"java": clients.Java(cluster.jars, work), "librdkafka": clients.librdkafka,
+               "kafka-python": clients.kafka_python, "aiokafka": clients.aio_kafka}
+    others = [kafka_acls_agrees_with_walrus_cli, kafka_configs_agrees_with_walrus_cli, quotas_limit_librdkafka,
+              no_password_leaks]
+    try:
+        cluster.start()
+        cases = [*client_cases(cluster, by_name), *((case.__name__.replace("_", " "), case, (), {}) for case in others)]
+        for name, case, positional, named in cases:
+            if not re.search(arguments.only, name):
+                continue
+            try:
+                case(cluster, *positional, **named)
+                print(f"ok      {name}", flush=True)
+            except Exception as error:  # The other cases still run.
+                failures += 1
+                print(f"FAILED  {name}: {error!r}", flush=True)
+    finally:
+        cluster.stop()
+    if failures:
+        print(f"{failures} cases failed. The nodes' logs are in {work}.")
+        return 1
+    shutil.rmtree(work)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
