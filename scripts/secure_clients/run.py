@@ -40,7 +40,7 @@ ERRORS = {
     "librdkafka": {
         "password": "code=_AUTHENTICATION",
         "client certificate": "SSL alert number",
-        "node certificate": "code=_SSL",
+        "node certificate": "certificate verify failed",
         "topic": "code=TOPIC_AUTHORIZATION_FAILED",
         "group": "code=GROUP_AUTHORIZATION_FAILED",
     },
