@@ -3,6 +3,8 @@
 //! A new connection has one of the port's [`LoginSlots`], which it can lose to a newer one and which expires. A health
 //! check or a failed login is answered from that slot and ends the connection. The first request that may read the
 //! cluster's data exchanges the slot for a seat, and only a connection with a seat is kept alive.
+//!
+//! In secure mode the port is paced, and its connections run on the login thread.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -15,10 +17,11 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
 use tokio::task::JoinSet;
 use walrus_common::platform::fd_limit;
-use walrus_common::platform::net::{self, TcpListener, TcpStream};
+use walrus_common::platform::net::{self, DetachedStream, TcpListener, TcpStream};
 use walrus_security::Stream;
 use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
 use walrus_security::tls::Tls;
@@ -40,6 +43,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The other end of one connection.
 pub(super) struct Client {
     pub host: IpAddr,
+    slots: LoginSlots,
     seats: Arc<Semaphore>,
     seat: SetOnce<OwnedSemaphorePermit>,
 }
@@ -50,22 +54,33 @@ impl Client {
         if !self.seat.initialized() {
             let seat = Arc::clone(&self.seats).acquire_owned().await.expect("the semaphore is never closed");
             self.seat.set(seat).expect("a connection handles one request at a time");
+            self.slots.refund();
         }
     }
 }
 
 /// Serves connections until it is dropped, which ends them. `admin` is `None` while the node is starting.
-pub(super) async fn accept(listener: &TcpListener, tls: Option<&Tls>, admin: Option<&Arc<Admin>>) -> Infallible {
-    let slots = LoginSlots::new(fd_limit::for_strangers(fd_limit::limit()).min(SLOTS));
+pub(super) async fn accept(
+    listener: &TcpListener,
+    tls: Option<&Tls>,
+    login_runtime: &Handle,
+    admin: Option<&Arc<Admin>>,
+) -> Infallible {
+    let slots = LoginSlots::new(fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS), tls.is_some());
     let (seats, mut connections) = (Arc::new(Semaphore::new(SEATS)), JoinSet::new());
     loop {
         match listener.accept().await {
             Ok((socket, address)) => {
+                let Ok(socket) = net::detach(socket) else { continue };
                 let slot = slots.acquire().await;
                 while connections.try_join_next().is_some() {}
-                let client =
-                    Client { host: address.ip().to_canonical(), seats: Arc::clone(&seats), seat: SetOnce::new() };
-                connections.spawn(supervise(socket, slot, client, tls.cloned(), admin.cloned()));
+                let client = Client {
+                    host: address.ip().to_canonical(),
+                    slots: slots.clone(),
+                    seats: Arc::clone(&seats),
+                    seat: SetOnce::new(),
+                };
+                connections.spawn_on(supervise(socket, slot, client, tls.cloned(), admin.cloned()), login_runtime);
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept an admin connection");
@@ -75,8 +90,15 @@ pub(super) async fn accept(listener: &TcpListener, tls: Option<&Tls>, admin: Opt
     }
 }
 
-async fn supervise(socket: TcpStream, slot: LoginSlot, client: Client, tls: Option<Tls>, admin: Option<Arc<Admin>>) {
-    let mut served = pin!(serve(socket, &client, tls.as_ref(), admin.as_deref()));
+async fn supervise(
+    socket: DetachedStream,
+    slot: LoginSlot,
+    client: Client,
+    tls: Option<Tls>,
+    admin: Option<Arc<Admin>>,
+) {
+    let Ok(socket) = net::attach(socket) else { return };
+    let mut served = pin!(serve(socket, &client, tls.as_ref(), admin.as_ref()));
     tokio::select! {
         biased;
         _ = client.seat.wait() => drop(slot),
@@ -87,7 +109,7 @@ async fn supervise(socket: TcpStream, slot: LoginSlot, client: Client, tls: Opti
 }
 
 /// Errors need no handling: hyper has responded to a bad request, or the client is gone.
-async fn serve(socket: TcpStream, client: &Client, tls: Option<&Tls>, admin: Option<&Admin>) -> Option<()> {
+async fn serve(socket: TcpStream, client: &Client, tls: Option<&Tls>, admin: Option<&Arc<Admin>>) -> Option<()> {
     let stream = match tls {
         Some(tls) => secure(socket, client.host, tls).await?,
         None => socket.into(),
@@ -111,7 +133,7 @@ async fn secure(socket: TcpStream, host: IpAddr, tls: &Tls) -> Option<Stream> {
     secured.ok()
 }
 
-async fn respond(request: Request<Incoming>, client: &Client, admin: Option<&Admin>) -> Reply {
+async fn respond(request: Request<Incoming>, client: &Client, admin: Option<&Arc<Admin>>) -> Reply {
     let reply = match admin {
         Some(admin) => admin.handle(&request, client).await,
         None => respond_while_starting(&request),

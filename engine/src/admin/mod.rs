@@ -30,6 +30,8 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
 use walrus_security::PasswordCache;
@@ -51,8 +53,8 @@ pub async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Serves `/healthz` during start-up, which may take long, and returns 503 for all other paths.
-pub async fn serve_while_starting(listener: &TcpListener, tls: Option<&Tls>) -> Infallible {
-    connection::accept(listener, tls, None).await
+pub async fn serve_while_starting(listener: &TcpListener, tls: Option<&Tls>, login_runtime: &Handle) -> Infallible {
+    connection::accept(listener, tls, login_runtime, None).await
 }
 
 fn respond_while_starting(request: &Request<Incoming>) -> Reply {
@@ -64,13 +66,13 @@ fn respond_while_starting(request: &Request<Incoming>) -> Reply {
 
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
-pub async fn run(listener: TcpListener, broker: Arc<Broker>) {
+pub async fn run(listener: TcpListener, broker: Arc<Broker>, login_runtime: Handle) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let (api, passwords) = (Api::new(Arc::clone(&broker)), PasswordCache::default());
-    let admin = Arc::new(Admin { broker, api, passwords, is_loopback });
+    let admin = Arc::new(Admin { broker, api, passwords, is_loopback, request_runtime: Handle::current() });
     let tls = admin.broker.security.as_ref().map(|security| &security.tls);
     tokio::select! {
-        never = connection::accept(&listener, tls, Some(&admin)) => match never {},
+        never = connection::accept(&listener, tls, &login_runtime, Some(&admin)) => match never {},
         never = admin.api.watch_nodes() => match never {},
         () = admin.broker.log.shutdown.stopped() => {}
     }
@@ -82,10 +84,12 @@ struct Admin {
     passwords: PasswordCache,
     /// True if only this machine can connect.
     is_loopback: bool,
+    /// Builds the responses, which may take long and would delay logins.
+    request_runtime: Handle,
 }
 
 impl Admin {
-    async fn handle(&self, request: &Request<Incoming>, client: &Client) -> Reply {
+    async fn handle(self: &Arc<Self>, request: &Request<Incoming>, client: &Client) -> Reply {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return with_header(
                 text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n"),
@@ -100,7 +104,11 @@ impl Admin {
                 async {
                     let (session, route) = self.authorize(request, client).await?;
                     client.take_seat().await;
-                    self.respond(route, &session).await
+                    // A set, because dropping it ends the task.
+                    let (this, mut task) = (Arc::clone(self), JoinSet::new());
+                    task.spawn_on(async move { this.respond(route, &session).await }, &self.request_runtime);
+                    let failed = || Failure(StatusCode::INTERNAL_SERVER_ERROR, "failed to build the response".into());
+                    task.join_next().await.and_then(Result::ok).ok_or_else(failed)?
                 }
             }
         };

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
@@ -93,6 +94,8 @@ pub struct Node {
     tasks: Vec<JoinHandle<()>>,
     /// Tasks that stop last: those that peers and `tasks` depend on, and the admin port.
     internal: Vec<JoinHandle<()>>,
+    /// `None` in open mode.
+    _login_thread: Option<LoginThread>,
 }
 
 /// How long a cluster member waits to become ready before it starts to serve clients without a lease.
@@ -111,6 +114,7 @@ impl Node {
         config.validate()?;
         let security = Security::load(&config)?;
         let login_thread = security.is_some().then(LoginThread::start).transpose().map_err(NodeError::LoginThread)?;
+        let login_runtime = login_thread.as_ref().map_or_else(Handle::current, LoginThread::handle);
         // Bind before recovery, which may take long, so that a port conflict is reported at once. Early clients wait in
         // the listen backlog.
         let listeners = listeners::bind(&config).await?;
@@ -121,12 +125,12 @@ impl Node {
         let tls = security.as_ref().map(|security| security.tls.clone());
         let starting = async {
             match &admin {
-                Some((listener, _)) => admin::serve_while_starting(listener, tls.as_ref()).await,
+                Some((listener, _)) => admin::serve_while_starting(listener, tls.as_ref(), &login_runtime).await,
                 None => std::future::pending().await,
             }
         };
         let (broker, data_connections) = tokio::select! {
-            opened = open(config, security, platform, &listeners, peer_listener) => opened?,
+            opened = open(config, security, platform, &listeners, peer_listener, login_runtime.clone()) => opened?,
             never = starting => match never {},
         };
         let broker = Arc::new(broker);
@@ -145,7 +149,7 @@ impl Node {
         ];
         let mut admin_address = None;
         if let Some((listener, address)) = admin {
-            internal.push(tokio::spawn(admin::run(listener, Arc::clone(&broker))));
+            internal.push(tokio::spawn(admin::run(listener, Arc::clone(&broker), login_runtime.clone())));
             admin_address = Some(address);
             tracing::info!("console: {}://{address}/", if tls.is_some() { "https" } else { "http" });
         }
@@ -165,7 +169,7 @@ impl Node {
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
-            tokio::spawn(server::run(listeners, Arc::clone(&broker), login_thread)),
+            tokio::spawn(server::run(listeners, Arc::clone(&broker), login_runtime)),
             tokio::spawn(Committer::run(Arc::clone(&broker.groups))),
             tokio::spawn(retention::run(Arc::clone(&broker.log))),
             tokio::spawn(expiry::run(Arc::clone(&broker.log))),
@@ -173,7 +177,7 @@ impl Node {
             tokio::spawn(producer_replay::run(Arc::clone(&broker.log))),
         ];
         let peer_address = broker.log.metadata.peer_address();
-        Ok(Node { broker, addresses, admin_address, peer_address, tasks, internal })
+        Ok(Node { broker, addresses, admin_address, peer_address, tasks, internal, _login_thread: login_thread })
     }
 
     /// Returns the bound address of the first listener, which is useful with port 0.
@@ -315,6 +319,7 @@ async fn open(
     platform: Platform,
     listeners: &[Listener],
     peer_listener: Option<DetachedListener>,
+    listener_runtime: Handle,
 ) -> Result<(Broker, PeerListener), NodeError> {
     let store_config = config.store_config();
     // The metadata of secure mode holds credentials. In open mode an existing directory keeps the mode that it has.
@@ -341,7 +346,7 @@ async fn open(
         rack: config.rack.clone(),
         peer_address: host_port(config.peer_host(), port.map_or(config.raft_port, |address| address.port())),
         listener: peer_listener,
-        listener_runtime: tokio::runtime::Handle::current(),
+        listener_runtime,
         tls: security.as_ref().map(|security| security.tls.clone()),
         client_address: listeners[0].advertised.clone(),
         client_listeners: listeners::named_addresses(&config, listeners),

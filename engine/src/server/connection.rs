@@ -94,7 +94,7 @@ pub(super) trait PendingResponses: Default {
 
 /// The socket, buffers and timers of one connection, owned by its task.
 pub(super) struct Channel<O> {
-    stream: Stream,
+    pub(super) stream: Stream,
     _seat: Seat,
     /// The listener that accepted the connection.
     pub(super) port: Arc<Port>,

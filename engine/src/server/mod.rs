@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -57,12 +58,11 @@ pub struct Listener {
     pub auth: Option<Auth>,
 }
 
-/// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies. `login_thread` is
-/// `None` in open mode.
-pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_thread: Option<LoginThread>) {
+/// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.
+pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_runtime: Handle) {
     // One place per listener, because each holds one while it waits for a connection.
     let (accepted, mut incoming) = mpsc::channel(listeners.len());
-    let ports = Port::of_all(&listeners, &broker, login_thread.as_ref()).into_iter().zip(listeners);
+    let ports = Port::of_all(&listeners, &broker, &login_runtime).into_iter().zip(listeners);
     let mut acceptors: JoinSet<()> =
         ports.map(|(port, listener)| accept(listener.socket, port, accepted.clone())).collect();
     let mut connections = JoinSet::new();
@@ -79,7 +79,7 @@ pub async fn run(listeners: Vec<Listener>, broker: Arc<Broker>, login_thread: Op
         }
     }
     acceptors.shutdown().await;
-    drop((incoming, login_thread));
+    drop(incoming);
     let drained = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!("timed out sending the last replies to some clients");

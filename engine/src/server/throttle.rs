@@ -3,7 +3,10 @@
 //! Invariant: a paused connection holds no request memory. The connection of a user with a quota reads so little at a
 //! time that what follows a request always fits in the stash of its [`Input`].
 
-use tokio::time::sleep_until;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use walrus_common::platform::net::has_peer_closed;
 
 use super::connection::{Channel, Close, PendingResponses};
 use super::input::Input;
@@ -25,17 +28,28 @@ impl<O: PendingResponses> Channel<O> {
     }
 
     /// Sends replies until the pause is over, the quota changes or the broker shuts down.
+    ///
+    /// Fails after a frame timeout if the client has closed the connection, and drops its waiting requests: handling
+    /// them would let it evade the quota. A shorter pause is served, as the client may have closed only its output.
     pub(super) async fn pause(&mut self, kind: QuotaKind, input: &mut Input) -> Result<(), Close> {
         input.release_memory();
         if input.holds_memory() {
             // The input was read before the quota was set. It is still charged, which makes a later pause longer.
             return Ok(());
         }
+        let interval = Duration::from_millis(self.broker.log.config.frame_timeout_ms);
+        let mut check_at = Instant::now() + interval;
         while let Some(until) = self.meter.paused_until(kind).filter(|_| !self.broker.log.shutdown.is_stopping()) {
+            if check_at <= Instant::now() {
+                if has_peer_closed(self.stream.socket()) {
+                    return Err(Close::Deadline);
+                }
+                check_at = Instant::now() + interval;
+            }
             let (changed, stopping) = (self.session.changed(), self.broker.log.shutdown.stopping());
             let woken = async {
                 tokio::select! {
-                    () = sleep_until(until) => {}
+                    () = sleep_until(until.min(check_at)) => {}
                     () = changed => {}
                     () = stopping => {}
                 }

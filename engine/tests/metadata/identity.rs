@@ -51,7 +51,7 @@ fn an_empty_first_node_without_join_finds_its_cluster_instead_of_founding_anothe
 }
 
 #[test]
-fn an_accidental_second_cluster_stops_when_the_original_contacts_it() {
+fn an_accidental_second_cluster_stops_when_a_configured_address_confirms_the_original() {
     let mut cluster = MetadataCluster::start(3);
     let address = cluster.addresses[&NodeId(1)].clone();
     for node_id in (1..=3).map(NodeId) {
@@ -61,14 +61,17 @@ fn an_accidental_second_cluster_stops_when_the_original_contacts_it() {
     // No peer is running, so the wiped node founds a new cluster.
     let setup = cluster.setup_at(NodeId(1), &[], &address);
     cluster.start_with(setup);
-    let lone = cluster.nodes[&NodeId(1)].clone();
-    propose(&lone, &create("t"));
-    eventually("the node has a lease", || lone.lease().is_valid());
+    propose(&cluster.nodes[&NodeId(1)], &create("t"));
+    cluster.stop_node(NodeId(1));
     cluster.start_node(NodeId(2), &[]);
+    let setup = cluster.setup_at(NodeId(1), &[NodeId(2)], &address);
+    cluster.start_with(setup);
+    let lone = cluster.nodes[&NodeId(1)].clone();
+    eventually("the node has a lease", || lone.lease().is_valid());
     cluster.start_node(NodeId(3), &[NodeId(2)]);
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let MetadataError::Claimed { member, .. } = runtime.block_on(lone.claimed()) else { panic!("another error") };
-    assert!([&cluster.addresses[&NodeId(2)], &cluster.addresses[&NodeId(3)]].contains(&&member), "{member}");
+    assert_eq!(member, cluster.addresses[&NodeId(2)]);
     assert!(!lone.lease().is_valid(), "the node must stop acknowledging writes");
     assert!(cluster.nodes[&NodeId(2)].view(|state| !state.topics.contains_key("t")));
     // The conflict is persisted, so the node refuses to start even when no peer is running.

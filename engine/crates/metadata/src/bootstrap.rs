@@ -32,8 +32,7 @@ use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
 use walrus_common::types::{DirectoryStamp, Member, NodeId};
 use walrus_peer::backoff::Backoff;
-use walrus_peer::handshake::Hello;
-use walrus_peer::{Acceptor, Local, NodeRecord, PeerListener, Peers};
+use walrus_peer::{Acceptor, Claim, Local, NodeRecord, PeerListener, Peers};
 use walrus_security::tls::Tls;
 use walrus_store::Health;
 
@@ -138,7 +137,7 @@ pub struct Setup {
 pub(crate) struct Started {
     pub(crate) raft_node: Arc<RaftNode>,
     pub(crate) listener: PeerListener,
-    pub(crate) foreign: watch::Receiver<Option<Hello>>,
+    pub(crate) foreign: watch::Receiver<Option<Claim>>,
     /// This node founded its cluster from an empty directory, which may have been a mistake.
     pub(crate) is_founder: bool,
 }
@@ -227,7 +226,8 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         };
         Peers::new(Arc::clone(&local), Arc::new(known), Backoff::new(setup.timeouts.lease))
     };
-    let (acceptor, incoming, listener, foreign) = Acceptor::new(peers.clone());
+    let configured = [setup.seeds.as_slice(), &setup.join].concat();
+    let (acceptor, incoming, listener, foreign) = Acceptor::new(peers.clone(), configured.clone());
     let is_alone = setup.listener.is_none();
     if let Some(listener) = setup.listener.take() {
         let _entered = setup.listener_runtime.enter();
@@ -258,7 +258,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
     let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
-    spawn_tasks(&raft_node, queue, incoming, [setup.seeds, setup.join].concat());
+    spawn_tasks(&raft_node, queue, incoming, configured);
     Ok(Started { raft_node, listener, foreign, is_founder })
 }
 
@@ -269,7 +269,7 @@ async fn find_cluster(
     files: &Files,
     peers: &Peers,
     info: &NodeInfo,
-    mut foreign: watch::Receiver<Option<Hello>>,
+    mut foreign: watch::Receiver<Option<Claim>>,
 ) -> Result<Identity, MetadataError> {
     let mut join = setup.join.clone();
     if join.is_empty()
@@ -282,14 +282,14 @@ async fn find_cluster(
     if join.is_empty() && setup.address_is_known && !is_alone {
         let pause = if setup.tls.is_some() { FOUNDING_PAUSE_TLS } else { FOUNDING_PAUSE };
         let called = timeout(pause, foreign.wait_for(Option::is_some)).await;
-        if let Ok(Ok(hello)) = called
-            && let Some(hello) = &*hello
+        if let Ok(Ok(claim)) = called
+            && let Some(claim) = &*claim
         {
             tracing::warn!(
-                node_id = %setup.node_id, member = %hello.address,
+                node_id = %setup.node_id, member = %claim.member,
                 "the data directory is empty, but a cluster lists this node; rejoining it instead of founding a new one"
             );
-            join.push(hello.address.clone());
+            join.push(claim.member.clone());
         }
     }
     if join.is_empty() && setup.member.is_some() {

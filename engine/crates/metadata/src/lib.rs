@@ -43,8 +43,7 @@ use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::level::Level;
 use walrus_common::types::{Member, NodeId};
-use walrus_peer::handshake::Hello;
-use walrus_peer::{PeerListener, Peers};
+use walrus_peer::{Claim, PeerListener, Peers};
 
 use self::balance::Leases;
 use self::bootstrap::Started;
@@ -72,7 +71,7 @@ pub struct Metadata {
     dir: PathBuf,
     /// The Raft thread's runtime.
     runtime: Handle,
-    foreign: watch::Receiver<Option<Hello>>,
+    foreign: watch::Receiver<Option<Claim>>,
     is_founder: bool,
     thread: Arc<Mutex<Thread>>,
 }
@@ -263,16 +262,16 @@ impl Metadata {
         }
     }
 
-    /// Waits until another cluster addresses this node as its member while it runs as a cluster of one, and a connection
-    /// back to the sender has confirmed that cluster. Returns the sender's address.
+    /// Waits until another cluster addresses this node as its member while it runs as a cluster of one, and a
+    /// trusted member has confirmed that cluster. Returns that member's address.
     async fn claiming_member(&self) -> String {
         let mut foreign = self.foreign.clone();
         loop {
             let claim = foreign.borrow_and_update().clone();
-            if let Some(Hello { address, .. }) = claim
+            if let Some(Claim { member, is_trusted: true }) = claim
                 && self.view(|state| state.nodes.len() <= 1)
             {
-                return address;
+                return member;
             }
             if foreign.changed().await.is_err() {
                 // The acceptor is gone, so the node is stopping.

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use walrus_common::types::{Member, NodeId};
-use walrus_peer::Peers;
-use walrus_peer::handshake::{Hello, fingerprint};
+use walrus_peer::handshake::fingerprint;
+use walrus_peer::{Claim, Peers};
 
 use crate::controller::membership::ask_to_join;
 use crate::rpc::Joined;
@@ -54,14 +54,14 @@ pub(crate) async fn join(
     addresses: &[String],
     (node_id, info): (NodeId, &NodeInfo),
     last: Option<&Member>,
-    foreign: &watch::Receiver<Option<Hello>>,
+    foreign: &watch::Receiver<Option<Claim>>,
 ) -> Option<Joined> {
     let mut logged = String::new();
     loop {
         let (answers, seeds) = ask(peers, addresses, info.incarnation_id).await;
         let is_member = |(_, seed): &(&String, &Option<Seed>)| seed.is_some_and(|seed| seed.cluster_id.is_some());
         let members: Vec<String> = addresses.iter().zip(&answers).filter(is_member).map(|(it, _)| it.clone()).collect();
-        let caller = foreign.borrow().as_ref().map(|hello| hello.address.clone());
+        let caller = foreign.borrow().as_ref().map(|claim| claim.member.clone());
         let (candidates, mut reason) = match (decide(&answers), caller) {
             (Decision::Join, _) => (members, String::new()),
             // The cluster has outlived the disks of all its seeds.

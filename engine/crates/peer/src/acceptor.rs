@@ -6,7 +6,8 @@
 //!                                   └─▶ one join request, still within the slot
 //! ```
 //! **Invariant:** no hello stops this node. In open mode anyone can send one, so a hello that would be fatal only makes
-//! the node open a connection of its own to check.
+//! the node open a connection of its own to check. Only the answer of an authenticated node, or from an address that
+//! the operator has configured or the metadata lists, can stop it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use walrus_common::level::Level;
+use walrus_common::platform::fd_limit;
 use walrus_common::platform::net::{TcpListener, TcpStream};
 use walrus_common::types::NodeId;
 use walrus_security::Stream;
@@ -27,27 +29,46 @@ use crate::control::{self, Incoming};
 use crate::handshake::{self, Hello, HelloReply, Membership, Purpose, Verdict};
 use crate::problems::Problems;
 use crate::served::Served;
+use crate::shares::{Share, Shares};
 use crate::{CONNECT_TIMEOUT, DataConnection, Peers, TLS_REMEDY};
 
 /// Capacity of the queues of accepted data connections and of incoming control requests.
 const BACKLOG: usize = 64;
 /// Maximum number of concurrent connections that check a hello.
 const CHECKS_MAX: usize = 4;
+/// Bounds of the limit on control connections. A cluster needs one per node.
+const CONTROL_MIN: usize = 32;
+const CONTROL_MAX: usize = 256;
+/// Lowest limit on data connections. Under a low open file limit, the minimums draw on the node's own reserve.
+const DATA_MIN: usize = 128;
+
+/// Another cluster's statement that this node is one of its members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    /// The address of a member of that cluster.
+    pub member: String,
+    /// True if the member has a node certificate, or its address is configured. Otherwise it may be a stranger.
+    pub is_trusted: bool,
+}
 
 /// Yields the data connections that other nodes open.
 pub struct PeerListener {
-    accepted: mpsc::Receiver<(Hello, DetachedStream)>,
+    accepted: mpsc::Receiver<(Hello, DetachedStream, Share)>,
 }
 
 impl PeerListener {
     /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
     pub async fn accept(&mut self) -> Option<DataConnection> {
         loop {
-            let (Hello { from: node_id, incarnation_id, membership, levels, .. }, stream) =
+            let (Hello { from: node_id, incarnation_id, membership, levels, .. }, stream, share) =
                 self.accepted.recv().await?;
             let (generation, level_max) = (membership.generation, levels.supported.max);
             match stream.attach() {
-                Ok(stream) => return Some(DataConnection { node_id, incarnation_id, generation, level_max, stream }),
+                Ok(stream) => {
+                    let connection =
+                        DataConnection { node_id, incarnation_id, generation, level_max, stream, _share: Some(share) };
+                    return Some(connection);
+                }
                 Err(error) => tracing::warn!(%node_id, %error, "failed to register a peer connection with the runtime"),
             }
         }
@@ -59,40 +80,55 @@ pub struct Acceptor {
     peers: Peers,
     /// The runtime that serves control connections.
     control_runtime: Handle,
+    /// The addresses of other nodes that the operator has given.
+    configured: Vec<String>,
     served: Served,
+    shares: Shares,
+    slots: LoginSlots,
     requests: mpsc::Sender<Incoming>,
-    data: mpsc::Sender<(Hello, DetachedStream)>,
-    /// The latest confirmed hello in which another cluster addressed this node as one of its members.
-    foreign: watch::Sender<Option<Hello>>,
+    data: mpsc::Sender<(Hello, DetachedStream, Share)>,
+    /// The latest confirmed claim. An untrusted one never replaces a trusted one.
+    claims: watch::Sender<Option<Claim>>,
     checks: Semaphore,
     /// Separate from those of outgoing connections, which strangers therefore cannot crowd out of the log.
     problems: Problems,
 }
 
 impl Acceptor {
-    /// Creates an acceptor, with receivers for control requests, data connections and hellos from other clusters.
-    /// Control connections will be served on the current runtime.
-    pub fn new(peers: Peers) -> (Self, mpsc::Receiver<Incoming>, PeerListener, watch::Receiver<Option<Hello>>) {
+    /// Creates an acceptor, with receivers for control requests, data connections and the claims of other clusters.
+    /// Control connections will be served on the current runtime. `configured` are the addresses in `--seeds` and
+    /// `--join`.
+    pub fn new(
+        peers: Peers,
+        configured: Vec<String>,
+    ) -> (Self, mpsc::Receiver<Incoming>, PeerListener, watch::Receiver<Option<Claim>>) {
         let (requests, incoming) = mpsc::channel(BACKLOG);
         let (data, accepted) = mpsc::channel(BACKLOG);
-        let (foreign, foreign_hellos) = watch::channel(None);
+        let (claims, claimed) = watch::channel(None);
+        let descriptors = fd_limit::for_peers(fd_limit::limit());
+        let control_max = (descriptors / 4).clamp(CONTROL_MIN, CONTROL_MAX);
+        let slots = fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS);
+        let slots = LoginSlots::new(slots, peers.local.tls.is_some());
         let acceptor = Acceptor {
             peers,
             control_runtime: Handle::current(),
-            served: Served::default(),
+            configured,
+            served: Served::new(control_max),
+            shares: Shares::new(descriptors.saturating_sub(control_max).max(DATA_MIN)),
+            slots,
             requests,
             data,
-            foreign,
+            claims,
             checks: Semaphore::new(CHECKS_MAX),
             problems: Problems::default(),
         };
-        (acceptor, incoming, PeerListener { accepted }, foreign_hellos)
+        (acceptor, incoming, PeerListener { accepted }, claimed)
     }
 
     /// Accepts connections and performs their handshakes, until the future is dropped. Strangers can keep it busy, so
     /// it must not run on the Raft thread.
     pub async fn run(self, listener: TcpListener) {
-        let (this, slots, mut handshakes) = (Arc::new(self), LoginSlots::new(SLOTS), JoinSet::new());
+        let (this, mut handshakes) = (Arc::new(self), JoinSet::new());
         loop {
             let (socket, from) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -103,7 +139,7 @@ impl Acceptor {
                     continue;
                 }
             };
-            let (slot, this) = (slots.acquire().await, Arc::clone(&this));
+            let (slot, this) = (this.slots.acquire().await, Arc::clone(&this));
             while handshakes.try_join_next().is_some() {}
             handshakes.spawn(async move {
                 match slot.run(this.handle_connection(socket, from)).await {
@@ -135,8 +171,16 @@ impl Acceptor {
             Some(tls) => tls.accept_peer(socket).await?,
             None => Stream::from(socket),
         };
+        self.slots.refund();
         let hello = handshake::receive(&mut stream).await?;
         let reply = self.reply_to(&hello);
+        let is_data = hello.purpose == Purpose::Data && reply.verdict == Verdict::Welcome;
+        // Refused before the reply, so that the other node knows that no request has been sent.
+        let too_many = || {
+            let text = "its host has too many data connections; if it is a node, raise this node's open file limit";
+            io::Error::new(io::ErrorKind::InvalidInput, text)
+        };
+        let share = is_data.then(|| self.shares.take(from.ip()).ok_or_else(too_many)).transpose()?;
         handshake::answer(&mut stream, &reply).await?;
         if reply.verdict != Verdict::Welcome {
             drop(stream);
@@ -148,9 +192,9 @@ impl Acceptor {
         }
         self.peers.learn(hello.from, &hello.address);
         let stream = stream.detach()?;
-        if hello.purpose == Purpose::Data {
+        if let Some(share) = share {
             // If the listener is gone, dropping the connection closes it.
-            let _ = self.data.send((hello, stream)).await;
+            let _ = self.data.send((hello, stream, share)).await;
             return Ok(());
         }
         let (requests, entry) = (self.requests.clone(), self.served.insert());
@@ -203,17 +247,43 @@ impl Acceptor {
                 let _ = self.peers.connect(hello.from, Purpose::Control).await;
             }
             Verdict::OtherCluster if hello.membership.cluster_id != 0 && hello.to == reply.node_id => {
-                if !self.peers.confirms(&hello).await {
-                    let reason = "it names another cluster, but no node of that cluster answers at its address";
-                    return self.log_rejection(from, reason);
-                }
-                let member = hello.address.clone();
-                if self.foreign.send_replace(Some(hello)).is_none() && reply.membership.cluster_id != 0 {
-                    tracing::error!(%member, "another cluster lists this node; there may be two clusters");
-                }
+                self.check_claim(&hello, reply.membership.cluster_id != 0, from).await;
             }
             _ => {}
         }
+    }
+
+    /// Reports that another cluster lists this node, if the sender of `hello` confirms it.
+    async fn check_claim(&self, hello: &Hello, has_cluster: bool, from: SocketAddr) {
+        if !self.peers.confirms(&hello.address, hello).await {
+            let reason = "it names another cluster, but no node of that cluster answers at its address";
+            return self.log_rejection(from, reason);
+        }
+        let mut claim = Claim { member: hello.address.clone(), is_trusted: self.peers.local.tls.is_some() };
+        // An empty node has nothing to stop, and little time before it founds a cluster.
+        if has_cluster && !claim.is_trusted {
+            for address in &self.configured {
+                if self.peers.confirms(address, hello).await {
+                    claim = Claim { member: address.clone(), is_trusted: true };
+                    break;
+                }
+            }
+        }
+        if has_cluster && self.problems.is_new(&from.ip().to_string(), "claim") {
+            tracing::error!(
+                member = %claim.member, %from,
+                "another cluster lists this node, so there may be two clusters. If that cluster is yours and this node \
+                 has lost its disk, stop this node, move its data directory away and start it with --join. Otherwise \
+                 block the sender from the peer port"
+            );
+        }
+        self.claims.send_if_modified(|latest| {
+            let replaces = claim.is_trusted || !latest.as_ref().is_some_and(|latest| latest.is_trusted);
+            if replaces {
+                *latest = Some(claim);
+            }
+            replaces
+        });
     }
 }
 

@@ -23,6 +23,7 @@ pub mod handshake;
 mod problems;
 pub mod rpc;
 mod served;
+mod shares;
 
 use parking_lot::Mutex;
 use walrus_common::level::{Level, LevelTracker};
@@ -31,16 +32,19 @@ use walrus_common::types::NodeId;
 use walrus_security::Stream;
 use walrus_security::tls::Tls;
 
-pub use self::acceptor::{Acceptor, PeerListener};
+pub use self::acceptor::{Acceptor, Claim, PeerListener};
 use self::backoff::Backoff;
 use self::compatibility::PeerLevels;
 use self::handshake::{Hello, HelloReply, Membership, Purpose, Verdict};
 use self::problems::Problems;
+use self::shares::Share;
 
 /// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for TLS and the reply to a hello together.
+/// Timeout for the reply to a hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same with the TLS handshake. The port is then paced, so 1,000 strangers in its queue are a wait of 2 seconds.
+const HANDSHAKE_TIMEOUT_TLS: Duration = Duration::from_secs(5);
 /// The message that a node logs when its node id has been taken over by another data directory.
 pub const REPLACED: &str = "another data directory has replaced this one in the cluster; \
     empty this directory and start again with --join, or choose another --node-id";
@@ -91,6 +95,8 @@ pub struct DataConnection {
     level_max: Level,
     /// Every write must be flushed; [`Stream::send`] does that.
     pub stream: Stream,
+    /// `None` if this node opened the connection.
+    _share: Option<Share>,
 }
 
 /// The identity that this node presents in handshakes.
@@ -202,7 +208,7 @@ impl Peers {
                 Ok((stream, answer)) => {
                     let (incarnation_id, generation) = (answer.incarnation_id, answer.membership.generation);
                     let level_max = answer.levels.supported.max;
-                    return Ok(DataConnection { node_id, incarnation_id, generation, level_max, stream });
+                    return Ok(DataConnection { node_id, incarnation_id, generation, level_max, stream, _share: None });
                 }
                 Err(error) => last = error,
             }
@@ -304,18 +310,18 @@ impl Peers {
         Ok(self.greet(address, &self.hello(NodeId::NONE, Purpose::Control)).await?.1)
     }
 
-    /// Returns true if the sender of `hello` answers at its address, as a member of the cluster that it has named.
-    async fn confirms(&self, hello: &Hello) -> bool {
+    /// Returns true if the node at `address` is a member of the cluster that `hello` names.
+    async fn confirms(&self, address: &str, hello: &Hello) -> bool {
         // The question must change nothing over there, so it carries no address to learn and no level to stop for.
         let question = Hello {
             membership: hello.membership,
             address: String::new(),
             levels: PeerLevels { supported: self.level().supported(), applied: Level::FIRST },
-            ..self.hello(hello.from, Purpose::Control)
+            ..self.hello(NodeId::NONE, Purpose::Control)
         };
-        let Ok((_, answer)) = self.try_greet(&hello.address, &question).await else { return false };
-        (answer.membership, answer.node_id, answer.incarnation_id)
-            == (hello.membership, hello.from, hello.incarnation_id)
+        let Ok((_, answer)) = self.try_greet(address, &question).await else { return false };
+        // The ids alone are not enough: a hello that names a fingerprint would get the same one back.
+        answer.verdict != Verdict::OtherCluster && answer.membership.cluster_id == hello.membership.cluster_id
     }
 
     fn hello(&self, to: NodeId, purpose: Purpose) -> Hello {
@@ -356,7 +362,8 @@ impl Peers {
             };
             handshake::greet(&mut stream, hello).await.map(|answer| (stream, answer))
         };
-        let greeted = tokio::time::timeout(self.backoff.scale(HANDSHAKE_TIMEOUT), greeted).await;
+        let timeout = if self.local.tls.is_some() { HANDSHAKE_TIMEOUT_TLS } else { HANDSHAKE_TIMEOUT };
+        let greeted = tokio::time::timeout(self.backoff.scale(timeout), greeted).await;
         greeted.map_err(|_| unreachable("handshake timed out".into()))?.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => {
                 PeerError::Tls { node_id, address: address.to_owned(), reason: format!("{error}. {TLS_REMEDY}") }

@@ -10,15 +10,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Maximum number of connections. A cluster needs one per node.
-const CONNECTIONS_MAX: usize = 256;
-
 /// The connections that are being served.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Served(Arc<Mutex<Table>>);
 
 #[derive(Default)]
 struct Table {
+    connections_max: usize,
     next_number: u64,
     by_number: BTreeMap<u64, Arc<Usage>>,
 }
@@ -38,10 +36,14 @@ pub(crate) struct Entry {
 }
 
 impl Served {
+    pub(crate) fn new(connections_max: usize) -> Self {
+        Served(Arc::new(Mutex::new(Table { connections_max, ..Table::default() })))
+    }
+
     /// Adds a connection, evicting another if the table is full.
     pub(crate) fn insert(&self) -> Entry {
         let mut table = self.0.lock();
-        if table.by_number.len() >= CONNECTIONS_MAX {
+        if table.by_number.len() >= table.connections_max {
             let idlest = table.by_number.iter().min_by_key(|(_, usage)| *usage.last.lock());
             let number = *idlest.expect("the table is full").0;
             table.by_number.remove(&number).expect("it was just found").evicted.notify_one();
@@ -77,7 +79,8 @@ mod tests {
 
     #[tokio::test]
     async fn unused_connections_evict_each_other_and_not_one_in_use() {
-        let served = Served::default();
+        const CONNECTIONS_MAX: usize = 8;
+        let served = Served::new(CONNECTIONS_MAX);
         let busy = served.insert();
         busy.used();
         let unused: Vec<Entry> = (0..2 * CONNECTIONS_MAX).map(|_| served.insert()).collect();

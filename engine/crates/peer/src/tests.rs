@@ -44,7 +44,7 @@ async fn a_stranger_at_a_learned_address_cannot_stop_a_node() {
     let (listener, address) = bind().await;
     let (node, stranger) = (peers(NodeId(1), "", ""), peers(NodeId(2), &address, ""));
     stranger.level().set_applied(Level(3));
-    tokio::spawn(Acceptor::new(stranger).0.run(listener));
+    tokio::spawn(Acceptor::new(stranger, Vec::new()).0.run(listener));
     node.learn(NodeId(2), &address);
     assert!(node.connect_data(NodeId(2)).await.unwrap_err().to_string().contains("feature level"));
     assert_eq!(node.level().refusal(), None);
@@ -55,7 +55,7 @@ async fn a_stranger_at_a_learned_address_cannot_stop_a_node() {
 async fn a_replaced_data_directory_is_rejected_in_both_directions() {
     let (listener, address) = bind().await;
     let here = of_generations(NodeId(1), &address, "", 1, 1);
-    tokio::spawn(Acceptor::new(here.clone()).0.run(listener));
+    tokio::spawn(Acceptor::new(here.clone(), Vec::new()).0.run(listener));
     let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
     let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
     assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
@@ -71,11 +71,11 @@ async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
     for listener_is_old in [false, true] {
         let ((listener, address), (back, back_address)) = (bind().await, bind().await);
         let (listening, calling) = (peers(NodeId(1), &address, &back_address), peers(NodeId(2), "", &address));
-        tokio::spawn(Acceptor::new(calling.clone()).0.run(back));
+        tokio::spawn(Acceptor::new(calling.clone(), Vec::new()).0.run(back));
         let (old, new) = if listener_is_old { (&listening, &calling) } else { (&calling, &listening) };
         // Bypasses the range of this node, as if it were a newer release.
         new.level().set_applied(Level(3));
-        tokio::spawn(Acceptor::new(listening.clone()).0.run(listener));
+        tokio::spawn(Acceptor::new(listening.clone(), Vec::new()).0.run(listener));
         assert!(calling.connect_data(NodeId(1)).await.unwrap_err().to_string().contains("feature level"));
         assert_eq!(old.level().refused().await.level, Level(3));
         assert_eq!(new.level().refusal(), None);
@@ -86,7 +86,7 @@ async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
 #[tokio::test]
 async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
     let (listener, address) = bind().await;
-    let (acceptor, _requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
+    let (acceptor, _requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""), Vec::new());
     tokio::spawn(acceptor.run(listener));
     let (version, purpose) = (9_u32.to_le_bytes(), (Purpose::Control as u32).to_le_bytes());
     let hello = [b"WALRPEER".as_slice(), &version, &purpose, &7_u128.to_le_bytes(), &[0; 36]].concat();
@@ -99,7 +99,7 @@ async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
 #[tokio::test]
 async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
     let (listener, address) = bind().await;
-    let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""));
+    let (acceptor, mut requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""), Vec::new());
     let node = tokio::spawn(acceptor.run(listener));
     let client = peers(NodeId(2), "", &address);
     let control = Control::spawn(client.clone(), NodeId(1));

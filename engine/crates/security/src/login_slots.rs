@@ -3,6 +3,8 @@
 //! A fixed limit alone would let strangers lock everyone out by holding all slots. So a new connection takes the slot
 //! of the oldest one. That one keeps it for at least [`GRACE`], or a flood would evict every client before it could
 //! finish.
+//!
+//! Slots bound the memory and descriptors of strangers. In secure mode a pace also bounds their CPU time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -13,18 +15,25 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce};
 use tokio::time::{Instant, sleep_until};
 
-/// The number of slots of a port.
+/// Maximum number of slots of a port.
 pub const SLOTS: usize = 1024;
 /// The time for the TLS handshake and the login together.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// The age from which a connection can be evicted.
 pub const GRACE: Duration = Duration::from_secs(1);
+/// A paced port accepts one connection per this time that then fails to log in. A shorter time gives strangers more
+/// CPU, and a longer one makes clients wait longer behind them in the kernel's queue.
+const PACE: Duration = Duration::from_millis(2);
+/// How much unused pace a port saves up for a burst of connections.
+const BURST: Duration = Duration::from_millis(500);
 
 /// The slots of one port. Clones share them.
 #[derive(Debug, Clone)]
 pub struct LoginSlots {
     free: Arc<Semaphore>,
     holders: Arc<Mutex<Holders>>,
+    /// When the pace allows the next connection, or `None` without a pace.
+    next_turn: Option<Arc<Mutex<Instant>>>,
 }
 
 #[derive(Debug, Default)]
@@ -59,14 +68,36 @@ pub enum SlotLost {
 }
 
 impl LoginSlots {
-    /// Creates `slots` slots, which is [`SLOTS`] except in tests.
-    pub fn new(slots: usize) -> Self {
-        LoginSlots { free: Arc::new(Semaphore::new(slots)), holders: Arc::default() }
+    /// Creates `slots` slots, which are handed out at a limited rate if `is_paced` is set.
+    pub fn new(slots: usize, is_paced: bool) -> Self {
+        let next_turn = is_paced.then(|| Arc::new(Mutex::new(Instant::now())));
+        LoginSlots { free: Arc::new(Semaphore::new(slots)), holders: Arc::default(), next_turn }
+    }
+
+    /// Gives back the turn of a connection that has logged in, so that the pace limits only those that fail.
+    pub fn refund(&self) {
+        if let Some(next_turn) = &self.next_turn {
+            *next_turn.lock() -= PACE;
+        }
+    }
+
+    async fn wait_for_turn(&self) {
+        let Some(next_turn) = &self.next_turn else { return };
+        let now = Instant::now();
+        let turn = {
+            let mut next_turn = next_turn.lock();
+            *next_turn = (*next_turn + PACE).max(now);
+            *next_turn
+        };
+        if turn > now + BURST {
+            sleep_until(turn - BURST).await;
+        }
     }
 
     /// Returns a slot for a connection that was just accepted, evicting another if necessary. Await this in the accept
     /// loop, so that further connections wait in the kernel's queue.
     pub async fn acquire(&self) -> LoginSlot {
+        self.wait_for_turn().await;
         // Unconstrained, because a task that has used up its budget would otherwise evict although a slot is free.
         let mut free = pin!(tokio::task::coop::unconstrained(Arc::clone(&self.free).acquire_owned()));
         let permit = loop {
@@ -142,7 +173,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_connection_evicts_only_the_oldest_and_only_after_the_grace_period() {
-        let (slots, start) = (LoginSlots::new(2), Instant::now());
+        let (slots, start) = (LoginSlots::new(2, false), Instant::now());
         assert_eq!(slots.acquire().await.run(async { 7 }).await, Ok(7));
         let oldest = tokio::spawn(slots.acquire().await.run(pending::<()>()));
         let younger = slots.acquire().await;

@@ -21,6 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use walrus_common::platform::net::{self, TcpStream};
 use walrus_security::login_slots::{LoginSlot, SlotLost};
@@ -65,8 +66,10 @@ pub(super) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
     let Some(thread) = &port.thread else {
         return admit_without_password(Stranger::new(socket.into(), host, &port), None, slot).await;
     };
-    let identified = thread.spawn(identify(net::detach(socket).ok()?, host, slot, Arc::clone(&port)));
-    let (stream, identity, slot) = identified.await.ok()??;
+    // A set, because dropping it ends the task.
+    let mut task = JoinSet::new();
+    task.spawn_on(identify(net::detach(socket).ok()?, host, slot, Arc::clone(&port)), thread);
+    let (stream, identity, slot) = task.join_next().await?.ok()??;
     let stream = stream.attach().ok()?;
     match identity {
         Identity::Given(principal) => {

@@ -7,11 +7,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
 use walrus_security::Principal;
 use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
@@ -22,19 +19,17 @@ use crate::config::Auth;
 use crate::error::{BrokerError, ErrorKind};
 use crate::server::Listener;
 
-/// A listener in secure mode accepts one connection per this time that then fails to log in. A shorter time gives
-/// strangers more CPU, and a longer one makes clients wait longer behind them in the kernel's queue.
-const PACE: Duration = Duration::from_millis(2);
-/// How much unused pace a listener saves up for a burst of connections.
-const BURST: Duration = Duration::from_millis(500);
-
-/// The thread that runs TLS handshakes and logins. Dropping it ends them.
+/// The thread that runs the TLS handshakes and logins of the client, admin and peer ports. Dropping it ends them.
 pub struct LoginThread(Option<Runtime>);
 
 impl LoginThread {
     pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("walrus-login").enable_all().build()?;
         Ok(LoginThread(Some(runtime)))
+    }
+
+    pub fn handle(&self) -> Handle {
+        self.0.as_ref().expect("the thread is running").handle().clone()
     }
 }
 
@@ -58,8 +53,6 @@ pub struct Port {
     /// `None` in open mode.
     pub(super) thread: Option<Handle>,
     slots: LoginSlots,
-    /// When the pace allows the next connection.
-    next_turn: Mutex<Instant>,
 }
 
 /// The permission to become a normal connection.
@@ -89,13 +82,12 @@ impl Drop for Seat {
 }
 
 impl Port {
-    /// Returns the port of each listener. `thread` is `None` in open mode.
-    pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, thread: Option<&LoginThread>) -> Vec<Arc<Port>> {
-        assert_eq!(thread.is_some(), broker.security.is_some(), "secure mode needs the login thread");
-        let thread = thread.map(|thread| thread.0.as_ref().expect("the thread is running").handle());
-        let spare = fd_limit::for_strangers(fd_limit::limit());
+    /// Returns the port of each listener. `login_runtime` is used only in secure mode.
+    pub fn of_all(listeners: &[Listener], broker: &Arc<Broker>, login_runtime: &Handle) -> Vec<Arc<Port>> {
+        let thread = broker.security.is_some().then_some(login_runtime);
+        let spare = fd_limit::for_client_strangers(fd_limit::limit());
         // In open mode a silent client may be a good one, so strangers can also use what admitted clients leave unused.
-        let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)));
+        let shared = LoginSlots::new(broker.connections_max.saturating_add(spare.min(SLOTS)), false);
         let own = (spare / listeners.len()).clamp(1, SLOTS);
         let port = |listener: &Listener| {
             let is_plaintext = thread.is_none() || listener.plaintext;
@@ -106,8 +98,7 @@ impl Port {
                 is_plaintext,
                 auth: listener.auth.unwrap_or(Auth::Sasl),
                 thread: thread.cloned(),
-                slots: if thread.is_some() { LoginSlots::new(own) } else { shared.clone() },
-                next_turn: Mutex::new(Instant::now()),
+                slots: if thread.is_some() { LoginSlots::new(own, true) } else { shared.clone() },
             })
         };
         listeners.iter().map(port).collect()
@@ -115,17 +106,6 @@ impl Port {
 
     /// Waits until a connection that was just accepted may begin its login phase.
     pub async fn wait_for_slot(&self) -> LoginSlot {
-        if self.thread.is_some() {
-            let now = Instant::now();
-            let turn = {
-                let mut next_turn = self.next_turn.lock();
-                *next_turn = (*next_turn + PACE).max(now);
-                *next_turn
-            };
-            if turn > now + BURST {
-                tokio::time::sleep_until(turn - BURST).await;
-            }
-        }
         self.slots.acquire().await
     }
 
@@ -151,8 +131,7 @@ impl Port {
         }
         let seat = Seat { broker: Arc::clone(broker), slot: None };
         let Some(principal) = principal else { return Ok(Admission { session: Session::open(), seat }) };
-        // The pace limits only the connections that fail.
-        *self.next_turn.lock() -= PACE;
+        self.slots.refund();
         audit::login(&principal, host, mechanism);
         Ok(Admission { session: Session::new(&broker.log, principal, host), seat })
     }

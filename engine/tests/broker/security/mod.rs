@@ -5,6 +5,7 @@ mod authorization;
 mod login;
 mod manage;
 mod modes;
+mod peer_port;
 mod quotas;
 mod strangers;
 mod tls;

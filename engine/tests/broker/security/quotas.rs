@@ -95,6 +95,22 @@ fn a_paused_connection_holds_no_memory_outlasts_the_frame_timeout_and_resumes_wh
 }
 
 #[test]
+fn a_paused_connection_ends_after_its_client_has_left() {
+    let mut node = start(&["--frame-timeout-ms", "1000"]);
+    node.set_quota(Some("a"), PRODUCE, Some(1.0));
+    let (mut admin, mut kafka) = (Wire::admin(&node.broker, &node.files), node.kafka("a"));
+    assert!(kafka.kafka(&produce(1000), 9).throttle_time_ms > 1_000_000);
+    // More than the broker reads, so that the end of the input is hidden behind unread bytes.
+    kafka.send(&frame(&produce(40_000), 9, 1));
+    drop(kafka);
+    eventually("only the connections of admin remain", || {
+        let metrics: serde_json::Value = serde_json::from_str(&admin.text("METRICS")).expect("JSON");
+        metrics["walrus"]["connections"] == 2
+    });
+    assert!(node.text("b").text("FETCH t 1 10").starts_with("OK 1 0"), "the paused request was stored");
+}
+
+#[test]
 fn a_shutdown_ends_a_pause() {
     let mut node = start(&[]);
     node.set_quota(Some("a"), PRODUCE, Some(1.0));

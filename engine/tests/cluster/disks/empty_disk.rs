@@ -64,7 +64,13 @@ fn a_wiped_first_node_rejoins_even_without_the_join_flag() {
 
 #[test]
 fn a_wiped_first_node_that_founded_a_new_cluster_stops_when_the_old_one_returns() {
-    let mut cluster = Cluster::start(3);
+    for is_secure in [false, true] {
+        stop_a_second_cluster(is_secure);
+    }
+}
+
+fn stop_a_second_cluster(is_secure: bool) {
+    let mut cluster = if is_secure { Cluster::start_secure(3, &[]) } else { Cluster::start_open(3, &[]) };
     cluster.register("t", &[]);
     cluster.client(1).put("t", b"x").expect("PUT");
     cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).kill());
@@ -74,6 +80,13 @@ fn a_wiped_first_node_that_founded_a_new_cluster_stops_when_the_old_one_returns(
     cluster.node_mut(1).wait_until_serving();
     cluster.start_node(2);
     cluster.start_node(3);
+    if !is_secure {
+        // The others could be strangers until `--join` names them.
+        eventually("node 1 logs the conflict", || cluster.node(1).log().contains("another cluster lists this node"));
+        cluster.node_mut(1).wait_until_serving();
+        cluster.node_mut(1).kill();
+        cluster.start_node(1);
+    }
     assert!(
         !cluster.node_mut(1).wait_for_exit().success(),
         "node 1 must exit with an error when its old cluster contacts it"

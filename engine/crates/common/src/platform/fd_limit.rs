@@ -1,7 +1,8 @@
 //! Divides the process's file descriptor limit among segment files, the node's other needs and client connections.
 //!
 //! ```text
-//! limit   │ segment files: a quarter, at most 4,096 │ other files and peers │ clients: the rest, an eighth of it before login │
+//! limit   │ segment files: a quarter, at most 4,096 │ the node: 256 │ incoming connections: the rest │
+//! rest    │ before login: an eighth, at most 4,096 │ from peers: an eighth, at most 8,192 │ clients   │
 //! ```
 //! Clients get a fixed share, so that too many connections cannot prevent the node from opening a file.
 
@@ -9,9 +10,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Maximum number of descriptors for segment files.
 const FILES_MAX: u64 = 4096;
-/// Maximum number of descriptors kept for clients that have not logged in.
+/// Maximum number of descriptors kept for connections that have not logged in.
 const STRANGERS_MAX: usize = 4096;
-/// Descriptors reserved for listeners, the journal, metadata, peers, the admin port and briefly opened files.
+/// Maximum number of descriptors kept for connections from other nodes.
+const PEERS_MAX: usize = 8192;
+/// Descriptors reserved for listeners, the journal, metadata, outgoing connections, the admin port and other files.
 const NODE: u64 = 256;
 
 /// Raises the soft limit to the hard limit. Shells and systemd keep it low for programs that use `select`, which Walrus
@@ -34,15 +37,29 @@ pub fn for_files(limit: u64) -> usize {
 
 /// Returns how many of `limit` descriptors may be used for clients that have logged in, which is at least one.
 pub fn for_clients(limit: u64) -> usize {
-    for_client_ports(limit).saturating_sub(for_strangers(limit)).max(1)
+    for_connections(limit).saturating_sub(for_strangers(limit) + for_peers(limit)).max(1)
 }
 
-/// Returns how many of `limit` descriptors are kept for clients that have not logged in, which is at least one.
-pub fn for_strangers(limit: u64) -> usize {
-    (for_client_ports(limit) / 8).clamp(1, STRANGERS_MAX)
+/// Returns how many of `limit` descriptors are kept for connections from other nodes.
+pub fn for_peers(limit: u64) -> usize {
+    (for_connections(limit) / 8).min(PEERS_MAX)
 }
 
-fn for_client_ports(limit: u64) -> usize {
+/// Returns how many of `limit` descriptors all client ports together keep for connections that have not logged in.
+pub fn for_client_strangers(limit: u64) -> usize {
+    for_strangers(limit) / 2
+}
+
+/// Returns the same for the admin port, and for the peer port. It is at least one.
+pub fn for_port_strangers(limit: u64) -> usize {
+    for_strangers(limit) / 4
+}
+
+fn for_strangers(limit: u64) -> usize {
+    (for_connections(limit) / 8).clamp(4, STRANGERS_MAX)
+}
+
+fn for_connections(limit: u64) -> usize {
     let taken = for_files(limit) as u64 + NODE.min(limit / 4);
     usize::try_from(limit.saturating_sub(taken)).unwrap_or(usize::MAX)
 }
@@ -58,7 +75,7 @@ mod tests {
             assert!(clients >= 1 && files >= 8);
             assert!(limit < 20 || clients < limit - files, "{limit}: {files} files, {clients} clients");
         }
-        assert_eq!((for_clients(1024), for_strangers(1024)), (448, 64));
+        assert_eq!((for_clients(1024), for_strangers(1024), for_peers(1024)), (384, 64, 64));
         assert!(for_clients(1 << 20) > 1_000_000);
     }
 }

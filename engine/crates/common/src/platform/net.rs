@@ -12,8 +12,8 @@ use std::os::fd::AsFd;
 
 #[cfg(not(feature = "sim"))]
 pub use real::{
-    DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_received,
-    read_into, reset_on_close, shutdown_write,
+    DetachedListener, DetachedStream, attach, attach_listener, bind, bind_detached, connect, detach, has_peer_closed,
+    has_received, read_into, reset_on_close, shutdown_write,
 };
 #[cfg(not(feature = "sim"))]
 pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -44,6 +44,8 @@ pub use crate::sim::net::bind_detached;
 pub use crate::sim::net::connect;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::detach;
+#[cfg(feature = "sim")]
+pub use crate::sim::net::has_peer_closed;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::has_received;
 #[cfg(feature = "sim")]
@@ -119,6 +121,8 @@ mod real {
     use std::io;
     use std::net::SocketAddr;
     use std::os::fd::AsFd;
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
     use std::time::Duration;
 
     use bytes::BufMut;
@@ -176,6 +180,7 @@ mod real {
     /// Listens at `host:port` without registering the socket with a runtime.
     pub async fn bind_detached(address: &str) -> io::Result<DetachedListener> {
         let listener = DetachedListener::bind(address)?;
+        SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
         unpace_loopback(&listener, listener.local_addr()?.ip());
         keep_alive(&listener);
         Ok(listener)
@@ -232,6 +237,12 @@ mod real {
         // A read makes the kernel announce the larger window at once.
         let _ = SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]);
         false
+    }
+
+    /// Returns true if the other side is known to have ended its output, even if some of that is still unread.
+    pub fn has_peer_closed(stream: &TcpStream) -> bool {
+        let ready = pin!(stream.ready(Interest::READABLE)).poll(&mut Context::from_waker(Waker::noop()));
+        matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed())
     }
 
     /// Makes the stream send a TCP reset when it is dropped. If the system refuses, it closes in the usual way.

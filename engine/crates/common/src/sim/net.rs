@@ -58,6 +58,11 @@ pub fn has_received(_stream: &TcpStream, _bytes: usize) -> bool {
     false
 }
 
+/// Returns false, because a simulated stream shows its end only to a read.
+pub fn has_peer_closed(_stream: &TcpStream) -> bool {
+    false
+}
+
 /// Does nothing: simulated clients treat a reset and an orderly close alike.
 pub fn reset_on_close(_stream: &TcpStream) {}
 
