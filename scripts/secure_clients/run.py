@@ -252,7 +252,7 @@ def kafka_acls_agrees_with_walrus_cli(cluster: Cluster) -> None:
 
 def kafka_configs_agrees_with_walrus_cli(cluster: Cluster) -> None:
     def configs(*arguments):
-        return cluster.tool("kafka.admin.ConfigCommand", "--entity-type", "users", *arguments)
+        return cluster.tool("org.apache.kafka.tools.ConfigCommand", "--entity-type", "users", *arguments)
 
     bob = replace(cluster.admin, mechanism="SCRAM-SHA-512", user="bob", password=cluster.new_password())
     configs("--alter", "--entity-name", "bob", "--add-config", f"SCRAM-SHA-512=[password={bob.password}]")

@@ -90,7 +90,9 @@ impl Session {
     ) -> io::Result<()> {
         self.receive(&mut &mut [0_u8; 0][..], 0, recv)?;
         if self.has_ended && self.is_handshaking() {
-            let text = "the other side closed the connection during the TLS handshake; check that it uses TLS";
+            // aiokafka sends no alert when it rejects a certificate.
+            let text = "the other side closed the connection during the TLS handshake; check that it uses TLS, and \
+                        that it trusts the issuing CA";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         }
         Ok(())
