@@ -77,6 +77,17 @@ fn a_wrong_password_is_answered_late_and_logged_without_the_password() {
 }
 
 #[test]
+fn the_log_does_not_blame_the_password_for_a_repeated_nonce() {
+    let (files, broker) = start(&[]);
+    let mut wire = Wire::tls(broker.address, &files.client_tls());
+    wire.handshake("SCRAM-SHA-256");
+    let challenge = wire.authenticate("n,,n=admin,r=abc").auth_bytes;
+    let nonce = str::from_utf8(&challenge[2..]).expect("text").split(',').next().expect("a nonce");
+    assert_eq!(wire.authenticate(format!("c=biws,r=abc{nonce},p=AAAA")).error_code, 58);
+    broker.logged("librdkafka");
+}
+
+#[test]
 fn any_other_request_before_the_login_ends_the_connection() {
     let (files, broker) = start(&[]);
     let connect = || Wire::tls(broker.address, &files.client_tls());

@@ -71,6 +71,8 @@ const WRONG_PASSWORD: &str =
 const UNKNOWN_USER: &str = "the user does not exist; create it with `walrus-cli user create`";
 const NO_CREDENTIAL: &str = "the user has no credential for this SCRAM mechanism; add one, or use the other mechanism";
 const OTHER_IDENTITY: &str = "the client asked to act as another user; remove its authorization id";
+const REPEATED_NONCE: &str =
+    "the client repeated its SCRAM nonce, as librdkafka does up to 2.6.0; upgrade it, or use PLAIN over TLS";
 
 fn failed(user: &str, reason: &'static str) -> LoginError {
     LoginError { user: Some(user.chars().take(CLAIMED_CHARS_MAX).collect()), reason }
@@ -166,7 +168,8 @@ pub struct SaslServer {
 
 enum State {
     Started(Mechanism),
-    Challenged(Box<(ServerExchange, Candidate)>),
+    /// The string is the nonce of the challenge.
+    Challenged(Box<(ServerExchange, Candidate, String)>),
     Ended,
 }
 
@@ -195,12 +198,15 @@ impl SaslServer {
                 let candidate = self.logins.candidate(&scram_user(message)?, Some(scram), access);
                 let (exchange, reply) =
                     ServerExchange::start(candidate.credentials[0].clone(), message).ok_or(MALFORMED)?;
-                self.state = State::Challenged(Box::new((exchange, candidate)));
+                let nonce = attributes(&reply).as_deref().and_then(nonce_of).ok_or(MALFORMED)?.to_owned();
+                self.state = State::Challenged(Box::new((exchange, candidate, nonce)));
                 Ok(Step { reply, principal: None })
             }
             State::Challenged(challenged) => {
-                let (exchange, candidate) = *challenged;
-                attributes(message).ok_or(MALFORMED)?;
+                let (exchange, candidate, nonce) = *challenged;
+                if repeats_nonce(&attributes(message).ok_or(MALFORMED)?, &nonce) {
+                    return Err(failed(&candidate.name, REPEATED_NONCE));
+                }
                 let reply = exchange.finish(message);
                 let principal = candidate.conclude(reply.is_some())?;
                 Ok(Step { reply: reply.unwrap_or_default(), principal: Some(principal) })
@@ -218,6 +224,16 @@ fn check_authorization_id(id: &str, user: &str) -> Result<(), LoginError> {
 fn attributes(message: &[u8]) -> Option<Vec<(&str, &str)>> {
     let parts = str::from_utf8(message).ok()?.split(',');
     parts.map(|part| part.split_once('=').filter(|(key, _)| key.len() == 1)).collect()
+}
+
+fn nonce_of<'a>(attributes: &[(&str, &'a str)]) -> Option<&'a str> {
+    attributes.iter().find(|(key, _)| *key == "r").map(|(_, nonce)| *nonce)
+}
+
+/// Returns true if the client has put something before the challenge's nonce. The library rejects that too, but the
+/// log would then blame the password.
+fn repeats_nonce(answer: &[(&str, &str)], nonce: &str) -> bool {
+    nonce_of(answer).is_some_and(|sent| sent != nonce && sent.ends_with(nonce))
 }
 
 /// Returns the user that the client's first SCRAM message names.
