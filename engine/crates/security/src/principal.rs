@@ -54,6 +54,12 @@ pub fn check_user_name(name: &str) -> Result<(), SecurityError> {
         (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic()),
         "a user name must be 1 to 255 printable ASCII characters, without spaces",
     )?;
+    // Such a user would share the ACLs and quotas of a certificate. Subjects begin with a keyword or a numeric OID.
+    let is_attribute = |key: &str| key.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'.'));
+    require(
+        !name.split_once('=').is_some_and(|(key, _)| is_attribute(key)),
+        "names such as CN=alice are reserved for the subjects of client certificates; choose another user name",
+    )?;
     require(
         ![Principal::ADMIN, Principal::ANONYMOUS, "*"].contains(&name),
         "the user names admin, ANONYMOUS and * are reserved; the password of admin is in the file admin.password",

@@ -64,7 +64,7 @@ fn a_full_table_accepts_only_changes_to_existing_entries() {
 
 #[test]
 fn reserved_and_unprintable_user_names_are_invalid() {
-    for name in ["", "admin", "ANONYMOUS", "*", "a b", "a\n", "é", &"a".repeat(256)] {
+    for name in ["", "admin", "ANONYMOUS", "*", "CN=a", "2.5.4.5=#0c0137", "a b", "a\n", "é", &"a".repeat(256)] {
         assert!(set(name, Scram::Sha256).validate().is_err(), "{name}");
     }
     assert_eq!(set("a=b,c@example.com", Scram::Sha256).validate(), Ok(()));
