@@ -65,6 +65,10 @@ impl<'a> Stranger<'a> {
     /// Reads more input. Returns `None` at its end.
     async fn read(&mut self) -> Option<()> {
         loop {
+            if self.stream.is_tls() {
+                // A few bytes can take long to decrypt, and `readable` does not yield while the client keeps sending.
+                tokio::task::yield_now().await;
+            }
             self.stream.readable().await.ok()?;
             match self.try_read() {
                 Ok(bytes) => return (bytes > 0).then_some(()),

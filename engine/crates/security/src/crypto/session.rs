@@ -16,6 +16,9 @@ use crate::tls::NODE_NAME;
 
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 128 << 10;
+/// Maximum input between two pieces of plaintext, which must fit a handshake. Without a limit, a stream of records
+/// that carry no data would keep [`Session::read`] from returning.
+const OVERHEAD_BYTES_MAX: usize = 128 << 10;
 
 thread_local! {
     static CIPHERTEXT: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES_MAX].into());
@@ -116,6 +119,10 @@ impl Session {
                 let decrypted = state.plaintext_bytes_to_read();
                 let held = (self.undecrypted_bytes + fed).saturating_sub(decrypted);
                 self.undecrypted_bytes = if decrypted > 0 { held.min(fed) } else { held };
+                if self.undecrypted_bytes > OVERHEAD_BYTES_MAX {
+                    let text = "the other side sent too many TLS records without data; check its TLS library";
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                }
                 let mut reader = self.connection.reader();
                 while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
                     let (length, (now, later)) = (chunk.len(), chunk.split_at(left.min(chunk.len())));
