@@ -120,7 +120,9 @@ fn misplaced_sasl_requests_get_the_error_codes_of_kafka() {
     let open = Broker::start();
     let mut wire = Wire::plain(open.address);
     assert_eq!((wire.handshake("PLAIN").error_code, wire.authenticate("x").error_code), (34, 34));
-    assert!(!Wire::plain(open.address).text("AUTH admin hunter2").contains("hunter2"));
+    for auth in ["AUTH admin hunter2", "AUTH\tadmin\thunter2"] {
+        assert!(Wire::plain(open.address).text(auth).ends_with("its listener does not use passwords"));
+    }
 }
 
 #[test]

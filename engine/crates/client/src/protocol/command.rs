@@ -421,6 +421,10 @@ fn unknown_verb(word: &str) -> String {
     if Verb::from_name(&upper).is_some() {
         return format!("verbs are upper case: {upper}");
     }
+    // The word may include the password, if something other than a space precedes it.
+    if upper.starts_with("AUTH") {
+        return "this connection has already logged in, or its listener does not use passwords".to_owned();
+    }
     let mut text = format!("there is no verb `{}`; there are", clip(word));
     for verb in Verb::ALL {
         // Writing to a `String` cannot fail.
