@@ -45,6 +45,11 @@ impl MemoryBudget {
         self.used_bytes() > self.limit_bytes / 2
     }
 
+    /// Returns true while the buffer of [`MemoryBudget::try_take_overdraft`] is taken.
+    pub fn is_overdrawn(&self) -> bool {
+        self.overdraft_bytes.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns true if `bytes` more leave half of the budget free. Memory that is held during a wait for a client or
     /// for a partition leader must pass this test, so that the other half stays available to requests that make
     /// progress.

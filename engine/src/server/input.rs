@@ -124,6 +124,11 @@ impl Input {
         self.buffer.is_some()
     }
 
+    /// Returns true if the partial frame, which lacks `missing` bytes, is too large to wait in the stash.
+    pub fn needs_buffer(&self, missing: usize) -> bool {
+        self.bytes().len() + missing > STASH_BYTES_MAX
+    }
+
     /// Releases the buffer if its unhandled bytes fit in the stash.
     pub fn release_memory(&mut self) {
         let rest = self.end - self.start;
@@ -150,7 +155,7 @@ impl Input {
         let wanted = missing.clamp(1, READ_BYTES_MIN);
         if self.buffer.is_none() || rest + wanted > length {
             let bytes = (2 * length.max(rest)).min(rest + missing).max(rest + wanted);
-            let is_small = rest == 0 || rest + missing <= STASH_BYTES_MAX;
+            let is_small = rest == 0 || !self.needs_buffer(missing);
             let kept_free = if self.is_at_first_request { buffers.limit_bytes() / 4 } else { 0 };
             if (is_small || buffers.has_spare(bytes + kept_free)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;

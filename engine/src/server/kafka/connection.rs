@@ -96,10 +96,6 @@ impl<'a> Request<'a> {
                 format!("unsupported request: API key {key}, version {version}"),
             ))
         })?;
-        if api != Api::Produce && bytes.len() > NON_PRODUCE_BYTES_MAX {
-            let text = format!("requests other than Produce are limited to {NON_PRODUCE_BYTES_MAX} bytes");
-            return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));
-        }
         // The client id always has the plain encoding.
         let client_id = body.read()?;
         (body.version, body.encoding) = (version, encoding);
@@ -243,6 +239,12 @@ impl Connection {
                     format!("invalid request size of {bytes_announced} bytes; --request-memory-bytes allows {most}");
                 Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text))
             })?;
+        // Checked as soon as the API key has arrived, so that such a request takes no memory.
+        let has_key = bytes.len() >= PREFIX_BYTES + size_of::<Api>();
+        if end > PREFIX_BYTES + NON_PRODUCE_BYTES_MAX && has_key && !starts_with_produce(bytes) {
+            let text = format!("requests other than Produce are limited to {NON_PRODUCE_BYTES_MAX} bytes");
+            return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));
+        }
         self.channel.missing = end.saturating_sub(bytes.len());
         Ok((end <= bytes.len()).then_some(end))
     }

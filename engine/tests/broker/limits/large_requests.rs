@@ -1,5 +1,8 @@
 //! Partially received requests that together exceed the memory budget.
 
+use std::io::Read;
+use std::time::{Duration, Instant};
+
 use walrus_testkit::eventually;
 use walrus_testkit::text::{RawClient, frame};
 
@@ -18,7 +21,7 @@ fn partially_received_requests_do_not_deadlock() {
     let broker = TestBroker::start_with(|config| {
         config.max_frame_bytes = FRAME_BYTES;
         config.request_memory_bytes = 4 * FRAME_BYTES;
-        config.frame_timeout_ms = 10_000;
+        config.frame_timeout_ms = 600_000;
     });
     let mut observer = broker.client();
     observer.call("REGISTER t");
@@ -45,4 +48,40 @@ fn partially_received_requests_do_not_deadlock() {
         assert_eq!(reply.join().expect("it has a reply"), "OK");
     }
     eventually("the memory is released", || used() < 1 << 20);
+}
+
+/// Without the limit on stalls, these clients would take turns to hold the memory for a whole frame timeout each.
+#[test]
+fn stalled_frames_give_way_to_a_large_request() {
+    const FRAME_TIMEOUT: Duration = Duration::from_secs(20);
+    let broker = TestBroker::start_with(|config| {
+        config.request_memory_bytes = 4 * FRAME_BYTES;
+        config.frame_timeout_ms = FRAME_TIMEOUT.as_millis() as u64;
+    });
+    let mut client = broker.client();
+    client.call("REGISTER t");
+    let request = frame(&[b"PUT t ".as_slice(), &vec![b'x'; RECORD_BYTES]].concat());
+    let mut stalled: Vec<RawClient> = (0..100).map(|_| broker.client()).collect();
+    for client in &mut stalled {
+        assert_eq!(client.call("PING"), "OK");
+    }
+    let began = Instant::now();
+    stalled.iter_mut().for_each(|client| client.send_bytes(&request[..20 << 10]));
+    let mut used = || client.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number");
+    eventually("the memory is overdrawn", || used() > 20 << 20);
+    client.send_bytes(&request);
+    assert_eq!(client.receive(), b"OK");
+    let mut timeouts = || client.json("METRICS")["walrus"]["deadlines_missed"].as_u64().expect("a number");
+    eventually("a stalled client is disconnected", || timeouts() > 0);
+    assert!(began.elapsed() < FRAME_TIMEOUT);
+}
+
+#[test]
+fn an_oversized_kafka_request_is_rejected_before_it_has_arrived() {
+    let broker = TestBroker::start();
+    let mut client = broker.client();
+    // The start of a `Metadata` request of 100 MiB.
+    client.send_bytes(&[(100_u32 << 20).to_be_bytes().as_slice(), &[0, 3], &vec![0; 20 << 10]].concat());
+    client.stream.set_read_timeout(Some(Duration::from_secs(10))).expect("the timeout is valid");
+    assert_eq!(client.stream.read(&mut [0]).expect("the broker closes the connection"), 0);
 }

@@ -4,6 +4,9 @@
 //! A connection's memory is bounded regardless of what the client does. A client that stops in the middle of a frame,
 //! stops reading its replies or stays idle is disconnected after a timeout.
 
+mod frame_timer;
+mod timeouts;
+
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::IpAddr;
@@ -18,6 +21,7 @@ use tokio::time::{Instant, Sleep};
 use walrus_common::platform::net::{CAN_SEND_FILES, reset_on_close};
 use walrus_security::Stream;
 
+use self::frame_timer::FrameTimer;
 use super::input::{Filled, Input};
 use super::login::{Admitted, Port, Seat};
 use super::output::Output;
@@ -25,7 +29,7 @@ use super::reply_memory::ReplyMemory;
 use crate::access::Session;
 use crate::access::quotas::Meter;
 use crate::broker::{Broker, RETRY_INTERVAL};
-use crate::error::{BrokerError, ErrorKind};
+use crate::error::BrokerError;
 use crate::log::append::Blocked;
 use crate::log::lifecycle::producer_replay::load;
 use crate::log::partition::Partition;
@@ -34,8 +38,6 @@ use crate::log::partition::Partition;
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 /// The same delay for a connection's first request, so that a crowd of new connections costs little CPU time.
 const FIRST_REQUEST_PAUSE: Duration = Duration::from_millis(200);
-/// The frame timeout restarts after this many bytes, so that a large frame can arrive over a slow link.
-const STRIDE_BYTES: usize = 4 << 20;
 /// A connection lets other tasks run after it has read this many bytes. A fast client's socket is never empty.
 const YIELD_BYTES: usize = 256 << 10;
 /// How long a closing connection waits for the client to read its last replies.
@@ -106,10 +108,8 @@ pub(super) struct Channel<O> {
     pub(super) pending_responses: O,
     /// Bytes still missing from the partial frame at the front of the input.
     pub(super) missing: usize,
-    /// When the partial frame started, or last grew by [`STRIDE_BYTES`].
-    frame_since: Option<Instant>,
-    /// Size of the partial frame at `frame_since`.
-    frame_bytes: usize,
+    /// `None` unless there is a partial frame.
+    frame: Option<FrameTimer>,
     last_request: Instant,
     /// Bytes read since the last yield for [`YIELD_BYTES`].
     bytes_since_yield: usize,
@@ -134,8 +134,7 @@ impl<O: PendingResponses> Channel<O> {
             output: Output::default(),
             pending_responses: O::default(),
             missing: 0,
-            frame_since: Some(since),
-            frame_bytes: 0,
+            frame: Some(FrameTimer::start(since, 0)),
             last_request: Instant::now(),
             bytes_since_yield: 0,
             serving: false,
@@ -229,8 +228,8 @@ impl<O: PendingResponses> Channel<O> {
 
     /// Restarts the frame timeout. The client is not at fault for the time in which the broker does not read.
     fn reset_frame_timer(&mut self) {
-        if self.frame_since.is_some() {
-            self.frame_since = Some(Instant::now());
+        if let Some(frame) = &mut self.frame {
+            frame.restart();
         }
     }
 
@@ -264,48 +263,6 @@ impl<O: PendingResponses> Channel<O> {
         self.check_deadline(cx)
     }
 
-    fn check_deadline(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
-        let Some(deadline) = self.deadline() else { return Ok(()) };
-        // Resetting the timer for every later deadline would be costly, so it is moved forward only when it fires.
-        if deadline < self.timer.deadline() {
-            self.timer.as_mut().reset(deadline);
-        }
-        while self.timer.as_mut().poll(cx).is_ready() {
-            if deadline <= Instant::now() {
-                self.broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
-                return Err(self.timeout_reason());
-            }
-            self.timer.as_mut().reset(deadline);
-        }
-        Ok(())
-    }
-
-    /// Returns the earliest time at which the client times out.
-    fn deadline(&self) -> Option<Instant> {
-        let frame = Duration::from_millis(self.broker.log.config.frame_timeout_ms);
-        let idle = Duration::from_millis(self.broker.log.config.idle_timeout_ms);
-        let unsent = self.output.blocked_since().map(|since| {
-            if self.allows_slow_reader && !self.broker.replies.is_scarce() {
-                // Check again after one frame timeout, because memory may have become scarce by then.
-                (Instant::now() + frame).min(since + idle)
-            } else {
-                since + frame
-            }
-        });
-        let unfinished = self.frame_since.filter(|_| !self.serving).map(|since| since + frame);
-        let quiet = (!self.serving && self.pending_responses.is_empty()).then_some(self.last_request + idle);
-        [unsent, unfinished, quiet].into_iter().flatten().min()
-    }
-
-    #[cold]
-    fn timeout_reason(&self) -> Close {
-        if self.frame_since.is_some() && self.output.blocked_since().is_none() {
-            let text = format!("the frame was not complete within {} ms", self.broker.log.config.frame_timeout_ms);
-            return Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text));
-        }
-        Close::Deadline
-    }
-
     /// Moves the input out, so that requests can borrow from it while the channel is mutated. Return it with
     /// [`Channel::restore_input`].
     pub(super) fn take_input(&mut self) -> Input {
@@ -318,11 +275,10 @@ impl<O: PendingResponses> Channel<O> {
         self.serving = false;
         self.input = input;
         let bytes = self.input.bytes().len();
-        if bytes == 0 {
-            self.frame_since = None;
-        } else if frames || self.frame_since.is_none() || bytes >= self.frame_bytes + STRIDE_BYTES {
-            self.frame_since = Some(Instant::now());
-            self.frame_bytes = bytes;
+        match &mut self.frame {
+            _ if bytes == 0 => self.frame = None,
+            Some(frame) if !frames => frame.advance(bytes),
+            _ => self.frame = Some(FrameTimer::start(Instant::now(), bytes)),
         }
         if frames {
             self.last_request = Instant::now();
@@ -475,7 +431,7 @@ impl<O: PendingResponses> Channel<O> {
 
     /// Ends the connection after a protocol violation, once the client has had a chance to read its pending replies.
     pub(super) async fn close_after_error(&mut self) -> Result<(), Close> {
-        self.frame_since = None;
+        self.frame = None;
         self.last_request = Instant::now();
         self.drain_and_send().await?;
         close_gracefully(&mut self.stream).await;
