@@ -65,9 +65,7 @@ pub struct LoginError {
 
 const MALFORMED: LoginError =
     LoginError { user: None, reason: "the SASL message is malformed; check the client's SASL settings" };
-/// Old versions of librdkafka repeat their nonce, which rsasl reports like a wrong proof. Distributions still ship them.
-const WRONG_PASSWORD: &str =
-    "the password is wrong; correct it (with SCRAM, librdkafka 2.6.0 and older always fail like this and need PLAIN)";
+const WRONG_PASSWORD: &str = "the password is wrong; correct it in the client";
 const UNKNOWN_USER: &str = "the user does not exist; create it with `walrus-cli user create`";
 const NO_CREDENTIAL: &str = "the user has no credential for this SCRAM mechanism; add one, or use the other mechanism";
 const OTHER_IDENTITY: &str = "the client asked to act as another user; remove its authorization id";
