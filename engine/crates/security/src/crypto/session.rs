@@ -76,7 +76,8 @@ impl Session {
             return Ok((bytes, false));
         }
         loop {
-            let (bytes, is_drained) = self.receive(buffer, room, &mut recv)?;
+            // A caller discards what a failed read has delivered, so the plaintext behind that would follow a gap.
+            let (bytes, is_drained) = self.receive(buffer, room, &mut recv).inspect_err(|_| self.received.clear())?;
             if bytes > 0 || self.has_ended {
                 return Ok((bytes, is_drained && !self.is_readable()));
             }
