@@ -88,7 +88,7 @@ CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PO
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build lint clean test test-slow test-sim test-tla test-drivers test-harness test-kafka-clients \
-  test-secure-clients dist test-deploy test-examples test-upgrade \
+  test-secure-clients dist test-deploy test-examples test-upgrade fuzz \
   sim sim-bugs trace-check tlc tlc-small tlc-deep tlc-mutants \
   harness probe bench-all bench-baseline bench-micro publish \
   cluster-bootstrap cluster-status cluster-kill cluster-restart cluster-down cluster-test cluster-idle \
@@ -126,6 +126,13 @@ sim: ## Simulate a three-node cluster: SEEDS=1000, or SEED=42 TRACE=1, or BUG=<n
 
 sim-bugs: ## Inject each known bug in turn; the simulation must find it within 1,000 seeds
 	$(SIM_LONG) -- --bugs
+
+# The wrapper changes the generated code without cargo's knowledge, so this build gets its own directory. It starts
+# from the workspace's lock file, so that it tests the versions that the broker uses.
+fuzz: ## Fuzz each parser for SECONDS=60, or ONLY=<target>; SAVE=1 updates the corpus (needs C++ and Python)
+	cp Cargo.lock fuzz/Cargo.lock
+	CARGO_TARGET_DIR=$(TARGET)/fuzz RUSTC_WRAPPER="$(CURDIR)/fuzz/instrument.sh" cargo build --manifest-path fuzz/Cargo.toml
+	python3 fuzz/run.py $(TARGET)/fuzz/debug/walrus-fuzz $(TARGET)/fuzz/inputs $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(SAVE),--save)
 
 test-tla:
 	cd scripts && python3 -m unittest -q test_tlc

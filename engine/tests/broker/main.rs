@@ -5,6 +5,7 @@ mod support;
 
 mod admin;
 mod config;
+mod fuzz;
 mod kafka;
 mod layers;
 mod lifecycle;

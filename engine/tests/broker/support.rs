@@ -1,8 +1,10 @@
 //! An in-process test broker.
 
 use std::net::SocketAddr;
+use std::panic;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tempfile::TempDir;
 use walrus_common::platform::Platform;
@@ -108,4 +110,20 @@ impl Drop for TestBroker {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Installs a hook that counts panics in `src/` outside the test kit, which excludes the assertions of other tests.
+pub fn count_panics() -> &'static AtomicUsize {
+    static PANICS: AtomicUsize = AtomicUsize::new(0);
+    let before = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        if info
+            .location()
+            .is_some_and(|location| location.file().contains("src/") && !location.file().contains("testkit/"))
+        {
+            PANICS.fetch_add(1, Ordering::Relaxed);
+        }
+        before(info);
+    }));
+    &PANICS
 }

@@ -50,3 +50,10 @@ impl SecurityError {
 fn require(condition: bool, problem: &str) -> Result<(), SecurityError> {
     if condition { Ok(()) } else { Err(SecurityError::new(problem)) }
 }
+
+/// Returns the subject of a certificate in DER format, without verifying it. This is only for the fuzz targets.
+#[doc(hidden)]
+#[cfg(feature = "generate")]
+pub fn certificate_subject(der: &[u8]) -> Option<String> {
+    crypto::Details::parse(der).map(|details| details.subject)
+}

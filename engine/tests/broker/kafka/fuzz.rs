@@ -4,9 +4,9 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
+use std::thread;
 use std::time::Duration;
-use std::{panic, thread};
 
 use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
@@ -26,7 +26,7 @@ use walrus_testkit::frames::{batch, frame, idempotent_batch, name, produce_reque
 use walrus_testkit::text::RawClient;
 
 use super::client::fetch_request;
-use crate::support::TestBroker;
+use crate::support::{TestBroker, count_panics};
 
 /// Enough to cover every request type within a few seconds.
 const CASES: u64 = 3_000;
@@ -133,22 +133,6 @@ fn skip_reply(stream: &mut TcpStream) -> io::Result<()> {
     let length = u64::from(u32::from_be_bytes(length));
     let read = io::copy(&mut stream.take(length), &mut io::sink())?;
     if read < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
-}
-
-/// Installs a hook that counts panics in `src/` outside the test kit, which excludes the assertions of other tests.
-fn count_panics() -> &'static AtomicUsize {
-    static PANICS: AtomicUsize = AtomicUsize::new(0);
-    let before = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        if info
-            .location()
-            .is_some_and(|location| location.file().contains("src/") && !location.file().contains("testkit/"))
-        {
-            PANICS.fetch_add(1, Ordering::Relaxed);
-        }
-        before(info);
-    }));
-    &PANICS
 }
 
 #[test]
