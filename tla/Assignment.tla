@@ -17,7 +17,7 @@ EXTENDS Integers, Sequences
 CONSTANTS
     Members, Partitions,
     MaxEpoch,       \* bound on target assignments
-    MaxReconnects,  \* bound on connections that members abandon with a heartbeat under way
+    MaxReconnects,  \* bound on connections that members abandon with a heartbeat in flight
     MaxExpiries,    \* bound on expired sessions
     MaxChanges      \* bound on coordinator changes
 

@@ -20,9 +20,9 @@ EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
     Partitions, Groups,
-    Careless,           \* whether the client may abort with a write under way and keep its epoch
+    Careless,           \* whether the client may abort with a write in flight and keep its epoch
     MaxTransactions,    \* bound on the client's transactions
-    MaxReconnects,      \* bound on connections that the client abandons with a request under way
+    MaxReconnects,      \* bound on connections that the client abandons with a request in flight
     MaxTimeouts,        \* bound on aborts that bump the epoch: a timeout, or InitProducerId of a new instance
     MaxChanges,         \* bound on coordinator changes
     MaxRollovers,       \* bound on new segments of participants, by rollover or failover
@@ -30,14 +30,14 @@ CONSTANTS
 
 VARIABLES
     client,     \* [t, epoch, step, outcome, connection, pending]; connections are numbered as they are accepted
-    requests,   \* Add and EndTxn requests under way; `checked` is set once the handler has begun
+    requests,   \* Add and EndTxn requests in flight; `checked` is set once the handler has begun
     responses,  \* responses that wait until the first `after` entries of the coordinator's log are committed
     log,        \* the coordinator's log; each entry is the whole state
     committed,  \* number of committed entries
     memory,     \* what a coordinator change drops: the connection rule's state and the confirmed markers
     named,      \* the segment that the coordinator has read for its next marker; 0: none
     markers,    \* marker requests; they stay, so each can arrive late and more than once
-    writes,     \* Produce and TxnOffsetCommit requests under way
+    writes,     \* Produce and TxnOffsetCommit requests in flight
     part,       \* per participant: [log, committed, first, segment, ended]
     told,       \* history: what the responses to EndTxn said
     used        \* counts the faults
@@ -83,7 +83,7 @@ Effective(p) ==
 IsStored(p, t) == \E i \in 1..part[p].committed : part[p].log[i].kind = "batch" /\ part[p].log[i].t = t
 
 ----------------------------------------------------------------------------
-(* The client. It has one request to the coordinator under way, and repeats it on a new connection. *)
+(* The client. It has one request to the coordinator in flight, and repeats it on a new connection. *)
 
 Sends ==
     /\ client.step \in {"add", "end"} /\ ~client.pending
@@ -99,7 +99,7 @@ Reconnects ==
     /\ UNCHANGED <<requests, responses, coordinator, markers, writes, part, told>>
 
 \* The client commits when every write is acknowledged. A careful one aborts under the same epoch only when no write
-\* is under way, because a delayed write would join its next transaction.
+\* is in flight, because a delayed write would join its next transaction.
 MayAbort == Careless \/ writes = {}
 Ends(outcome) ==
     /\ client.step = "write"
