@@ -447,7 +447,7 @@ mod tests {
         let code_of = |node: &Running| {
             let wanted = FetchPartition { topic: Ok("t"), topic_id: None, index: 0, offset: 0, max_bytes: 1000 };
             let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
-            node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait)).code
+            node.runtime.block_on(read(node.broker(), &wanted, Some(1000), leader_wait, true)).code
         };
         assert_eq!(code_of(&nodes[leader]), Code::None);
         assert_eq!(code_of(&nodes[1 - leader]), Code::NotLeaderOrFollower);
