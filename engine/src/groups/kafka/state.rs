@@ -192,7 +192,7 @@ mod tests {
             protocols: vec![("range".to_owned(), Vec::new())],
             needs_id: false,
         };
-        here.group("g", now).unwrap().join(&request, Duration::ZERO, &budget, || "a".to_owned(), now).unwrap();
+        here.group("g", now).unwrap().join(&request, Duration::from_secs(1), &budget, || "a".to_owned(), now).unwrap();
         for event in here.events_of("g", now) {
             here.apply(event.clone(), now);
             next.apply(event, now);

@@ -274,6 +274,8 @@ fn error_codes_have_the_names_that_clients_rely_on() {
         "Corrupt",
         "Overloaded",
         "Internal",
+        "Unauthenticated",
+        "Forbidden",
     ];
     assert_eq!(names, stable);
     assert!(ErrorCode::ALL.iter().all(|code| code.name().parse() == Ok(*code)));
