@@ -111,7 +111,7 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
 test-slow: ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11 and Java)
-	$(ENGINE_TESTS) --lib --test broker -- --ignored
+	$(ENGINE_TESTS) --lib --test broker --test clients -- --ignored
 	$(ENGINE_TESTS) --test metadata --test cluster
 	@$(MAKE) --no-print-directory test-sim
 	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
