@@ -186,6 +186,20 @@ impl Log {
         append_to(self, partition, target, payload)
     }
 
+    /// Appends a batch without a producer id, but only if the open segment has this number.
+    pub fn append_in_segment(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        number: u64,
+        batch: RecordBatch<'_>,
+    ) -> Result<Accepted, Blocked> {
+        let target = open_segment(self, partition, true)?;
+        if target.segment.spec().uid.number != number {
+            return Err(Blocked::OtherSegment);
+        }
+        append_to(self, partition, target, Payload::Batch { batch, is_behind: false, acks_all: true })
+    }
+
     /// Waits until a write buffer is free or a short timeout expires. Retry the append in either case, because another
     /// node may be the leader by now.
     pub async fn wait_for_write_buffer(&self) {

@@ -3,8 +3,12 @@
 //!
 //! *Invariant:* the durable part of the state equals a replay of the partition's log. A change appends an event and
 //! applies it in one step. A response that depends on that state is sent only after the events are committed, and only
-//! if this node is still the leader.
+//! if this node is still the leader. That includes errors, because clients treat some as final.
 
+#[cfg(all(test, not(feature = "sim")))]
+mod tests;
+
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +24,7 @@ use walrus_metadata::Metadata;
 use walrus_metadata::state::Command;
 
 use super::Log;
-use super::append::{Accepted, Blocked, Payload};
+use super::append::{Accepted, Blocked};
 use super::partition::producer_state::Opened;
 use super::partition::reader::Limits;
 use super::partition::{Chain, Partition, Route};
@@ -30,6 +34,10 @@ use super::read::{offset_after_corruption, read_anywhere};
 const READ_BYTES: usize = 1 << 20;
 /// Delay before a blocked append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// A compaction appends at most this many entries at once.
+const COMPACTION_KEYS_MAX: usize = 1000;
+/// A compaction adds no further entry to an append of this size.
+const COMPACTION_BYTES_MAX: u64 = 1 << 20;
 
 /// The state that a [`StateLog`] stores: a set of entries, each identified by a key.
 pub trait StateMachine: Send + 'static {
@@ -49,8 +57,15 @@ pub trait StateMachine: Send + 'static {
     fn keys(&self) -> Vec<String>;
     /// Returns the number of events that recreate all entries.
     fn event_count(&self) -> u64;
-    /// Returns the events that recreate an entry, or none if it no longer exists.
+    /// Returns the events that recreate an entry, or none if it no longer exists. They are appended in one batch.
     fn events_of(&mut self, key: &str, now: Instant) -> Vec<Self::Event>;
+    /// Tells the state that a replay has skipped these offsets, because their records are lost, corrupt or unknown.
+    fn skip(&mut self, _offsets: Range<Offset>) {}
+    /// Returns true if the state must not be used because of skipped offsets. The log is then not compacted, which
+    /// would erase the evidence.
+    fn is_damaged(&self) -> bool {
+        false
+    }
 }
 
 /// This node does not lead the partition, or cannot use it now. A change may or may not have been stored.
@@ -58,29 +73,55 @@ pub trait StateMachine: Send + 'static {
 pub struct NotLeader;
 
 /// The latest append at the time a state was read. Once it is committed, so is that state.
-pub struct LastAppend(Option<Arc<Accepted>>);
+pub struct LastAppend {
+    append: Option<Arc<Accepted>>,
+    /// See [`Replayed::first_segment`].
+    first_segment: u64,
+}
+
+impl LastAppend {
+    /// Omits the wait for the append, for a caller that knows that the part of the state that it has read is committed.
+    #[must_use]
+    pub fn already_committed(self) -> Self {
+        LastAppend { append: None, ..self }
+    }
+}
 
 /// The state as of offset `end`.
 struct Replayed<S> {
     state: S,
     /// Number of the open segment for which the state is valid.
     segment: u64,
+    /// Number of the segment that was open during the replay. No other node has appended since.
+    first_segment: u64,
     /// The offset after the last applied event.
     end: Offset,
     last: Option<Arc<Accepted>>,
     /// Bytes that were replayed or appended since the last compaction began.
     bytes: u64,
+    /// Size of the state's events when it was last measured, or 0.
+    live_bytes: u64,
 }
 
 impl<S> Replayed<S> {
     /// Returns true if the state is valid for the open segment `open`. It carries over to the next segment only if that
     /// starts exactly where the state ends.
-    fn follow(&mut self, open: Opened) -> bool {
+    fn is_valid_for(&self, open: Opened) -> bool {
         let follows = open.number == self.segment + 1 && open.base_offset == self.end && !open.after_loss;
-        if follows {
+        follows || open.number == self.segment
+    }
+
+    /// Like [`Replayed::is_valid_for`], and carries the state over.
+    fn follow(&mut self, open: Opened) -> bool {
+        let is_valid = self.is_valid_for(open);
+        if is_valid {
             self.segment = open.number;
         }
-        self.segment == open.number
+        is_valid
+    }
+
+    fn last_append(&self) -> LastAppend {
+        LastAppend { append: self.last.clone(), first_segment: self.first_segment }
     }
 
     /// Invalidates the state, so that the log is replayed before the next request.
@@ -131,7 +172,7 @@ impl<S: StateMachine> StateLog<S> {
     }
 
     /// Runs `step` on the state, after replaying the log if the state is missing or outdated. The state may include
-    /// uncommitted events. Drops the state if another node has taken over.
+    /// uncommitted events, but an error of `step` is confirmed. Drops the state if another node has taken over.
     pub async fn with<R>(
         self: &Arc<Self>,
         step: impl FnOnce(&mut S, Instant) -> Result<R, S::Error>,
@@ -144,14 +185,18 @@ impl<S: StateMachine> StateLog<S> {
         self: &Arc<Self>,
         step: impl FnOnce(&mut S, Instant) -> Result<R, S::Error>,
     ) -> Result<(R, LastAppend), S::Error> {
-        self.with_replayed(|replayed, now| Ok((step(&mut replayed.state, now)?, LastAppend(replayed.last.clone()))))
-            .await
+        self.with_replayed(|replayed, now| Ok((step(&mut replayed.state, now)?, replayed.last_append()))).await
     }
 
-    /// Waits until the state that was read is committed, then checks that this node is still the leader.
+    /// Waits until the state that was read is committed, then checks that this node has been the leader since.
     pub async fn confirm(&self, last: LastAppend) -> Result<(), NotLeader> {
-        self.wait_committed(last).await?;
-        self.still_leads()
+        self.wait_committed(&last).await?;
+        self.still_leads()?;
+        // Leadership may have left and returned.
+        let open = self.partition.chain().opened();
+        let is_same =
+            |replayed: &Replayed<S>| replayed.first_segment == last.first_segment && replayed.is_valid_for(open);
+        if self.replayed.lock().as_ref().is_some_and(is_same) { Ok(()) } else { Err(NotLeader) }
     }
 
     /// Appends and applies the events that `step` returns, and waits until they are committed.
@@ -167,7 +212,7 @@ impl<S: StateMachine> StateLog<S> {
             let appended = self.with_replayed(|replayed, now| {
                 let (events, result) = step(&mut replayed.state, now)?;
                 let has_events = !events.is_empty();
-                Ok(self.append(replayed, events, now).map(|()| (result, LastAppend(replayed.last.clone()), has_events)))
+                Ok(self.append(replayed, events, now).map(|()| (result, replayed.last_append(), has_events)))
             });
             match appended.await? {
                 Ok(done) => break done,
@@ -175,10 +220,11 @@ impl<S: StateMachine> StateLog<S> {
                 Err(blocked) => self.unblock(&blocked).await?,
             }
         };
-        self.wait_committed(last).await?;
-        if !has_appended {
+        if has_appended {
+            self.wait_committed(&last).await?;
+        } else {
             // No commit of its own shows that the result rests on current state.
-            self.still_leads()?;
+            self.confirm(last).await?;
         }
         Ok(result)
     }
@@ -197,7 +243,7 @@ impl<S: StateMachine> StateLog<S> {
         self: &Arc<Self>,
         step: impl FnOnce(&mut Replayed<S>, Instant) -> Result<R, S::Error>,
     ) -> Result<R, S::Error> {
-        loop {
+        let (error, last) = loop {
             if has_moved(&self.partition.chain()) {
                 *self.replayed.lock() = None;
                 return Err(NotLeader.into());
@@ -209,13 +255,16 @@ impl<S: StateMachine> StateLog<S> {
                     if replayed.segment != before && self.is_compaction_due(replayed) {
                         self.start_compaction(replayed, open.base_offset);
                     }
-                    // Only the current leader may return another error, because clients treat some as fatal.
-                    return step(replayed, Instant::now())
-                        .map_err(|error| self.still_leads().err().map_or(error, S::Error::from));
+                    match step(replayed, Instant::now()) {
+                        Ok(result) => return Ok(result),
+                        Err(error) => break (error, replayed.last_append()),
+                    }
                 }
             }
             self.replay().await?;
-        }
+        };
+        self.confirm(last).await?;
+        Err(error)
     }
 
     fn append(&self, replayed: &mut Replayed<S>, events: Vec<S::Event>, now: Instant) -> Result<(), Blocked> {
@@ -224,10 +273,11 @@ impl<S: StateMachine> StateLog<S> {
         }
         let encoded = kafka::from_entries(events.iter().map(S::encode), now_ms());
         let batch = RecordBatch::parse(&encoded).expect("the batch was just encoded");
-        let accepted = self.log.append(&self.partition, Payload::Batch { batch, is_behind: false, acks_all: true })?;
+        // In any other segment, the events could follow changes that the state lacks.
+        let accepted = self.log.append_in_segment(&self.partition, replayed.segment, batch)?;
         let (first, end) = (accepted.first_offset(), accepted.first_offset() + accepted.count);
-        if first != replayed.end || accepted.segment.spec().uid.number != replayed.segment {
-            // Another writer or a rollover got in between, so the log must be replayed.
+        if first != replayed.end {
+            // Another writer got in between, so the log must be replayed.
             replayed.invalidate();
             return Err(Blocked::OtherSegment);
         }
@@ -258,8 +308,8 @@ impl<S: StateMachine> StateLog<S> {
     }
 
     /// Waits until the append `last`, and therefore every earlier one, is committed.
-    async fn wait_committed(&self, last: LastAppend) -> Result<(), NotLeader> {
-        let Some(last) = last.0 else { return Ok(()) };
+    async fn wait_committed(&self, last: &LastAppend) -> Result<(), NotLeader> {
+        let Some(last) = &last.append else { return Ok(()) };
         if last.outcome(&self.log, &self.partition).await.rejection.is_some() {
             // The append may or may not be in the log.
             *self.replayed.lock() = None;
@@ -296,20 +346,29 @@ impl<S: StateMachine> StateLog<S> {
                     let behind = behind.ok_or(NotLeader)?;
                     let (from, to) = (offset.0, behind.0);
                     tracing::error!(%partition, from, to, "skipped corrupt events; their changes may be lost");
+                    state.skip(offset..behind);
                     offset = behind;
                     continue;
                 }
             };
-            if read.count == 0 {
-                break;
+            // A read skips a gap at its start, and ends at the next one.
+            let first = Offset(read.next_offset.0 - read.count);
+            if first > offset {
+                tracing::error!(%partition, from = offset.0, to = first.0, "skipped a gap; changes may be lost");
+                state.skip(offset..first);
+            } else if read.count == 0 {
+                // The remaining events are committed, but this node cannot read them now.
+                return Err(NotLeader);
             }
             bytes += read.bytes() as u64;
             for (head, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
                 // A malformed batch is reported like a record that cannot be decoded.
-                for entry in kafka::entries(&head, batch).unwrap_or_else(|| vec![Entry::default()]) {
+                let entries = kafka::entries(&head, batch).unwrap_or_else(|| vec![Entry::default()]);
+                for (at, entry) in (head.base_offset as u64..).zip(entries) {
                     has_legacy |= entry.key.is_none();
                     let Some(events) = S::decode(&entry, head.times.about_ms() as u64, &self.log.metadata) else {
-                        tracing::warn!(%partition, batch = head.base_offset, "failed to decode an event");
+                        tracing::warn!(%partition, offset = at, "failed to decode an event");
+                        state.skip(Offset(at)..Offset(at + 1));
                         continue;
                     };
                     events.into_iter().for_each(|event| state.apply(event, now));
@@ -317,8 +376,11 @@ impl<S: StateMachine> StateLog<S> {
             }
             offset = read.next_offset;
         }
-        let mut guard = self.replayed.lock();
-        let replayed = guard.insert(Replayed { state, segment: open.number, end, last: None, bytes });
+        let keys = if bytes > self.compact_after_bytes { state.keys() } else { Vec::new() };
+        let live_bytes = keys.iter().map(|key| encoded_bytes::<S>(&state.events_of(key, now))).sum();
+        let (segment, mut guard) = (open.number, self.replayed.lock());
+        let replayed =
+            guard.insert(Replayed { state, segment, first_segment: segment, end, last: None, bytes, live_bytes });
         // Compaction normally follows a rollover, but with frequent leader changes no segment ever fills up. It also
         // converts the records of earlier versions, which clients cannot read.
         if has_legacy || self.is_compaction_due(replayed) {
@@ -327,10 +389,10 @@ impl<S: StateMachine> StateLog<S> {
         Ok(())
     }
 
-    /// Returns true if the log has grown by about a segment, and not only because the state itself is that large.
+    /// Returns true if the log has grown by about a segment, and is twice as large as the state.
     fn is_compaction_due(&self, replayed: &Replayed<S>) -> bool {
         let records = replayed.end.since(self.partition.bounds().0);
-        replayed.bytes > self.compact_after_bytes
+        replayed.bytes > self.compact_after_bytes.max(2 * replayed.live_bytes)
             || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
     }
 
@@ -345,21 +407,50 @@ impl<S: StateMachine> StateLog<S> {
     async fn compact(self: Arc<Self>, upto: Offset) {
         // A large state fills a segment by itself, and that rollover must not start another compaction.
         let Ok(_compacting) = self.compacting.try_lock() else { return };
-        let written = async {
-            let keys = self.with(|state, _| Ok(state.keys())).await?;
-            for key in &keys {
-                self.change(|state, now| Ok((state.events_of(key, now), ()))).await?;
-            }
-            Ok::<(), S::Error>(())
-        };
         // After a failure, a later rollover tries again.
-        if written.await.is_ok() {
+        if self.rewrite().await.is_ok() {
             let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
             if let Err(error) = self.log.metadata.propose(trim).await {
                 tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a compaction");
             }
         }
     }
+
+    /// Appends the current state of all entries.
+    async fn rewrite(self: &Arc<Self>) -> Result<(), S::Error> {
+        let check = |state: &S| if state.is_damaged() { Err(NotLeader) } else { Ok(()) };
+        let keys = self.with(|state, _| Ok(check(state).map(|()| state.keys())?)).await?;
+        let (mut remaining, mut live_bytes) = (keys.as_slice(), 0);
+        while !remaining.is_empty() {
+            let appended = self.change(|state, now| {
+                check(state)?;
+                let (mut events, mut count, mut bytes) = (Vec::new(), 0, 0);
+                while count < remaining.len().min(COMPACTION_KEYS_MAX) && bytes < COMPACTION_BYTES_MAX {
+                    let of_key = state.events_of(&remaining[count], now);
+                    (count, bytes) = (count + 1, bytes + encoded_bytes::<S>(&of_key));
+                    events.extend(of_key);
+                }
+                Ok((events, (count, bytes)))
+            });
+            let (count, bytes) = appended.await?;
+            (remaining, live_bytes) = (&remaining[count..], live_bytes + bytes);
+        }
+        if let Some(replayed) = self.replayed.lock().as_mut() {
+            replayed.live_bytes = live_bytes;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the approximate size of the records that store `events`.
+fn encoded_bytes<S: StateMachine>(events: &[S::Event]) -> u64 {
+    /// The lengths, attributes and deltas of a record.
+    const OVERHEAD_BYTES: usize = 8;
+    let bytes = |entry: Entry| {
+        let headers = entry.headers.iter().flat_map(|(name, value)| [name, value]);
+        OVERHEAD_BYTES + entry.key.iter().chain(&entry.value).chain(headers).map(Vec::len).sum::<usize>()
+    };
+    events.iter().map(S::encode).map(bytes).sum::<usize>() as u64
 }
 
 fn has_moved(chain: &Chain) -> bool {
