@@ -278,7 +278,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unfinished_frame_times_out() {
         let (mut near, mut far) = tokio::io::duplex(64);
-        near.write_all(&frame(1, b"body")[..FRAME_HEADER + 1]).await.expect("fits");
+        near.write_all(&frame(1, b"body")[..=FRAME_HEADER]).await.expect("fits");
         let error = read_frame(&mut far, FRAME_BYTES_MAX).await.expect_err("the rest never comes");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }

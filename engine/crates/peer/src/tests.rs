@@ -34,8 +34,8 @@ fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, new
 }
 
 async fn bind() -> (TcpListener, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("the listener is bound").to_string();
     (listener, address)
 }
 

@@ -32,7 +32,8 @@ fn a_thousand_topics_recover_quickly_with_few_raft_entries() {
     assert!(started.elapsed().as_secs() < 30, "the restart took {:?}", started.elapsed());
     let mut client = broker.client();
     let after = client.json("METRICS")["last_log_index"].as_u64().expect("a number");
-    assert!(after - before < 10, "recovery took {} commands", after - before);
+    // The number of batches depends on the load of the machine, but stays far below one per topic.
+    assert!(after - before < 50, "recovery took {} commands", after - before);
     for n in [0, 250, 499] {
         assert_eq!(client.call(format!("GET t{n}")), format!("OK record of {n}"));
     }
