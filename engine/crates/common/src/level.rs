@@ -9,6 +9,7 @@
 //! |---|---|
 //! | 1 | Everything up to and including the levels themselves |
 //! | 2 | Unreleased: users, ACLs, quotas; the console's requests to other nodes; hidden cluster id; partition limit |
+//! | | Transactions |
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -35,6 +36,8 @@ impl Level {
     pub const HIDDEN_CLUSTER_ID: Level = Level(2);
     /// The Raft leader enforces `--max-partitions`.
     pub const PARTITION_LIMIT: Level = Level(2);
+    /// Kafka's transactions: the coordinator's log, markers, and the requests between coordinators and leaders.
+    pub const TRANSACTIONS: Level = Level(2);
 }
 
 impl Default for Level {

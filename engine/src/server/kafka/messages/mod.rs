@@ -12,3 +12,4 @@ pub(super) mod sasl;
 #[cfg(test)]
 mod tests;
 pub(super) mod topics;
+pub(super) mod transactions;
