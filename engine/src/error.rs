@@ -60,6 +60,9 @@ pub enum ErrorKind {
     Overloaded,
     /// An unexpected failure in the broker. The request may have taken effect.
     Internal,
+    /// The producer's transaction does not allow the request, which had no effect. Nodes never send this to each other.
+    #[serde(skip)]
+    InvalidTransactionState,
     /// The client has not logged in, or its login has failed. Nodes never send this to each other.
     #[serde(skip)]
     Unauthenticated,

@@ -20,8 +20,11 @@ pub mod read;
 pub mod replication;
 pub mod rpc;
 pub mod rules;
+mod stable;
 pub mod state_log;
 pub mod time_search;
+mod transaction_hooks;
+pub mod transactions;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -53,6 +56,7 @@ use self::replication::local_replicas::LocalReplicas;
 use self::replication::messages::Purpose;
 use self::replication::queue::ReplicaQueue;
 use self::replication::recoveries::Recoveries;
+use self::transaction_hooks::Transactions;
 use crate::config::Config;
 use crate::error::BrokerError;
 use crate::shutdown::Shutdown;
@@ -100,6 +104,7 @@ pub struct Log {
     pub balance: Balance,
     /// Durations of the rollovers that this node began.
     pub rollovers: Histogram,
+    pub transactions: Transactions,
     pub shutdown: Shutdown,
 }
 
@@ -118,6 +123,7 @@ impl Log {
             lease: metadata.lease(),
             peers: metadata.peers(),
             rpc_pool: RpcPool::new(metadata.peers(), Purpose::Call as u8, rpc::IDLE_MAX),
+            transactions: Transactions::new(metadata.peers()),
             metadata,
             partitions,
             led: Arc::default(),

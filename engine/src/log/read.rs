@@ -144,6 +144,7 @@ async fn read_sealed(
 pub enum Needs {
     Times,
     Producers,
+    Transactions,
 }
 
 /// Returns a summary of a segment's first `count` records from any replica. If no replica that responds has one, the

@@ -148,6 +148,7 @@ fn a_leaving_node_is_removed_once_it_holds_no_replica() {
         hands_over: false,
         max_time_ms: None,
         ahead_ms: None,
+        stable_before: None,
         incomplete: Vec::new(),
     };
     propose(&node, &Command::SealAndOpen { closings: vec![closing], at_ms: 2 });

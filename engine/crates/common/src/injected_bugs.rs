@@ -42,10 +42,24 @@ pub enum Bug {
     HighWatermarkByLeaseOnly,
     /// A node is added to a replica set before it has fetched the segment.
     UnfetchedReplicaListed,
+    /// A leader appends a verified batch although the marker of its transaction has overtaken it.
+    BatchAfterMarker,
+    /// The lookup of a transaction's outcome continues after a gap.
+    LookupCrossesGap,
+    /// The lookup of a transaction's outcome stops at the end of the segment, and assumes a commit.
+    LookupStopsAtSegment,
+    /// A leader writes a marker although its request names another segment.
+    MarkerInAnySegment,
+    /// A recovery records that no transaction is open before the end of the segment.
+    RecoveryAdvancesStable,
+    /// The last stable offset passes a transaction whose marker is not committed yet.
+    StableBeforeMarkerCommitted,
+    /// A leader uses the verification of a transactional batch after a rollover.
+    VerificationOutlivesSegment,
 }
 
 /// All bugs, with their command-line names.
-pub const ALL: [(&str, Bug); 17] = [
+pub const ALL: [(&str, Bug); 24] = [
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -63,6 +77,13 @@ pub const ALL: [(&str, Bug); 17] = [
     ("seal-at-one-high-watermark", Bug::SealAtOneHighWatermark),
     ("high-watermark-by-lease-only", Bug::HighWatermarkByLeaseOnly),
     ("unfetched-replica-listed", Bug::UnfetchedReplicaListed),
+    ("batch-after-marker", Bug::BatchAfterMarker),
+    ("lookup-crosses-gap", Bug::LookupCrossesGap),
+    ("lookup-stops-at-segment", Bug::LookupStopsAtSegment),
+    ("marker-in-any-segment", Bug::MarkerInAnySegment),
+    ("recovery-advances-stable", Bug::RecoveryAdvancesStable),
+    ("stable-before-marker-committed", Bug::StableBeforeMarkerCommitted),
+    ("verification-outlives-segment", Bug::VerificationOutlivesSegment),
 ];
 
 #[cfg(feature = "sim")]

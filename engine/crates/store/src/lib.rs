@@ -59,7 +59,7 @@ pub use self::replica::{Certainty, FencedReplica};
 pub use self::segment::Segment;
 pub use self::segment::lend::{FileRange, OpenLoan, RecordBytes};
 use self::segment::state::{FooterState, State};
-pub use self::segment::summary::{ProducerBatch, Summary};
+pub use self::segment::summary::{EndedTransaction, ProducerBatch, Summary, TransactionIndex};
 use self::write::background_fsync::Background;
 use self::write::backlog::Backlog;
 pub use self::write::backlog::Role;

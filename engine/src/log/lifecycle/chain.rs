@@ -29,6 +29,7 @@ pub(super) fn follow(
     let mut unwanted: Vec<SegmentUid> = Vec::new();
     partition.change(|chain| {
         chain.first_offset = info.first_offset();
+        (chain.transactions, chain.losses) = (info.transactions, info.losses);
         let trimmed = chain.segments.partition_point(|entry| entry.number < info.segments[0].number);
         removed.extend(chain.segments.drain(..trimmed));
         let mut old = chain.segments.split_off(chain.segments.partition_point(|entry| entry.number < complete_from));
@@ -48,6 +49,9 @@ pub(super) fn follow(
         }
         removed.extend(old);
     });
+    if let Some(state) = partition.used_transactions() {
+        state.writes().advance_to(info.last().number);
+    }
     abandon_unfinished(info, &removed);
     unwanted.extend(removed.into_iter().map(|entry| SegmentUid { partition_id: partition.id, number: entry.number }));
     unwanted

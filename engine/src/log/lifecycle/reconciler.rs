@@ -27,10 +27,12 @@ use walrus_store::{Segment, SegmentSpec};
 use super::recovery::Recovery;
 use super::{chain, disk_full, reconfigure, recovery, removal, retention, rollover};
 use crate::log::Log;
+use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{AppendState, Chain, Partition};
 use crate::log::replication::leader::LedSegment;
 use crate::log::replication::queue::ReplicaQueue;
 use crate::log::replication::sender::Sender;
+use crate::log::stable::last_stable_offset;
 
 /// Maximum number of threads that open replicas in one pass.
 const OPENERS: usize = 8;
@@ -328,6 +330,11 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         // The settings may have changed since the metadata opened the segment.
         reconfigure::roll_over_if_outdated(log, &partition, &partition.config(), info.last());
         retention::rolled_over(log, &partition);
+        if info.transactions.is_some() && try_last_stable_offset(&partition).is_none() {
+            // Without this, a leader that serves no transaction could not advance `stable_before` at its rollover.
+            let (log, partition) = (Arc::clone(log), Arc::clone(&partition));
+            tokio::spawn(async move { last_stable_offset(&log, &partition).await });
+        }
         if log.shutdown.is_leaving() {
             // The Raft leader chose this node without knowing that it is shutting down.
             rollover::start(log, &partition, &segment, None);

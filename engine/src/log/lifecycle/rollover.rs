@@ -21,6 +21,7 @@ use walrus_store::{Segment, StoreError};
 use super::{disk_full, watchdog};
 use crate::error::{BrokerError, ErrorKind};
 use crate::log::Log;
+use crate::log::partition::transactions::try_last_stable_offset;
 use crate::log::partition::{AppendState, Chain, Partition};
 
 /// Timeout for the records in flight to commit. After it, the leader requests a recovery.
@@ -165,6 +166,8 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         hands_over: is_stuck || log.shutdown.is_leaving(),
         max_time_ms: Some(segment.max_time_ms(count)),
         ahead_ms: None,
+        // A transactional partition has this state since its leader opened the segment. Any other asks to become one.
+        stable_before: partition.used_transactions().and_then(|_| try_last_stable_offset(partition)),
         incomplete: led.map_or_else(Vec::new, |(_, leading)| leading.short_of(segment, count)),
     })
 }

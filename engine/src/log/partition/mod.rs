@@ -1,28 +1,31 @@
 //! A partition as this node sees it: its chain of segments, its leader, its cursors and its producer state.
 
 pub mod cursors;
+pub mod index_cache;
 pub mod producer_budget;
 pub mod producer_state;
 pub mod read_ahead;
 pub mod reader;
 pub mod registry;
 pub mod traffic;
+pub mod transactions;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::Instant;
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
-use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig};
+use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig, TransactionBounds};
 use walrus_store::{Segment, Summary};
 
 use self::cursors::Cursors;
 use self::producer_state::{Opened, Producers};
 use self::traffic::Traffic;
+use self::transactions::TransactionState;
 use crate::error::BrokerError;
 
 /// One segment of the chain.
@@ -93,6 +96,10 @@ pub struct Chain {
     pub replicas: u32,
     /// When this node began a rollover, until the next segment has a leader.
     pub rollover_since: Option<Instant>,
+    /// See [`PartitionInfo::transactions`].
+    pub transactions: Option<TransactionBounds>,
+    /// See [`PartitionInfo::losses`].
+    pub losses: u64,
 }
 
 impl Chain {
@@ -188,6 +195,7 @@ pub struct Partition {
     producers: Mutex<Producers>,
     /// Held while `producers` is rebuilt from the log.
     pub loading_producers: AsyncMutex<()>,
+    transactions: OnceLock<Box<TransactionState>>,
     /// The records that this node has appended as the leader.
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
@@ -215,6 +223,7 @@ impl Partition {
             cursors: RwLock::new(Arc::new(Cursors::new(&info.cursors))),
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
+            transactions: OnceLock::new(),
             produced: Traffic::default(),
             consumed: Traffic::default(),
             chain: RwLock::new(Chain {
@@ -226,6 +235,8 @@ impl Partition {
                 rules: config.effective_rules(),
                 replicas: 0,
                 rollover_since: None,
+                transactions: None,
+                losses: 0,
             }),
             changed: Notify::new(),
         }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walrus_common::records::kafka::{BATCHES_IN_FLIGHT_MAX, ProducerSequence};
+use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, ProducerSequence};
 use walrus_common::types::Offset;
 
 use crate::error::{BrokerError, ErrorKind};
@@ -210,6 +210,13 @@ impl Producers {
     /// Returns the time of each producer's last batch.
     pub fn last_used(&self) -> impl Iterator<Item = Instant> {
         self.by_id.values().map(|producer| producer.used)
+    }
+
+    /// Returns each producer with the last sequence number and the time of its last batch.
+    pub fn last_batches(&self) -> impl Iterator<Item = (kafka::Producer, i32, Instant)> {
+        self.by_id.iter().filter_map(|(&id, producer)| {
+            Some((kafka::Producer { id, epoch: producer.epoch }, producer.batches().last()?.last, producer.used))
+        })
     }
 
     /// Removes the producers that have not written after `cutoff`.

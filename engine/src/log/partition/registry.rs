@@ -54,6 +54,11 @@ impl PartitionRegistry {
         self.index.read().by_id.values().cloned().collect()
     }
 
+    /// Returns the number of partitions.
+    pub fn count(&self) -> usize {
+        self.index.read().by_id.len()
+    }
+
     pub fn insert(&self, partition: &Arc<Partition>) {
         let mut index = self.index.write();
         index.by_name.insert(Arc::clone(&partition.name), Arc::clone(partition));

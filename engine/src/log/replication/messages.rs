@@ -43,12 +43,14 @@ pub enum Purpose {
     Forward = b'F',
     /// The console's requests for metrics and groups.
     Console = b'O',
+    /// Transaction markers, and questions about the outcomes of transactions.
+    Markers = b'M',
 }
 
 impl Purpose {
     /// Parses the first byte of a connection.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Purpose::Replicate, Purpose::Call, Purpose::Forward, Purpose::Console]
+        [Purpose::Replicate, Purpose::Call, Purpose::Forward, Purpose::Console, Purpose::Markers]
             .into_iter()
             .find(|purpose| *purpose as u8 == byte)
     }

@@ -52,6 +52,8 @@ pub(super) enum Code {
     OutOfOrderSequenceNumber = 45,
     DuplicateSequenceNumber = 46,
     InvalidProducerEpoch = 47,
+    InvalidTxnState = 48,
+    InvalidProducerIdMapping = 49,
     TransactionalIdAuthorizationFailed = 53,
     SecurityDisabled = 54,
     StorageError = 56,
@@ -74,6 +76,7 @@ pub(super) enum Code {
     InvalidUpdateVersion = 95,
     UnknownTopicId = 100,
     MismatchedEndpointType = 114,
+    TransactionAbortable = 120,
     RebootstrapRequired = 129,
 }
 
@@ -145,6 +148,7 @@ impl From<ErrorKind> for Code {
             ErrorKind::OutOfOrderSequence => Code::OutOfOrderSequenceNumber,
             ErrorKind::DuplicateSequence => Code::DuplicateSequenceNumber,
             ErrorKind::InvalidProducerEpoch => Code::InvalidProducerEpoch,
+            ErrorKind::InvalidTransactionState => Code::InvalidTxnState,
             ErrorKind::Timeout | ErrorKind::Overloaded => Code::RequestTimedOut,
             // These are usually disk errors. Clients retry this code, whereas an unknown error is fatal to a producer.
             ErrorKind::DiskFull | ErrorKind::Corrupt | ErrorKind::Internal => Code::StorageError,
@@ -189,7 +193,7 @@ impl From<BadBatch> for Code {
             | BadBatch::MissingSequence
             | BadBatch::WrongRecords
             | BadBatch::Control
-            | BadBatch::Transactional => Code::InvalidRecord,
+            | BadBatch::MissingProducer => Code::InvalidRecord,
         }
     }
 }

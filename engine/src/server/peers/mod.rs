@@ -15,7 +15,7 @@ use crate::admin;
 use crate::broker::Broker;
 use crate::log::replication::follower;
 use crate::log::replication::messages::Purpose;
-use crate::log::rpc;
+use crate::log::{rpc, transactions};
 
 /// Timeout for the first byte, which identifies the connection's purpose.
 const PURPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,10 +72,13 @@ async fn serve(broker: Arc<Broker>, mut connection: DataConnection, number: u64)
     }
 }
 
-/// Serves a replication stream or replica requests, which operate on segments and bypass the broker.
+/// Serves a replication stream, replica requests or markers, which operate on segments and bypass the broker.
 async fn serve_log(broker: &Arc<Broker>, purpose: Purpose, stream: Stream, number: u64) -> io::Result<()> {
     if purpose == Purpose::Call {
         return rpc::serve(&broker.log, stream).await;
+    }
+    if purpose == Purpose::Markers {
+        return transactions::peers::serve(&broker.log, stream).await;
     }
     // This incarnation has dropped the fence entries of segments that it no longer stores. Current metadata shows those
     // segments as ended, but the metadata loaded at start-up may not, so wait until it has caught up once.

@@ -35,6 +35,7 @@ pub(super) fn code(kind: ErrorKind) -> ErrorCode {
         | ErrorKind::InvalidTimestamp
         | ErrorKind::OutOfOrderSequence
         | ErrorKind::DuplicateSequence
+        | ErrorKind::InvalidTransactionState
         | ErrorKind::InvalidProducerEpoch => ErrorCode::BadRequest,
         ErrorKind::FrameTooLarge => ErrorCode::FrameTooLarge,
         ErrorKind::UnknownTopic => ErrorCode::UnknownTopic,

@@ -40,6 +40,7 @@ fn balance(state: &mut State, live: &[u64], with_rotating: bool) -> usize {
         hands_over: false,
         max_time_ms: None,
         ahead_ms: None,
+        stable_before: None,
         incomplete: Vec::new(),
     };
     let plan = plan_handovers(state, &leases, |_| 0, with_rotating);

@@ -67,6 +67,10 @@ pub struct Closing {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "short")]
     pub incomplete: Vec<NodeId>,
+    /// The last stable offset, if the leader knows it. The first one makes the partition transactional. See
+    /// [`TransactionBounds`](crate::state::TransactionBounds).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable_before: Option<Offset>,
 }
 
 /// The cursor of one consumer group.

@@ -22,6 +22,7 @@ pub mod segment_spec;
 mod segments;
 mod survivor;
 mod topics;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,6 +39,7 @@ pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
 pub use self::topics::TopicInfo;
+pub use self::transactions::TransactionBounds;
 use crate::lease;
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
@@ -174,6 +176,9 @@ pub struct PartitionInfo {
     /// Number of the command that last changed the chain or the topic's settings.
     #[serde(default)]
     pub changed: u64,
+    /// `None` if the partition has never been part of a transaction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transactions: Option<TransactionBounds>,
 }
 
 impl PartitionInfo {
@@ -360,6 +365,9 @@ impl State {
             partition.segments.push(last);
         }
         partition.segments.push(next);
+        if let Some(stable_before) = closing.stable_before {
+            partition.advance_stable(stable_before, tail);
+        }
         if by_leader {
             move_cursors(partition, &closing.cursors, tail);
         }

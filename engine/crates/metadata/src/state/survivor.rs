@@ -80,6 +80,7 @@ impl State {
                 hands_over: false,
                 max_time_ms: Some(i64::MAX),
                 ahead_ms: None,
+                stable_before: None,
                 incomplete: Vec::new(),
             };
             assert!(self.seal_and_open(&closing, at_ms), "the closing names the last segment at its epoch");

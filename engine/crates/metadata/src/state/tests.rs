@@ -39,6 +39,7 @@ fn seal(segment: SegmentAt, count: u64) -> Command {
         hands_over: false,
         max_time_ms: None,
         ahead_ms: None,
+        stable_before: None,
         incomplete: Vec::new(),
     };
     Command::SealAndOpen { closings: vec![closing], at_ms: 6 }
@@ -258,6 +259,7 @@ fn a_recoverer_sets_no_cursors() {
         hands_over: false,
         max_time_ms: None,
         ahead_ms: None,
+        stable_before: None,
         incomplete: Vec::new(),
     };
     let seal = |epoch| Command::SealAndOpen { closings: vec![closing(epoch)], at_ms: 6 };

@@ -99,6 +99,7 @@ impl State {
                 log_start_offset: Offset::default(),
                 lost: Vec::new(),
                 losses: 0,
+                transactions: None,
                 changed: number,
             };
             topic.partitions.push(partition.id);

@@ -52,6 +52,13 @@
 //! time block:     │ u64 index │ i64 maximum timestamp │
 //! producer batch: │ u64 index │ i64 producer id │ i16 epoch │ i32 first sequence │ i32 last sequence │
 //! ```
+//! The **transaction index** follows if the segment has transactional batches, which needs feature level 2.
+//!
+//! ```text
+//! │ u32 count │ ended transactions │ u32 count │ open transactions │
+//! open transaction:  │ i64 producer id │ i16 epoch │ u64 first index │
+//! ended transaction: │ i64 producer id │ i16 epoch │ u64 first index │ u64 marker index │ u8 1 = commit │
+//! ```
 //!
 //! **Journal** (`journal`, see [`crate::write::journal`]): rounds, each starting on a 4 KiB boundary.
 //!

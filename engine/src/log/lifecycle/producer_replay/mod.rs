@@ -125,7 +125,7 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
     Ok(())
 }
 
-/// Returns true if the last batch before `end` comes from an idempotent producer.
+/// Returns true if the last batch before `end` comes from an idempotent producer, or is the marker of one.
 async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: Offset) -> bool {
     if end <= partition.bounds().0 {
         return false;
@@ -138,7 +138,7 @@ async fn ends_with_idempotent_batch(log: &Log, partition: &Arc<Partition>, end: 
         form: RecordFormat::Kafka,
     };
     let last = read(&log.read_budget, partition, limits).await.unwrap_or_default();
-    last.buffers().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.stamp.is_some())
+    last.buffers().flat_map(|chunk| kafka::batches(chunk)).any(|(head, _)| head.producer().id >= 0)
 }
 
 /// Brings the partition's producer table up to `end`, where a segment begins. The table is updated in place, so that

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::{Epoch, NodeId, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, Offset, SegmentUid};
 use walrus_metadata::MetadataError;
 use walrus_metadata::state::{Closing, Command, Phase, Placement, Replica, SegmentAt};
 use walrus_store::SegmentSpec;
@@ -431,6 +431,7 @@ fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> 
         hands_over: false,
         max_time_ms: None,
         ahead_ms: None,
+        stable_before: injected_bugs::is_on(Bug::RecoveryAdvancesStable).then_some(Offset(u64::MAX)),
         incomplete: Vec::new(),
     }
 }

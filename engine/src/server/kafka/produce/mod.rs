@@ -4,6 +4,7 @@
 
 pub(super) mod init_producer_id;
 pub(super) mod order;
+mod transactional;
 pub(super) mod validation;
 
 use std::collections::VecDeque;
@@ -15,6 +16,8 @@ use tokio::time::{Instant, timeout};
 use walrus_common::records::kafka::RecordBatch;
 
 use self::order::FAILURE_WINDOW;
+use self::transactional::Transaction;
+use super::authorize::Guarded;
 use super::connection::{Connection, Header, Request};
 use super::errors::Code;
 use super::internal_name;
@@ -28,6 +31,7 @@ use crate::groups::kafka;
 use crate::log::Log;
 use crate::log::append::{Accepted, Blocked, Payload};
 use crate::log::partition::Partition;
+use crate::log::transactions::{Producer, TransactionBlocked};
 use crate::metrics::Counters;
 use crate::server::connection::{Close, PendingResponses};
 
@@ -93,9 +97,8 @@ impl Connection {
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
         let ProduceRequest { transactional_id, acks, topic_data, .. } = request.decode()?;
         self.channel.session.refresh();
-        // The transactional id is only checked. Transactions are not supported, and transactional batches are rejected.
-        let transaction = transactional_id.map(|id| id.transactional_id(&self.channel.session, Operation::Write));
-        let transaction = transaction.transpose().map_err(|(code, _)| code);
+        let transactional_id = transactional_id.map(|id| id.transactional_id(&self.channel.session, Operation::Write));
+        let transactional_id = transactional_id.transpose().map_err(|(code, _)| code);
         let now = Instant::now();
         self.leader_deadline.begin_request(now);
         self.pending_retries.begin_request(now);
@@ -103,15 +106,26 @@ impl Connection {
         for topic in &topic_data {
             topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name.echo(), sent.index));
         }
-        let mut partitions = Vec::new();
+        let mut transaction = transactional_id.ok().flatten().map(|id| Transaction::new(id, request.header.version));
+        // Each topic is checked once, because denials are logged and counted.
+        let mut checked = Vec::new();
+        if let Some(transaction) = &mut transaction {
+            checked.extend(topic_data.iter().map(|topic| self.writable(topic.name)));
+            let allowed = topic_data.iter().zip(&checked).filter_map(|(topic, name)| Some((topic, name.ok()?)));
+            let batches = allowed.filter(|(_, name)| !kafka::is_internal(name)).flat_map(|(topic, name)| {
+                topic.partition_data.iter().map(move |sent| (name, sent.index, sent.records.unwrap_or_default()))
+            });
+            let (batches, log) = (batches.collect(), Arc::clone(&self.channel.broker.log));
+            self.channel.send_while(Box::pin(transaction.verify_all(&log, batches))).await?;
+        }
+        let (mut partitions, mut checked) = (Vec::new(), checked.into_iter());
         for topic in &topic_data {
-            let name = transaction
-                .and_then(|_| topic.name.topic(&self.channel.session, Operation::Write).map_err(|(code, _)| code));
+            let name = transactional_id.and_then(|_| checked.next().unwrap_or_else(|| self.writable(topic.name)));
             for sent in &topic.partition_data {
                 partitions.push(match name {
                     Ok(name) if (-1..=1).contains(&acks) => {
                         let (batch, version) = (sent.records.unwrap_or_default(), request.header.version);
-                        self.append(name, sent.index, batch, version, acks == -1).await?
+                        self.append(name, sent.index, batch, version, acks == -1, transaction.as_mut()).await?
                     }
                     Ok(_) => PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks),
                     Err(code) => PartitionAppend::rejected(sent.index, code),
@@ -140,6 +154,11 @@ impl Connection {
         Ok(())
     }
 
+    /// Returns the name of a topic if the client may write to it.
+    fn writable<'a>(&self, topic: Guarded<'a>) -> Result<&'a str, Code> {
+        topic.topic(&self.channel.session, Operation::Write).map_err(|(code, _)| code)
+    }
+
     /// Validates one batch and appends it.
     async fn append(
         &mut self,
@@ -148,6 +167,7 @@ impl Connection {
         batch: &[u8],
         version: i16,
         acks_all: bool,
+        transaction: Option<&mut Transaction<'_>>,
     ) -> Result<PartitionAppend, Close> {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
         if version < VERSION_MIN {
@@ -176,9 +196,15 @@ impl Connection {
             tracing::debug!(partition = %name, %bad, "rejected a compressed record batch");
             return rejected(bad.into());
         }
-        let Some(stamp) = batch.stamp else { return self.append_batch(&name, index, batch, false, acks_all).await };
+        let transaction = transaction.filter(|_| batch.is_transactional());
+        if batch.is_transactional() && transaction.is_none() {
+            return rejected(Code::TransactionalIdAuthorizationFailed);
+        }
+        let Some(stamp) = batch.stamp else {
+            return self.append_batch(&name, index, batch, false, acks_all, None).await;
+        };
         let is_behind = self.pending_retries.has_earlier(&name, stamp);
-        let partition = self.append_batch(&name, index, batch, is_behind, acks_all).await?;
+        let partition = self.append_batch(&name, index, batch, is_behind, acks_all, transaction).await?;
         if !is_behind || partition.code == Code::None {
             self.pending_retries.record_outcome(&name, stamp, partition.code);
         }
@@ -186,7 +212,7 @@ impl Connection {
     }
 
     /// Appends a valid batch, waiting for a leader if there is none. `is_behind` is true if an earlier batch of the
-    /// same producer still has to be retried.
+    /// same producer still has to be retried. `transaction` is given for a transactional batch.
     async fn append_batch(
         &mut self,
         name: &str,
@@ -194,6 +220,7 @@ impl Connection {
         batch: RecordBatch<'_>,
         is_behind: bool,
         acks_all: bool,
+        mut transaction: Option<&mut Transaction<'_>>,
     ) -> Result<PartitionAppend, Close> {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
         let limit = Duration::from_millis(self.channel.broker.log.config.request_timeout_ms);
@@ -212,7 +239,30 @@ impl Connection {
                     Err(rejection) => return Ok(self.reject(name, index, &rejection)),
                 },
             };
-            match log.append(&partition, Payload::Batch { batch, is_behind, acks_all }) {
+            let appended = if let Some((transaction, stamp)) = transaction.as_deref_mut().zip(batch.stamp) {
+                let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
+                let result = transaction.result(&partition, producer);
+                match log.append_transactional(&partition, batch, result.and_then(Result::ok), is_behind, acks_all) {
+                    Ok(accepted) => Ok(accepted),
+                    Err(TransactionBlocked::Append(blocked)) => Err(blocked),
+                    Err(TransactionBlocked::Unprepared | TransactionBlocked::Unverified) => {
+                        match result {
+                            // A later leader may have stored the batch, and only it could recognize the duplicate.
+                            Some(Err(_)) if !log.knows_tail(&partition) => return rejected(Code::NotLeaderOrFollower),
+                            Some(Err(code)) => return rejected(code),
+                            _ if self.leader_deadline.is_over(Instant::now(), limit) => {
+                                return rejected(Code::NotLeaderOrFollower);
+                            }
+                            _ => {}
+                        }
+                        self.channel.send_while(Box::pin(transaction.verify(&log, producer, vec![partition]))).await?;
+                        continue;
+                    }
+                }
+            } else {
+                log.append(&partition, Payload::Batch { batch, is_behind, acks_all })
+            };
+            match appended {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
                     let base_offset = accepted.first_offset().0 as i64;

@@ -13,6 +13,7 @@
 mod compression;
 mod entries;
 mod read;
+mod transactions;
 mod view;
 mod write;
 
@@ -22,6 +23,7 @@ pub use self::read::{
     ClipLimits, Clipped, ClippedRecord, Contents, EntireRecord, PayloadError, PayloadLimits, Payloads, Record,
     RecordReader, payloads,
 };
+pub use self::transactions::{Decision, MARKER_RECORD_BYTES, Producer};
 pub use self::view::{BatchBuilder, Headers, RecordView, views};
 pub use self::write::from_payloads;
 use crate::types::Offset;
@@ -62,6 +64,7 @@ pub struct Header {
     pub times: Times,
     /// Present if the batch comes from an idempotent producer.
     pub stamp: Option<ProducerSequence>,
+    producer: Producer,
     attributes: i16,
     last_delta: i32,
     count: i32,
@@ -135,6 +138,7 @@ impl Header {
             total_bytes,
             times: Times::read(header),
             stamp: ProducerSequence::read(header),
+            producer: Producer { id: i64_at(header, 43), epoch: i16_at(header, 51) },
             attributes: i16_at(header, 21),
             last_delta: i32_at(header, 23),
             count: i32_at(header, 57),
@@ -181,8 +185,8 @@ pub enum BadBatch {
     /// Only a broker may write transaction markers.
     #[error("clients may not write control batches")]
     Control,
-    #[error("transactions are not supported")]
-    Transactional,
+    #[error("the record batch is transactional but has no producer id")]
+    MissingProducer,
     /// The codec is not gzip, snappy, lz4 or zstd.
     #[error("the record batch uses an unknown compression codec")]
     UnknownCodec,
@@ -221,8 +225,8 @@ impl<'a> RecordBatch<'a> {
         if header.attributes & CONTROL != 0 {
             return Err(BadBatch::Control);
         }
-        if header.attributes & TRANSACTIONAL != 0 {
-            return Err(BadBatch::Transactional);
+        if header.attributes & TRANSACTIONAL != 0 && header.producer.id < 0 {
+            return Err(BadBatch::MissingProducer);
         }
         if !compression::is_known(header.attributes & CODEC_MASK) {
             return Err(BadBatch::UnknownCodec);
@@ -379,7 +383,7 @@ mod tests {
         assert_eq!(rejected(&[good.clone(), good.clone()].concat()), BadBatch::NotOne);
         assert_eq!(rejected(&changed(&good, |batch| batch[16] = 1)), BadBatch::OldFormat);
         assert_eq!(rejected(&changed(&good, |batch| batch[22] |= CONTROL as u8)), BadBatch::Control);
-        assert_eq!(rejected(&changed(&good, |batch| batch[22] |= TRANSACTIONAL as u8)), BadBatch::Transactional);
+        assert_eq!(rejected(&changed(&good, |batch| batch[22] |= TRANSACTIONAL as u8)), BadBatch::MissingProducer);
         assert_eq!(rejected(&changed(&good, |batch| batch[22] |= 5)), BadBatch::UnknownCodec);
         assert_eq!(rejected(&changed(&good, |batch| batch[60] = 3)), BadBatch::WrongRecords, "it holds two");
         let three = changed(&good, |batch| (batch[26], batch[60]) = (2, 3));

@@ -136,6 +136,7 @@ fn closing(segment: SegmentAt) -> Closing {
         hands_over: false,
         max_time_ms: None,
         ahead_ms: None,
+        stable_before: None,
         incomplete: Vec::new(),
     }
 }

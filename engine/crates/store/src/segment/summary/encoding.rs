@@ -1,9 +1,9 @@
 //! Encodes a [`Summary`] for a segment file or for another node. [`crate::format`] shows the layout.
 
 use bytes::{Buf, BufMut};
-use walrus_common::records::kafka::ProducerSequence;
+use walrus_common::records::kafka::{Decision, Producer, ProducerSequence};
 
-use super::{ProducerBatch, Summary, TimeBlock};
+use super::{EndedTransaction, ProducerBatch, Summary, TimeBlock, TransactionIndex};
 
 impl Summary {
     /// Returns the encoded summary.
@@ -24,6 +24,10 @@ impl Summary {
             out.put_i32_le(stamp.first);
             out.put_i32_le(stamp.last);
         }
+        // Without transactions, the encoding is that of feature level 1.
+        if let Some(index) = &self.transactions {
+            put_transactions(&mut out, index);
+        }
         out
     }
 
@@ -41,8 +45,41 @@ impl Summary {
                 last: entry.get_i32_le(),
             },
         })?;
-        Some(Summary { end, blocks, producers, pruned_below })
+        let transactions = if bytes.is_empty() { None } else { Some(Box::new(get_transactions(&mut bytes)?)) };
+        Some(Summary { end, blocks, producers, pruned_below, transactions })
     }
+}
+
+fn put_transactions(out: &mut Vec<u8>, index: &TransactionIndex) {
+    let put_start = |out: &mut Vec<u8>, producer: Producer, first: u64| {
+        out.put_i64_le(producer.id);
+        out.put_i16_le(producer.epoch);
+        out.put_u64_le(first);
+    };
+    let ended = index.ended_from(0);
+    out.put_u32_le(ended.len() as u32);
+    for transaction in ended {
+        put_start(out, transaction.producer, transaction.first);
+        out.put_u64_le(transaction.end);
+        out.put_u8(transaction.decision as u8);
+    }
+    out.put_u32_le((index.len() - ended.len()) as u32);
+    index.open_at(u64::MAX).for_each(|(producer, first)| put_start(out, producer, first));
+}
+
+fn get_transactions(bytes: &mut &[u8]) -> Option<TransactionIndex> {
+    let get_start =
+        |entry: &mut &[u8]| (Producer { id: entry.get_i64_le(), epoch: entry.get_i16_le() }, entry.get_u64_le());
+    let ended = list(bytes, 27, |mut entry| {
+        let ((producer, first), end) = (get_start(&mut entry), entry.get_u64_le());
+        let decision = if entry.get_u8() == Decision::Commit as u8 { Decision::Commit } else { Decision::Abort };
+        EndedTransaction { producer, first, end, decision }
+    })?;
+    let open = list(bytes, 18, |mut entry| get_start(&mut entry))?;
+    let mut index = TransactionIndex::default();
+    ended.into_iter().for_each(|transaction| index.add_ended(transaction));
+    open.into_iter().for_each(|(producer, first)| index.add_batch(producer, first));
+    Some(index)
 }
 
 /// Decodes a count and that many entries.

@@ -1,4 +1,5 @@
-//! The summary of a segment: what a new leader and a search by timestamp would otherwise learn by reading all of it.
+//! The summary of a segment: what a new leader, a search by timestamp and a `read_committed` consumer would otherwise
+//! learn by reading all of it.
 //!
 //! Every replica derives the summary from the headers of the batches that it writes or scans, and stores it with the
 //! footer. Nothing is lost without one, because callers then read the records.
@@ -6,6 +7,7 @@
 //! *Invariant:* a summary describes all records below [`Summary::end`]. It stops growing at a batch that it missed.
 
 mod encoding;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,8 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use walrus_common::records::RecordFormat;
-use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, ProducerSequence};
+use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, MARKER_RECORD_BYTES, ProducerSequence};
 
+pub use self::transactions::{EndedTransaction, TransactionIndex};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader};
 use crate::{Segment, StoreError, recovery};
 
@@ -40,7 +43,7 @@ pub struct ProducerBatch {
     pub stamp: ProducerSequence,
 }
 
-/// The timestamps and idempotent producers of a segment's first records.
+/// The timestamps, idempotent producers and transactions of a segment's first records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
     end: u64,
@@ -50,6 +53,8 @@ pub struct Summary {
     /// `producers` omits batches that a later one below this index supersedes, so it cannot be cut before the index.
     /// `u64::MAX` if the list was dropped.
     pruned_below: u64,
+    /// `None` if it would be empty.
+    transactions: Option<Box<TransactionIndex>>,
 }
 
 impl Summary {
@@ -70,6 +75,16 @@ impl Summary {
         (self.pruned_below <= self.end).then_some(&self.producers)
     }
 
+    /// Returns the transaction index.
+    pub fn transactions(&self) -> &TransactionIndex {
+        self.transactions.as_deref().unwrap_or(TransactionIndex::EMPTY)
+    }
+
+    /// Like [`Summary::transactions`], but takes the index out of the summary.
+    pub fn into_transactions(self) -> TransactionIndex {
+        *self.transactions.unwrap_or_default()
+    }
+
     /// Forgets the records from index `count` on, which is a batch boundary. The last block keeps its bound.
     pub fn cut(&mut self, count: u64) {
         self.end = self.end.min(count);
@@ -78,6 +93,10 @@ impl Summary {
         if self.pruned_below > self.end {
             self.drop_producers();
         }
+        self.transactions.take_if(|index| {
+            index.cut(count);
+            index.is_empty()
+        });
     }
 
     fn drop_producers(&mut self) {
@@ -153,7 +172,7 @@ impl Summarizer {
         }
     }
 
-    /// Adds the producers of the Kafka record batches in a byte range. Returns an upper bound of their timestamps.
+    /// Adds the Kafka record batches in a byte range. Returns an upper bound of their timestamps.
     fn add_record_batches<'a>(
         &mut self,
         input: &mut Pieces<'a, impl Iterator<Item = &'a [u8]>>,
@@ -166,6 +185,12 @@ impl Summarizer {
             max_ms = max_ms.max(head.times.latest_ms().unwrap_or(i64::MAX));
             if let Some(stamp) = head.stamp {
                 self.add_producer_batch(ProducerBatch { index, stamp });
+            }
+            if head.is_transactional() {
+                let is_marker = head.is_control() && head.total_bytes >= kafka::HEADER_BYTES + MARKER_RECORD_BYTES;
+                let record = is_marker.then(|| input.read(bytes.start + kafka::HEADER_BYTES)).flatten();
+                let record: [u8; MARKER_RECORD_BYTES] = record.unwrap_or_default();
+                self.summary.transactions.get_or_insert_default().add(index, &head, &record);
             }
             index += head.span();
             bytes.start += head.total_bytes;
@@ -276,6 +301,13 @@ impl Segment {
         }
         recovery::load_if_sealed(inner)?;
         Ok(inner.summarizer.lock().summary(count))
+    }
+
+    /// Calls `read` with the transaction index of a segment that is not sealed, and the number of committed records
+    /// that it describes. It may describe later ones too. Writes wait meanwhile.
+    pub fn with_transactions<R>(&self, read: impl FnOnce(&TransactionIndex, u64) -> R) -> R {
+        let summarizer = self.inner().summarizer.lock();
+        read(summarizer.summary.transactions(), self.committed().min(summarizer.summary.end))
     }
 
     /// Returns an upper bound of the timestamps of the first `count` records, or `i64::MAX` if none is known without

@@ -1,6 +1,8 @@
 //! The append path. An append never waits: it either goes to the open segment or returns a [`Blocked`] reason that says
 //! what to wait for.
 
+pub mod transactional;
+
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -176,7 +178,11 @@ impl Log {
         if let Payload::Batch { batch, is_behind, acks_all } = payload
             && let Some(stamp) = batch.stamp
         {
-            return append_idempotent(self, partition, batch, stamp, is_behind, acks_all);
+            assert!(!batch.is_transactional(), "a transactional batch must be verified");
+            return append_idempotent(self, partition, batch, stamp, is_behind, acks_all, |target| {
+                transactional::check_outside_transaction(partition, stamp.producer_id)?;
+                append_to(self, partition, target, payload)
+            });
         }
         let target = open_segment(self, partition, !matches!(payload, Payload::Batch { acks_all: false, .. }))?;
         let spec = target.segment.spec();
@@ -207,29 +213,30 @@ impl Log {
     }
 }
 
-/// Appends a batch of an idempotent producer, unless it is a duplicate or out of sequence.
-fn append_idempotent(
+/// Appends a batch of an idempotent producer with `append`, unless it is a duplicate or out of sequence.
+fn append_idempotent<E: From<Blocked>>(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
     batch: RecordBatch<'_>,
     stamp: ProducerSequence,
     is_behind: bool,
     acks_all: bool,
-) -> Result<Accepted, Blocked> {
+    append: impl FnOnce(Target) -> Result<Accepted, E>,
+) -> Result<Accepted, E> {
     // Hold the lock until the batch is recorded: a retry may arrive on another connection.
     let mut producers = partition.producers();
     let target = open_segment(log, partition, acks_all)?;
     let base_offset = target.base_offset;
     let open = partition.chain().opened();
     if open.number != target.segment.spec().uid.number {
-        return Err(Blocked::RollingOver);
+        return Err(Blocked::RollingOver.into());
     }
     if !producers.follow(open) {
-        return Err(Blocked::UnknownProducers);
+        return Err(Blocked::UnknownProducers.into());
     }
     let too_early = || {
         let text = "an earlier batch was rejected and must be retried first";
-        Err(Blocked::Rejected(BrokerError::new(ErrorKind::NotReady, text)))
+        Err(Blocked::Rejected(BrokerError::new(ErrorKind::NotReady, text)).into())
     };
     let status = match producers.classify(&stamp) {
         Ok(BatchStatus::New) if is_behind && !producers.knows(&stamp) => return too_early(),
@@ -237,24 +244,24 @@ fn append_idempotent(
         Ok(status) => status,
         // Another leader may have stored the missing batches. Sequence errors are fatal, so only a current leader may
         // return one.
-        Err(_) if !log.knows_tail(partition) => return Err(Blocked::NoLease),
-        Err(rejection) => return Err(Blocked::Rejected(rejection)),
+        Err(_) if !log.knows_tail(partition) => return Err(Blocked::NoLease.into()),
+        Err(rejection) => return Err(Blocked::Rejected(rejection).into()),
     };
     match status {
         BatchStatus::Duplicate(offset) if offset < base_offset => {
-            rules::check_sealed(log, partition, offset, target.min_replicas)?;
-            Err(Blocked::Duplicate(offset))
+            rules::check_sealed(log, partition, offset, target.min_replicas).map_err(Blocked::Rejected)?;
+            Err(Blocked::Duplicate(offset).into())
         }
         BatchStatus::Duplicate(offset) => Ok(target.accepted(offset - base_offset, batch.count(), None)),
         // The batch is committed if everything before the later batch is.
         BatchStatus::DuplicateBefore(offset) if offset <= base_offset + target.segment.committed() => {
-            Err(Blocked::Rejected(BrokerError::duplicate_batch()))
+            Err(Blocked::Rejected(BrokerError::duplicate_batch()).into())
         }
         BatchStatus::DuplicateBefore(_) => {
-            Err(Blocked::Rejected(BrokerError::new(ErrorKind::Timeout, "the batch is not committed yet")))
+            Err(Blocked::Rejected(BrokerError::new(ErrorKind::Timeout, "the batch is not committed yet")).into())
         }
         BatchStatus::New => {
-            let accepted = append_to(log, partition, target, Payload::Batch { batch, is_behind, acks_all })?;
+            let accepted = append(target)?;
             let is_added = producers.record(stamp, accepted.first_offset(), accepted.count, Instant::now());
             drop(producers);
             log.producer_budget.charge(usize::from(is_added), &log.partitions);
@@ -304,6 +311,8 @@ fn append_to(
             // The wire format of a list equals the format of the records in a stored batch.
             segment.try_append_list(list.as_bytes(), list.len())
         }
+        // No setting of the topic may keep a transaction from ending.
+        Payload::Batch { batch, .. } if batch.is_control() => segment.try_append_batch(batch, *base_offset),
         Payload::Batch { batch, .. } => {
             let now_ms = now_ms();
             rules::check_batch(rules, &batch, now_ms)?;

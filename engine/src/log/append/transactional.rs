@@ -1,0 +1,174 @@
+//! Appends transactional batches and markers, by the rules in [`crate::log::partition::transactions`].
+
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::platform::clock::now_ms;
+use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
+use walrus_metadata::state::SegmentAt;
+
+use super::{Accepted, Blocked, Payload, Target, append_idempotent, append_to, open_segment};
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::lifecycle::rollover;
+use crate::log::partition::Partition;
+use crate::log::partition::transactions::{TransactionNumber, Writes};
+
+/// Maximum number of open transactions per partition.
+const OPEN_MAX: usize = 10_000;
+/// The partitions of a cluster share this many index entries in their open segments. An entry takes about 100 bytes.
+const ENTRIES_SHARED: usize = 1 << 20;
+/// Bounds of a partition's share. A segment rolls over when it has used that share.
+const ENTRIES_MIN: usize = 256;
+const ENTRIES_MAX: usize = 1 << 16;
+
+/// The coordinator's confirmation that a partition is part of a producer's ongoing transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Verified {
+    /// Number of the segment that was open before the coordinator was asked. The confirmation holds only there.
+    pub segment: u64,
+    pub number: TransactionNumber,
+}
+
+/// The reason why a transactional batch or a marker was not appended.
+#[derive(Debug)]
+pub enum TransactionBlocked {
+    Append(Blocked),
+    /// The open transactions are not known: the partition must be prepared first.
+    Unprepared,
+    /// The batch would open a transaction: call [`crate::log::transactions::verify_writes`], then try again.
+    Unverified,
+}
+
+impl From<Blocked> for TransactionBlocked {
+    fn from(blocked: Blocked) -> Self {
+        TransactionBlocked::Append(blocked)
+    }
+}
+
+impl Log {
+    /// Like [`Log::append`], for a transactional batch. A duplicate is recognized even if its transaction is over.
+    pub fn append_transactional(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        batch: RecordBatch<'_>,
+        verified: Option<Verified>,
+        is_behind: bool,
+        acks_all: bool,
+    ) -> Result<Accepted, TransactionBlocked> {
+        let stamp = batch.stamp.expect("a transactional batch was parsed with a sequence number");
+        let producer = Producer { id: stamp.producer_id, epoch: stamp.epoch };
+        append_idempotent(self, partition, batch, stamp, is_behind, acks_all, |target| {
+            let mut writes = lock_writes(partition, &target)?;
+            let payload = Payload::Batch { batch, is_behind, acks_all };
+            if writes.open_epoch(producer.id) == Some(producer.epoch) {
+                return Ok(append_to(self, partition, target, payload)?);
+            }
+            let holds = |verified: &Verified| {
+                verified.segment == writes.segment() || injected_bugs::is_on(Bug::VerificationOutlivesSegment)
+            };
+            let number = verified.filter(holds).ok_or(TransactionBlocked::Unverified)?.number;
+            check_first_batch(&writes, producer, number).map_err(Blocked::Rejected)?;
+            let accepted = append_to(self, partition, target, payload)?;
+            writes.record_first_batch(producer, number);
+            roll_over_if_full(self, partition, &writes, &accepted);
+            Ok(accepted)
+        })
+    }
+
+    /// Appends the marker of transaction `number` to the segment `at`. If that transaction is already over, returns all
+    /// records so far instead, so that the caller waits for the earlier marker to commit.
+    ///
+    /// Without a number, this ends the producer's open transaction, which must have the same epoch.
+    pub(in crate::log) fn append_marker(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        at: SegmentAt,
+        producer: Producer,
+        number: Option<TransactionNumber>,
+        decision: Decision,
+    ) -> Result<Accepted, TransactionBlocked> {
+        let target = open_segment(self, partition, true)?;
+        let spec = target.segment.spec();
+        if at != (SegmentAt { uid: spec.uid, epoch: spec.epoch }) && !injected_bugs::is_on(Bug::MarkerInAnySegment) {
+            return Err(Blocked::OtherSegment.into());
+        }
+        let mut writes = lock_writes(partition, &target)?;
+        match number {
+            Some(number) if writes.has_ended(producer.id, number) => {
+                let appended = target.segment.next_index();
+                return Ok(target.accepted(0, appended, None));
+            }
+            Some(_) => {}
+            None => check_open(&writes, producer).map_err(Blocked::Rejected)?,
+        }
+        let mut buffer = Vec::new();
+        let batch = RecordBatch::marker(producer, decision, now_ms(), &mut buffer);
+        let accepted = append_to(self, partition, target, Payload::Batch { batch, is_behind: false, acks_all: true })?;
+        writes.record_marker(producer.id, number);
+        roll_over_if_full(self, partition, &writes, &accepted);
+        Ok(accepted)
+    }
+}
+
+/// Rejects a batch without the transactional flag while its producer has a transaction open, as Kafka does.
+pub(super) fn check_outside_transaction(partition: &Partition, producer_id: i64) -> Result<(), BrokerError> {
+    if partition.used_transactions().is_some_and(|state| state.writes().open_epoch(producer_id).is_some()) {
+        return Err(invalid_state(format!("producer {producer_id} must end its transaction before other writes")));
+    }
+    Ok(())
+}
+
+/// Locks the table of the target's segment.
+fn lock_writes<'a>(partition: &'a Partition, target: &Target) -> Result<MutexGuard<'a, Writes>, TransactionBlocked> {
+    if !partition.is_transactional() {
+        return Err(TransactionBlocked::Unprepared);
+    }
+    let state = partition.transactions();
+    let mut writes = state.writes();
+    let is_loaded = writes.follow(&partition.chain(), state);
+    if writes.segment() != target.segment.spec().uid.number {
+        return Err(Blocked::RollingOver.into());
+    }
+    if is_loaded { Ok(writes) } else { Err(TransactionBlocked::Unprepared) }
+}
+
+fn check_first_batch(writes: &Writes, producer: Producer, number: TransactionNumber) -> Result<(), BrokerError> {
+    let id = producer.id;
+    if writes.has_ended(id, number) && !injected_bugs::is_on(Bug::BatchAfterMarker) {
+        return Err(invalid_state(format!("the transaction of producer {id} ended before the batch was stored")));
+    }
+    // The coordinator has lost track of that transaction. The marker of this one would decide its records too.
+    if let Some(epoch) = writes.open_epoch(id) {
+        return Err(invalid_state(format!("producer {id} has an orphaned transaction with epoch {epoch}; abort it")));
+    }
+    if writes.open_count() >= OPEN_MAX {
+        let text = format!("the partition has {OPEN_MAX} open transactions; nothing was stored, try again");
+        return Err(BrokerError::new(ErrorKind::Overloaded, text));
+    }
+    Ok(())
+}
+
+fn check_open(writes: &Writes, Producer { id, epoch }: Producer) -> Result<(), BrokerError> {
+    match writes.open_epoch(id) {
+        Some(open) if open == epoch => Ok(()),
+        Some(open) => {
+            let text = format!("the open transaction of producer {id} has epoch {open}, not {epoch}");
+            Err(BrokerError::new(ErrorKind::InvalidProducerEpoch, text))
+        }
+        None => Err(invalid_state(format!("producer {id} has no open transaction in the partition"))),
+    }
+}
+
+fn invalid_state(text: String) -> BrokerError {
+    BrokerError::new(ErrorKind::InvalidTransactionState, text)
+}
+
+/// Bounds the leader's table, and the index that every replica holds in memory until the segment is sealed.
+fn roll_over_if_full(log: &Arc<Log>, partition: &Arc<Partition>, writes: &Writes, accepted: &Accepted) {
+    let entries = writes.entries();
+    if entries >= ENTRIES_MIN && entries >= ENTRIES_MAX.min(ENTRIES_SHARED / log.partitions.count().max(1)) {
+        rollover::start(log, partition, &accepted.segment, None);
+    }
+}

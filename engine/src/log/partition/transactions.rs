@@ -1,0 +1,191 @@
+//! The transactions of one partition on this node: which ones are open, and which ones its leader knows to be over.
+//!
+//! A partition is *transactional* from the rollover that sets [`Chain::transactions`]. Only later segments hold
+//! transactional batches and markers, so a node that knows a segment also knows whether it has to look for them. Other
+//! partitions never allocate this state.
+//!
+//! *Invariant:* a verified batch of transaction `n` is never appended after the marker of `n` in the same segment, and
+//! a marker of `n` never after a batch of a later transaction. Verifications and marker requests each name one segment,
+//! so [`Writes`] needs to remember only that segment.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex as AsyncMutex;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::records::kafka::Producer;
+use walrus_common::types::Offset;
+use walrus_store::TransactionIndex;
+
+use super::{Chain, Partition};
+
+/// Counts the transactions of one transactional id. A later transaction has a higher number.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct TransactionNumber(pub u64);
+
+/// The epoch and the first offset of each open transaction, by producer id.
+pub type OpenTransactions = BTreeMap<i64, (i16, Offset)>;
+
+/// The state of a partition that is transactional, or is about to become so.
+#[derive(Default)]
+pub struct TransactionState {
+    writes: Mutex<Writes>,
+    inherited: Mutex<Option<(ChainId, Arc<OpenTransactions>)>>,
+    /// Held while the inherited transactions are loaded.
+    pub loading: AsyncMutex<()>,
+}
+
+/// Identifies the sealed records of a chain: only a rollover adds to them, and only a loss changes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChainId {
+    open_segment: u64,
+    losses: u64,
+}
+
+/// What the leader has appended to its open segment, including the records that are not committed.
+#[derive(Debug, Default)]
+pub struct Writes {
+    segment: u64,
+    /// The epoch of each open transaction by producer id, or `None` until the inherited ones are known.
+    open: Option<BTreeMap<i64, i16>>,
+    /// For each producer id, all transactions with a lower number are over.
+    ended_below: BTreeMap<i64, TransactionNumber>,
+    /// Number of markers and first batches, each of which may add an entry to the segment's index.
+    entries: usize,
+}
+
+impl TransactionState {
+    /// Locks the leader's table. The lock is held from each check until its batch or marker has an offset.
+    pub fn writes(&self) -> MutexGuard<'_, Writes> {
+        self.writes.lock()
+    }
+
+    /// Returns the transactions that are open at the start of the last segment, or `None` if they must be loaded.
+    pub fn inherited(&self, chain: &Chain) -> Option<Arc<OpenTransactions>> {
+        let (id, mut inherited) = (chain.id(), self.inherited.lock());
+        if inherited.as_ref().is_none_or(|(known, _)| *known != id) {
+            let is_stable = chain.transactions?.stable_before.max(chain.first_offset) >= chain.last().base_offset;
+            *inherited = is_stable.then(|| (id, Arc::default()));
+        }
+        inherited.as_ref().map(|(_, open)| Arc::clone(open))
+    }
+
+    /// Stores the transactions that are open at the end of the sealed records of the chain `id`.
+    pub fn inherit(&self, id: ChainId, open: OpenTransactions) {
+        *self.inherited.lock() = Some((id, Arc::new(open)));
+    }
+}
+
+impl Writes {
+    /// Drops what is known about the segments before this one.
+    pub fn advance_to(&mut self, segment: u64) {
+        if self.segment < segment {
+            *self = Writes { segment, ..Writes::default() };
+        }
+    }
+
+    /// Returns true if the table is valid for the chain's last segment, after starting it from `inherited` if needed.
+    pub fn follow(&mut self, chain: &Chain, state: &TransactionState) -> bool {
+        self.advance_to(chain.last().number);
+        if self.open.is_none() {
+            let epochs = |open: Arc<OpenTransactions>| open.iter().map(|(id, (epoch, _))| (*id, *epoch)).collect();
+            self.open = state.inherited(chain).map(epochs);
+        }
+        self.open.is_some()
+    }
+
+    /// Returns the number of the segment that the table describes.
+    pub fn segment(&self) -> u64 {
+        self.segment
+    }
+
+    /// Returns the epoch of the producer's open transaction.
+    pub fn open_epoch(&self, producer_id: i64) -> Option<i16> {
+        self.open.as_ref()?.get(&producer_id).copied()
+    }
+
+    /// Returns the number of open transactions.
+    pub fn open_count(&self) -> usize {
+        self.open.as_ref().map_or(0, BTreeMap::len)
+    }
+
+    /// Returns an upper bound of the entries in the segment's transaction index.
+    pub fn entries(&self) -> usize {
+        self.entries
+    }
+
+    /// Returns true if the transaction's marker, or a batch of a later transaction, is in the segment.
+    pub fn has_ended(&self, producer_id: i64, number: TransactionNumber) -> bool {
+        self.ended_below.get(&producer_id).is_some_and(|ended_below| number < *ended_below)
+    }
+
+    /// Records the first batch of a transaction.
+    pub fn record_first_batch(&mut self, producer: Producer, number: TransactionNumber) {
+        self.open.as_mut().expect("the table was checked before the append").insert(producer.id, producer.epoch);
+        self.ended_below.insert(producer.id, number);
+        self.entries += 1;
+    }
+
+    /// Records a marker. One that an operator asked for has no number.
+    pub fn record_marker(&mut self, producer_id: i64, number: Option<TransactionNumber>) {
+        self.open.as_mut().expect("the table was checked before the append").remove(&producer_id);
+        self.ended_below.extend(number.map(|number| (producer_id, TransactionNumber(number.0 + 1))));
+        self.entries += 1;
+    }
+}
+
+impl Chain {
+    /// Identifies the sealed records, so that state derived from them can be validated.
+    pub fn id(&self) -> ChainId {
+        ChainId { open_segment: self.last().number, losses: self.losses }
+    }
+
+    /// Calls `read` with the index of the last segment and the number of its records that are known to be committed.
+    /// The index may describe later records too.
+    pub fn with_open_index<R>(&self, read: impl FnOnce(&TransactionIndex, u64) -> R) -> R {
+        match &self.last().segment {
+            Some(segment) => segment.with_transactions(read),
+            None => read(TransactionIndex::EMPTY, 0),
+        }
+    }
+}
+
+impl Partition {
+    /// Returns true if the partition may hold transactional batches. Call this *after* reading the records or the high
+    /// watermark that the answer is for.
+    pub fn is_transactional(&self) -> bool {
+        self.chain().transactions.is_some()
+    }
+
+    /// Returns the transaction state. The first call makes the next rollover on this node mark the partition as
+    /// transactional, so the caller must have checked the feature level unless the partition is marked already.
+    pub fn transactions(&self) -> &TransactionState {
+        self.transactions.get_or_init(Box::default)
+    }
+
+    /// Returns the transaction state if this node has used it.
+    pub fn used_transactions(&self) -> Option<&TransactionState> {
+        self.transactions.get().map(Box::as_ref)
+    }
+}
+
+/// Returns the last stable offset: the first offset of the oldest transaction without a committed marker, or else the
+/// high watermark. It is a lower bound on nodes other than the leader. Returns `None` if indexes must be loaded first.
+pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
+    let chain = partition.chain();
+    let last = chain.last();
+    let Some(bounds) = chain.transactions else {
+        return Some(last.base_offset + last.segment.as_ref().map_or(0, walrus_store::Segment::committed));
+    };
+    let inherited = partition.transactions().inherited(&chain)?;
+    let stable = chain.with_open_index(|index, committed| {
+        let decided = if injected_bugs::is_on(Bug::StableBeforeMarkerCommitted) { u64::MAX } else { committed };
+        let earlier = inherited.iter().filter(|(id, _)| index.first_end(**id, decided).is_none());
+        let here = index.open_at(decided).map(|(_, first)| last.base_offset + first);
+        earlier.map(|(_, (_, first))| *first).chain(here).fold(last.base_offset + committed, Offset::min)
+    });
+    Some(stable.max(bounds.stable_before).max(chain.first_offset))
+}

@@ -1,0 +1,84 @@
+//! Loads the transaction indexes of sealed segments from any replica, and caches them.
+
+use std::sync::Arc;
+
+use walrus_common::records::{RecordFormat, kafka};
+use walrus_common::types::{Offset, SegmentUid};
+use walrus_store::TransactionIndex;
+
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::partition::Partition;
+use crate::log::partition::reader::Limits;
+use crate::log::read::{Needs, offset_after_corruption, read_anywhere, summary_anywhere};
+
+/// Number of bytes per read when no replica has an index.
+const READ_BYTES: usize = 1 << 20;
+
+/// The records of a sealed segment.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sealed {
+    pub(super) number: u64,
+    pub(super) base_offset: Offset,
+    pub(super) count: u64,
+}
+
+/// Returns the index of exactly the records of `segment`. Fails with a retriable error if no replica is available.
+pub(super) async fn load(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    segment: Sealed,
+) -> Result<Arc<TransactionIndex>, BrokerError> {
+    // A loss can shorten a sealed segment, so the count is part of the key.
+    let key = (SegmentUid { partition_id: partition.id, number: segment.number }, segment.count);
+    let cache = &log.transactions.indexes;
+    if let Some(index) = cache.get(key) {
+        return Ok(index);
+    }
+    // The semaphore is never closed.
+    let _turn = cache.loads.acquire().await;
+    if let Some(index) = cache.get(key) {
+        return Ok(index);
+    }
+    let summary = summary_anywhere(log, partition, segment.number, segment.count, Needs::Transactions).await;
+    let (described, mut index) = (summary.end(), summary.into_transactions());
+    add_records(log, partition, segment, described, &mut index).await?;
+    let index = Arc::new(index);
+    cache.insert(key, Arc::clone(&index));
+    Ok(index)
+}
+
+/// Completes an index from the records, starting at index `from`. Needed only if no replica has a complete summary.
+async fn add_records(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    Sealed { base_offset, count, .. }: Sealed,
+    from: u64,
+    index: &mut TransactionIndex,
+) -> Result<(), BrokerError> {
+    let (mut offset, end) = (base_offset + from, base_offset + count);
+    while offset < end {
+        let (max_records, max_bytes, form) = (end - offset, READ_BYTES, RecordFormat::Kafka);
+        let limits = Limits { offset, max_records, max_bytes, reply_bytes_max: usize::MAX, form };
+        let read = match read_anywhere(log, partition, limits).await {
+            Ok(read) if read.count > 0 && read.first_offset() <= offset => read,
+            Ok(_) => return Err(BrokerError::new(ErrorKind::NotReady, "records were just lost; try again")),
+            Err(error) => {
+                let log_start = Some(partition.bounds().0).filter(|log_start| offset < *log_start);
+                let after_corruption = offset_after_corruption(log, partition, &error, offset).await;
+                let next = log_start.or(after_corruption).ok_or(error)?;
+                index.add_gap(offset - base_offset);
+                offset = next;
+                continue;
+            }
+        };
+        for (header, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
+            let first = Offset(header.base_offset as u64);
+            if first < end {
+                index.add(first - base_offset, &header, &batch[kafka::HEADER_BYTES..]);
+            }
+        }
+        offset = read.next_offset;
+    }
+    Ok(())
+}

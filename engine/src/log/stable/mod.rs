@@ -1,0 +1,193 @@
+//! Finds the last stable offset and the aborted transactions of a partition, from the indexes of its segments.
+//!
+//! *Invariant:* every transaction with a record below `stable_before` has ended in a sealed segment or at a gap. A
+//! rollover records the last stable offset there, so the next leader merges only the indexes from that offset on, which
+//! are usually none or one. Any node can decide the records below it without the leader.
+
+mod indexes;
+mod walk;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::types::Offset;
+
+use self::indexes::Sealed;
+use self::walk::Walk;
+pub use self::walk::{Aborted, Outcomes};
+use super::Log;
+use super::partition::reader::wait_past;
+use super::partition::transactions::{OpenTransactions, try_last_stable_offset};
+use super::partition::{Chain, Partition, Route};
+use crate::error::{BrokerError, ErrorKind};
+
+/// Pause after indexes have failed to load, before a waiting consumer tries again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Like [`try_last_stable_offset`], but loads the indexes that it needs. Fails with a retriable error if no replica of
+/// a recent segment is available.
+pub async fn last_stable_offset(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Offset, BrokerError> {
+    loop {
+        match try_last_stable_offset(partition) {
+            Some(offset) => return Ok(offset),
+            None => load_inherited(log, partition).await?,
+        }
+    }
+}
+
+/// Waits until the last stable offset is past `offset` and a record is readable there, or another node leads.
+pub async fn wait_stable_past(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset) {
+    loop {
+        // Read these first, so that no later change is missed.
+        let (tail, log_start, id) = {
+            let chain = partition.chain();
+            (chain.last().end_offset(), chain.first_offset, chain.id())
+        };
+        let Ok(stable) = last_stable_offset(log, partition).await else {
+            return tokio::time::sleep(RETRY_DELAY).await;
+        };
+        if stable.min(tail) > offset || !matches!(partition.chain().route(), Route::Here | Route::Wait) {
+            return;
+        }
+        // A deletion or a loss can move the last stable offset without a new record.
+        let has_changed = |chain: &Chain| (chain.first_offset != log_start || chain.id() != id).then_some(());
+        tokio::select! {
+            () = wait_past(partition, tail) => {}
+            () = partition.wait_for(has_changed) => {}
+        }
+    }
+}
+
+/// Returns the transactions without a committed marker.
+pub async fn open_transactions(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<OpenTransactions, BrokerError> {
+    loop {
+        {
+            let chain = partition.chain();
+            if chain.transactions.is_none() {
+                return Ok(OpenTransactions::new());
+            }
+            if let Some(inherited) = partition.transactions().inherited(&chain) {
+                let (base_offset, mut walk) = (chain.last().base_offset, Walk::new(NO_RECORDS));
+                walk.open.clone_from(&inherited);
+                chain.with_open_index(|index, committed| walk.add_segment(index, base_offset, committed));
+                return Ok(walk.open);
+            }
+        }
+        load_inherited(log, partition).await?;
+    }
+}
+
+/// The range of a walk that follows all transactions, but needs only the open ones.
+const NO_RECORDS: Range<Offset> = Offset(u64::MAX)..Offset(u64::MAX);
+
+/// Finds the transactions that are open at the start of the last segment. The chain may change meanwhile, so the caller
+/// checks the result and calls again if needed.
+async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
+    let state = partition.transactions();
+    // Concurrent callers wait here and then find the result.
+    let _loading = state.loading.lock().await;
+    let (id, mut offset) = {
+        let chain = partition.chain();
+        let Some(bounds) = chain.transactions.filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
+        (chain.id(), bounds.stable_before.max(chain.first_offset))
+    };
+    let mut walk = Walk::new(NO_RECORDS);
+    loop {
+        let part = part_at(&partition.chain(), offset);
+        match part {
+            Part::Sealed(segment) => {
+                match indexes::load(log, partition, segment).await {
+                    Ok(index) => walk.add_segment(&index, segment.base_offset, segment.count),
+                    // Retention has deleted the segment meanwhile.
+                    Err(_) if partition.chain().entry(segment.number).is_none() => continue,
+                    Err(error) => return Err(error),
+                }
+                offset = segment.base_offset + segment.count;
+            }
+            Part::Gap { next } => {
+                walk.open.clear();
+                offset = next;
+            }
+            Part::Open => break,
+        }
+    }
+    state.inherit(id, walk.open);
+    Ok(())
+}
+
+/// Returns the outcomes of the records in `range`, as far as this node can decide them. The range must start at a
+/// record, and the result ends at the first gap.
+pub async fn outcomes_here(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    Range { start, mut end }: Range<Offset>,
+) -> Result<Outcomes, BrokerError> {
+    let bounds = partition.chain().transactions;
+    let Some(bounds) = bounds.filter(|bounds| bounds.first_offset < end) else {
+        return Ok(Outcomes { stable_end: end, aborted: Vec::new() });
+    };
+    if end > bounds.stable_before {
+        end = end.min(last_stable_offset(log, partition).await?);
+    }
+    let mut offset = start.max(bounds.first_offset);
+    let mut walk = Walk::new(start..end);
+    while !walk.is_done_at(offset) {
+        let segment = {
+            let chain = partition.chain();
+            match part_at(&chain, offset) {
+                Part::Sealed(segment) => segment,
+                // The caller has read records that are gone now, and their outcome is gone with them.
+                Part::Gap { .. } if offset < chain.segments[0].base_offset || offset == start => {
+                    return Err(BrokerError::new(ErrorKind::NotReady, "the records were just removed; try again"));
+                }
+                Part::Gap { next } if offset >= end && injected_bugs::is_on(Bug::LookupCrossesGap) => {
+                    offset = next;
+                    continue;
+                }
+                Part::Gap { .. } => {
+                    walk.add_gap(offset);
+                    break;
+                }
+                Part::Open => {
+                    let base_offset = chain.last().base_offset;
+                    chain.with_open_index(|index, committed| {
+                        walk.add_segment(index, base_offset, committed);
+                        offset = base_offset + committed;
+                    });
+                    break;
+                }
+            }
+        };
+        walk.add_segment(&*indexes::load(log, partition, segment).await?, segment.base_offset, segment.count);
+        offset = segment.base_offset + segment.count;
+        if offset >= end && injected_bugs::is_on(Bug::LookupStopsAtSegment) {
+            walk.open.clear();
+        }
+    }
+    Ok(walk.finish(offset))
+}
+
+/// What a chain has at an offset.
+enum Part {
+    Sealed(Sealed),
+    /// The records before `next` were lost, or their segments were deleted.
+    Gap {
+        next: Offset,
+    },
+    Open,
+}
+
+/// Unlike [`Chain::locate`], this ignores the log start offset, because a batch may begin before it.
+fn part_at(chain: &Chain, offset: Offset) -> Part {
+    let next = chain.segments.partition_point(|entry| entry.base_offset <= offset);
+    match next.checked_sub(1).map(|at| &chain.segments[at]) {
+        Some(entry) if entry.sealed_count.is_none() => Part::Open,
+        Some(entry) if offset < entry.end_offset() => {
+            let (number, base_offset) = (entry.number, entry.base_offset);
+            Part::Sealed(Sealed { number, base_offset, count: entry.end_offset() - base_offset })
+        }
+        _ => Part::Gap { next: chain.segments[next].base_offset },
+    }
+}

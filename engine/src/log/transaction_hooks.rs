@@ -1,0 +1,119 @@
+//! What the log needs from the layers above it to run transactions, and the types that they exchange. See
+//! [`super::transactions`].
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
+
+use serde::{Deserialize, Serialize};
+use walrus_common::records::kafka::{Decision, Producer};
+use walrus_common::types::PartitionId;
+use walrus_metadata::state::SegmentAt;
+use walrus_peer::Peers;
+use walrus_peer::rpc::RpcPool;
+
+use super::partition::Partition;
+use super::partition::index_cache::IndexCache;
+use super::partition::transactions::TransactionNumber;
+use super::replication::messages::Purpose;
+
+/// Maximum number of idle connections per node.
+const IDLE_MAX: usize = 16;
+
+/// The result of an asynchronous trait method.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The end of a transaction, as its coordinator has decided it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Marker {
+    /// The producer. Its epoch is higher than that of the batches if the coordinator has fenced it.
+    pub producer: Producer,
+    pub number: TransactionNumber,
+    pub decision: Decision,
+}
+
+/// Asks a partition's leader to write a marker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MarkerRequest {
+    /// The only segment that may take the marker. A delayed request could otherwise end a later transaction.
+    pub segment: SegmentAt,
+    pub marker: Marker,
+}
+
+/// Asks a coordinator whether partitions are part of a producer's ongoing transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Verification {
+    pub transactional_id: String,
+    pub producer: Producer,
+    pub partitions: Vec<PartitionId>,
+}
+
+/// The reason why a partition was not verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VerifyError {
+    /// The transactional id has another epoch.
+    Fenced,
+    /// The transactional id does not exist, or has another producer id.
+    UnknownProducer,
+    /// No transaction is ongoing, or the partition was not added to it.
+    NotInTransaction,
+    /// The coordinator did not respond. A retry may succeed.
+    Unavailable,
+}
+
+/// Reaches the coordinator of a transactional id, on any node.
+pub trait Verifier: Send + Sync {
+    /// Returns the number of the ongoing transaction for each partition of the request, in order.
+    fn verify(&self, request: Verification) -> BoxFuture<'_, Vec<Result<TransactionNumber, VerifyError>>>;
+}
+
+/// Takes the markers for the partitions that store the offsets of consumer groups.
+pub trait OffsetMarkers: Send + Sync {
+    /// Returns true if the partition stores offsets.
+    fn owns(&self, partition: &Partition) -> bool;
+
+    /// Applies a marker on the partition's leader. Returns true once it is committed, and false if it must be retried.
+    fn write(&self, partition: Arc<Partition>, request: MarkerRequest) -> BoxFuture<'_, bool>;
+}
+
+/// The state that the transactions of all partitions share. The hooks are weak, because their owners hold the log.
+pub struct Transactions {
+    verifier: OnceLock<Weak<dyn Verifier>>,
+    offset_markers: OnceLock<Weak<dyn OffsetMarkers>>,
+    pub(super) indexes: IndexCache,
+    pub(super) pool: RpcPool,
+}
+
+impl Transactions {
+    pub(super) fn new(peers: Peers) -> Self {
+        let (indexes, pool) = (IndexCache::default(), RpcPool::new(peers, Purpose::Markers as u8, IDLE_MAX));
+        Transactions { verifier: OnceLock::new(), offset_markers: OnceLock::new(), indexes, pool }
+    }
+
+    /// Sets the verifier. Call this once, before the node accepts connections.
+    pub fn set_verifier(&self, verifier: Weak<dyn Verifier>) {
+        assert!(self.verifier.set(verifier).is_ok(), "the verifier is set once");
+    }
+
+    /// Sets the receiver of the markers for consumer offsets. Call this once, before the node accepts connections.
+    pub fn set_offset_markers(&self, offset_markers: Weak<dyn OffsetMarkers>) {
+        assert!(self.offset_markers.set(offset_markers).is_ok(), "the receiver of offset markers is set once");
+    }
+
+    /// Asks the coordinator. Returns one result for each partition of the request.
+    pub async fn verify(&self, request: Verification) -> Vec<Result<TransactionNumber, VerifyError>> {
+        let count = request.partitions.len();
+        let mut results = match self.verifier.get().and_then(Weak::upgrade) {
+            Some(verifier) => verifier.verify(request).await,
+            None => Vec::new(),
+        };
+        results.resize(count, Err(VerifyError::Unavailable));
+        results
+    }
+
+    pub(super) fn offset_markers(&self) -> Option<Arc<dyn OffsetMarkers>> {
+        self.offset_markers.get()?.upgrade()
+    }
+}

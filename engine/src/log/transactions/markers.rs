@@ -1,0 +1,139 @@
+//! Writes the markers that end transactions. The coordinator repeats each one until it is committed.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use walrus_common::records::kafka::{Decision, Producer};
+use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt};
+
+use super::peers::{self, Request, Response};
+use super::{MarkerRequest, TransactionBlocked, TransactionNumber, prepare};
+use crate::error::{BrokerError, ErrorKind};
+use crate::log::Log;
+use crate::log::append::Blocked;
+use crate::log::partition::{AppendState, Chain, Partition};
+
+/// Maximum number of markers per request.
+pub const MARKERS_MAX: usize = 1000;
+/// How long the leader tries to commit a marker before it leaves the retry to the coordinator.
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Where the next attempt to write a partition's marker must go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MarkerTarget {
+    /// The leader and its open segment.
+    Leader(NodeId, SegmentAt),
+    /// The partition is being recovered, or this node has not learned of it yet.
+    NoLeader,
+    /// The partition needs no marker.
+    Deleted,
+}
+
+/// Returns where a partition's marker must go. Call this *before* checking that the marker is still due: the segment
+/// then cannot be later than the first one in which the producer's next transaction writes.
+pub fn marker_target(log: &Log, partition_id: PartitionId) -> MarkerTarget {
+    log.metadata.view(|state| match state.partition_by_id(partition_id).map(PartitionInfo::last) {
+        Some(last) if last.phase == Phase::Open => {
+            let uid = SegmentUid { partition_id, number: last.number };
+            MarkerTarget::Leader(last.leader, SegmentAt { uid, epoch: last.epoch })
+        }
+        None if state.has_assigned(partition_id) => MarkerTarget::Deleted,
+        _ => MarkerTarget::NoLeader,
+    })
+}
+
+/// Sends at most [`MARKERS_MAX`] markers to a node, which may be this one. Returns for each whether it is committed.
+/// The others may or may not have been written, and must be sent again from [`marker_target`] on.
+pub async fn write_markers(log: &Arc<Log>, node_id: NodeId, requests: Vec<MarkerRequest>) -> Vec<bool> {
+    let count = requests.len();
+    assert!(count <= MARKERS_MAX, "the caller splits its markers");
+    if node_id == log.config.node_id {
+        return write_here(log, requests).await;
+    }
+    match peers::call(log, node_id, &Request::Markers(requests)).await {
+        Ok(Response::Markers(committed)) if committed.len() == count => committed,
+        response => {
+            let error = response.err().unwrap_or_else(|| io::ErrorKind::InvalidData.into());
+            tracing::debug!(node = %node_id, %error, "failed to send transaction markers");
+            vec![false; count]
+        }
+    }
+}
+
+/// Writes markers concurrently, so that they share fsyncs and none waits for another partition.
+pub(super) async fn write_here(log: &Arc<Log>, requests: Vec<MarkerRequest>) -> Vec<bool> {
+    let (mut committed, mut writes) = (vec![false; requests.len()], JoinSet::new());
+    for (position, request) in requests.into_iter().enumerate() {
+        let log = Arc::clone(log);
+        writes.spawn(async move {
+            (position, tokio::time::timeout(log.scaled(WRITE_TIMEOUT), write_one(&log, request)).await == Ok(true))
+        });
+    }
+    while let Some(written) = writes.join_next().await {
+        // A panic has already been logged.
+        if let Ok((position, is_committed)) = written {
+            committed[position] = is_committed;
+        }
+    }
+    committed
+}
+
+async fn write_one(log: &Arc<Log>, request: MarkerRequest) -> bool {
+    let MarkerRequest { segment, marker } = request;
+    let Some(partition) = log.partitions.by_id(segment.uid.partition_id) else { return false };
+    // The coordinator may have learned of the segment before this node has opened it.
+    let is_known = |chain: &Chain| {
+        let is_opening = chain.last().number == segment.uid.number && matches!(chain.writing, AppendState::RollingOver);
+        (chain.last().number >= segment.uid.number && !is_opening).then_some(())
+    };
+    partition.wait_for(is_known).await;
+    if let Some(offsets) = log.transactions.offset_markers().filter(|offsets| offsets.owns(&partition)) {
+        return offsets.write(partition, request).await;
+    }
+    let written = write(log, &partition, segment, marker.producer, Some(marker.number), marker.decision).await;
+    written
+        .inspect_err(|error| tracing::debug!(partition = %partition.name, %error, "failed to write a marker"))
+        .is_ok()
+}
+
+/// Aborts a producer's open transaction in a partition that this node leads, without asking the coordinator. This is
+/// for a transaction that its coordinator has lost. Fails unless a transaction with exactly this epoch is open.
+pub async fn abort_orphan(log: &Arc<Log>, partition: &Arc<Partition>, producer: Producer) -> Result<(), BrokerError> {
+    if !partition.is_transactional() && log.knows_tail(partition) {
+        let text = format!("producer {} has no open transaction in the partition", producer.id);
+        return Err(BrokerError::new(ErrorKind::InvalidTransactionState, text));
+    }
+    let written = write(log, partition, partition.last_at(), producer, None, Decision::Abort);
+    let written = tokio::time::timeout(Duration::from_millis(log.config.request_timeout_ms), written).await;
+    written.unwrap_or_else(|_| Err(BrokerError::append_outcome_unknown()))?;
+    tracing::warn!(partition = %partition.name, producer = producer.id, "an operator aborted an open transaction");
+    Ok(())
+}
+
+/// Appends a marker to the segment `at`, and waits until it is committed.
+async fn write(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    at: SegmentAt,
+    producer: Producer,
+    number: Option<TransactionNumber>,
+    decision: Decision,
+) -> Result<(), BrokerError> {
+    loop {
+        match log.append_marker(partition, at, producer, number, decision) {
+            Ok(accepted) => {
+                // The marker must be written even if the caller stops waiting.
+                accepted.segment.start_writing();
+                return accepted.outcome(log, partition).await.rejection.map_or(Ok(()), Err);
+            }
+            Err(TransactionBlocked::Unprepared) => prepare(log, std::slice::from_ref(partition)).await?,
+            Err(TransactionBlocked::Append(Blocked::Pool)) => log.wait_for_write_buffer().await,
+            Err(TransactionBlocked::Append(Blocked::Throttled)) => log.store.wait_for_writeback().await,
+            Err(TransactionBlocked::Append(Blocked::Rejected(rejection))) => return Err(rejection),
+            Err(_) => return Err(BrokerError::no_leader_for_append()),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The partition side of transactions: what the coordinator, the consumers and an operator ask of a partition.
+//!
+//! ```text
+//! Produce ─▶ verify_writes ─▶ Verifier ─▶ append_transactional ─▶ batch ─┐
+//! coordinator ─▶ marker_target ─▶ write_markers ─▶ the leader ─▶ marker ─┴▶ the segment's index, on every replica
+//! Fetch ─▶ last_stable_offset, outcomes ─▶ stable ─▶ the indexes
+//! ```
+
+mod markers;
+pub mod peers;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use walrus_common::level::Level;
+use walrus_common::platform::clock::now_ms;
+pub use walrus_common::records::kafka::{Decision, Producer};
+use walrus_common::types::{Offset, PartitionId};
+use walrus_metadata::MetadataError;
+
+pub use self::markers::{MARKERS_MAX, MarkerTarget, abort_orphan, marker_target, write_markers};
+use self::peers::{Request, Response};
+use super::Log;
+pub use super::append::transactional::{TransactionBlocked, Verified};
+use super::lifecycle::{producer_replay, rollover};
+pub use super::partition::transactions::{TransactionNumber, try_last_stable_offset};
+use super::partition::{Partition, Route};
+pub use super::stable::{Aborted, Outcomes, last_stable_offset, wait_stable_past};
+use super::stable::{open_transactions, outcomes_here};
+pub use super::transaction_hooks::{
+    BoxFuture, Marker, MarkerRequest, OffsetMarkers, Verification, Verifier, VerifyError,
+};
+use crate::error::{BrokerError, ErrorKind};
+
+/// Makes partitions that this node leads ready for transactional writes. The first time, that takes a rollover.
+/// Afterwards it loads the transactions that are open at the start of the segment. Fails after the request timeout.
+async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), BrokerError> {
+    let prepared = async {
+        let first_use: Vec<_> = partitions.iter().filter(|partition| !partition.is_transactional()).collect();
+        if !first_use.is_empty() {
+            make_transactional(log, &first_use).await?;
+        }
+        for partition in partitions {
+            partition.wait_writable().await;
+            last_stable_offset(log, partition).await?;
+        }
+        Ok(())
+    };
+    let limit = Duration::from_millis(log.config.request_timeout_ms);
+    tokio::time::timeout(limit, prepared).await.unwrap_or_else(|_| Err(BrokerError::no_leader_for_append()))
+}
+
+/// Rolls the partitions over without changing their leader, and marks them as transactional in the same command.
+async fn make_transactional(log: &Arc<Log>, partitions: &[&Arc<Partition>]) -> Result<(), BrokerError> {
+    // The coordinator may have applied the level before this node.
+    if log.metadata.level() < Level::TRANSACTIONS {
+        log.metadata.catch_up().await?;
+    }
+    if log.metadata.level() < Level::TRANSACTIONS {
+        return Err(MetadataError::LevelTooLow { feature: "transactions", needed: Level::TRANSACTIONS }.into());
+    }
+    let stay = partitions.iter().map(|partition| {
+        partition.transactions();
+        (Arc::clone(partition), log.config.node_id)
+    });
+    let (stay, log) = (stay.collect(), Arc::clone(log));
+    // A rollover must finish even if the caller stops waiting. A panic in it has already been logged.
+    let _ = tokio::spawn(async move { rollover::hand_over_to(&log, stay).await }).await;
+    Ok(())
+}
+
+/// Prepares partitions for a producer's transactional batches, and asks the coordinator about those in which the
+/// producer has no open transaction. Returns a result for each of the latter.
+pub async fn verify_writes(
+    log: &Arc<Log>,
+    transactional_id: &str,
+    producer: Producer,
+    partitions: &[Arc<Partition>],
+) -> Result<Vec<(PartitionId, Result<Verified, VerifyError>)>, BrokerError> {
+    prepare(log, partitions).await?;
+    let unverified = partitions.iter().filter_map(|partition| {
+        let state = partition.used_transactions()?;
+        let mut writes = state.writes();
+        let is_open =
+            writes.follow(&partition.chain(), state) && writes.open_epoch(producer.id) == Some(producer.epoch);
+        (!is_open).then(|| (partition.id, writes.segment()))
+    });
+    // The segments are read before the coordinator is asked.
+    let segments: BTreeMap<PartitionId, u64> = unverified.collect();
+    if segments.is_empty() {
+        return Ok(Vec::new());
+    }
+    let partitions = segments.keys().copied().collect();
+    let request = Verification { transactional_id: transactional_id.to_owned(), producer, partitions };
+    let results = segments.into_iter().zip(log.transactions.verify(request).await);
+    Ok(results.map(|((id, segment), number)| (id, number.map(|number| Verified { segment, number }))).collect())
+}
+
+/// Returns the outcomes of the records in `range`, which must start at a record. Asks the leader about the records that
+/// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable.
+pub async fn outcomes(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+    range: Range<Offset>,
+) -> Result<Outcomes, BrokerError> {
+    let here = outcomes_here(log, partition, range.clone()).await?;
+    let route = partition.chain().route();
+    match route {
+        Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
+            let index = *log.metadata.applied().borrow();
+            let request = Request::Outcomes { partition_id: partition.id, from: range.start, to: range.end, index };
+            match peers::call(log, leader, &request).await {
+                Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::new(ErrorKind::NotReady, "the partition's leader is unavailable; try again")),
+            }
+        }
+        _ => Ok(here),
+    }
+}
+
+/// A producer that has written to a partition recently, or has a transaction open there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProducerDescription {
+    pub producer: Producer,
+    /// The last sequence number, and about when it was written in milliseconds since the Unix epoch.
+    pub last_write: Option<(i32, u64)>,
+    /// The first offset of its open transaction.
+    pub open_since: Option<Offset>,
+}
+
+/// Returns the producers of a partition that this node leads, ordered by id.
+pub async fn describe_producers(
+    log: &Arc<Log>,
+    partition: &Arc<Partition>,
+) -> Result<Vec<ProducerDescription>, BrokerError> {
+    if !log.knows_tail(partition) {
+        return Err(BrokerError::no_leader());
+    }
+    producer_replay::load(log, partition).await?;
+    let open = open_transactions(log, partition).await?;
+    let (mut described, now_ms) = (BTreeMap::new(), now_ms());
+    for (producer, sequence, written) in partition.producers().last_batches() {
+        let last_write = Some((sequence, now_ms.saturating_sub(written.elapsed().as_millis() as u64)));
+        described.insert(producer.id, ProducerDescription { producer, last_write, open_since: None });
+    }
+    for (id, (epoch, first)) in open {
+        let (producer, last_write) = (Producer { id, epoch }, described.get(&id).and_then(|known| known.last_write));
+        described.insert(id, ProducerDescription { producer, last_write, open_since: Some(first) });
+    }
+    if log.knows_tail(partition) { Ok(described.into_values().collect()) } else { Err(BrokerError::no_leader()) }
+}

@@ -1,0 +1,92 @@
+//! The requests about transactions that a partition's leader serves for other nodes. They use the framing of
+//! [`crate::log::rpc`], and are sent only for transactional partitions or by a coordinator, and so behind the level.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
+use walrus_common::types::{NodeId, Offset, PartitionId};
+use walrus_peer::frame::read_frame;
+use walrus_peer::rpc;
+use walrus_security::Stream;
+
+use super::markers::{self, MARKERS_MAX};
+use super::{MarkerRequest, Outcomes};
+use crate::log::Log;
+use crate::log::rpc::messages::{decode_call, encode_call};
+use crate::log::stable::outcomes_here;
+
+/// Timeout for a response.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(markers::WRITE_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());
+
+/// A request to a partition's leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::log) enum Request {
+    /// Writes markers, and waits until they are committed.
+    Markers(Vec<MarkerRequest>),
+    /// Asks for the outcomes of the records in `from..to`.
+    Outcomes {
+        partition_id: PartitionId,
+        from: Offset,
+        to: Offset,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
+}
+
+/// The response to a [`Request`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::log) enum Response {
+    /// Whether each marker is committed.
+    Markers(Vec<bool>),
+    Outcomes(Outcomes),
+    /// The request failed, and may be retried.
+    Unavailable,
+}
+
+/// Sends a request to another node once, and waits for the response.
+pub(super) async fn call(log: &Log, node_id: NodeId, request: &Request) -> io::Result<Response> {
+    let pool = &log.transactions.pool;
+    let exchange = async {
+        // A connection of an older generation may lead to a process that has been replaced.
+        let kept = pool.take(node_id).filter(|connection| connection.generation >= log.peers.generation(node_id));
+        let mut connection = match kept {
+            Some(connection) => connection,
+            None => pool.connect(node_id).await?,
+        };
+        let frame = rpc::exchange(&mut connection, &encode_call(request, &[])).await?;
+        let (response, _) = decode_call(frame).map_err(io::Error::other)?;
+        pool.keep(connection);
+        Ok(response)
+    };
+    tokio::time::timeout(log.scaled(CALL_TIMEOUT), exchange).await?
+}
+
+/// Serves the requests of one connection.
+pub async fn serve(log: &Arc<Log>, mut stream: Stream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut input = BytesMut::new();
+    while let Some(frame) = read_frame(&mut stream, &mut input).await? {
+        let (request, _) = decode_call(frame).map_err(io::Error::other)?;
+        let response = tokio::time::timeout(log.scaled(CALL_TIMEOUT), answer(log, request)).await;
+        stream.send(&encode_call(&response.ok().flatten().unwrap_or(Response::Unavailable), &[])).await?;
+    }
+    Ok(())
+}
+
+async fn answer(log: &Arc<Log>, request: Request) -> Option<Response> {
+    match request {
+        Request::Markers(requests) if requests.len() > MARKERS_MAX => None,
+        Request::Markers(requests) => Some(Response::Markers(markers::write_here(log, requests).await)),
+        Request::Outcomes { partition_id, from, to, index } => {
+            log.wait_applied(index).await;
+            let partition = log.partitions.by_id(partition_id)?;
+            outcomes_here(log, &partition, from..to).await.ok().map(Response::Outcomes)
+        }
+    }
+}

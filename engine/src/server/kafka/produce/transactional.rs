@@ -1,0 +1,82 @@
+//! Verifies the transactional batches of a `Produce` with their coordinator.
+//!
+//! The connection reads no further request meanwhile, so its batches stay in order, while the responses to earlier
+//! requests are still sent. Only the first batch of a transaction in each partition waits.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use walrus_common::records::kafka::Header;
+use walrus_common::types::PartitionId;
+
+use crate::log::Log;
+use crate::log::partition::{AppendState, Partition};
+use crate::log::transactions::{self, Producer, Verified, VerifyError};
+use crate::server::kafka::errors::Code;
+use crate::server::kafka::internal_name;
+
+/// From this version on, clients know the error `TRANSACTION_ABORTABLE`.
+const ABORTABLE_VERSION: i16 = 11;
+
+/// The transaction that a request names, and what its coordinator has said so far.
+pub(super) struct Transaction<'a> {
+    id: &'a str,
+    /// The version of the request.
+    version: i16,
+    results: BTreeMap<(PartitionId, Producer), Result<Verified, Code>>,
+}
+
+impl<'a> Transaction<'a> {
+    pub(super) fn new(id: &'a str, version: i16) -> Self {
+        Transaction { id, version, results: BTreeMap::new() }
+    }
+
+    /// Returns the latest result for a partition. A duplicate batch is acknowledged even if that is an error.
+    pub(super) fn result(&self, partition: &Partition, producer: Producer) -> Option<Result<Verified, Code>> {
+        self.results.get(&(partition.id, producer)).copied()
+    }
+
+    /// Verifies all batches of the request at once, each given with its topic and partition index. The append verifies
+    /// those that this skips, or whose segment rolls over.
+    pub(super) async fn verify_all(&mut self, log: &Arc<Log>, batches: Vec<(&str, i32, &[u8])>) {
+        let (mut first_producer, mut partitions) = (None, Vec::new());
+        for (topic, index, batch) in batches {
+            if let Some(header) = Header::read(batch).filter(Header::is_transactional)
+                && *first_producer.get_or_insert(header.producer()) == header.producer()
+                && let Some(partition) = internal_name(topic, index).and_then(|name| log.partitions.get(&name))
+                && matches!(partition.chain().writing, AppendState::Open)
+            {
+                partitions.push(partition);
+            }
+        }
+        if let Some(producer) = first_producer {
+            self.verify(log, producer, partitions).await;
+        }
+    }
+
+    /// Prepares the partitions, and verifies those in which the producer has no open transaction.
+    pub(super) async fn verify(&mut self, log: &Arc<Log>, producer: Producer, partitions: Vec<Arc<Partition>>) {
+        let version = self.version;
+        match transactions::verify_writes(log, self.id, producer, &partitions).await {
+            Ok(results) => self.results.extend(
+                results.into_iter().map(|(id, result)| ((id, producer), result.map_err(|error| code(error, version)))),
+            ),
+            Err(rejection) => {
+                tracing::debug!(%rejection, "failed to prepare partitions for a transaction");
+                let failed = |partition: &Arc<Partition>| ((partition.id, producer), Err(rejection.kind.into()));
+                self.results.extend(partitions.iter().map(failed));
+            }
+        }
+    }
+}
+
+fn code(error: VerifyError, version: i16) -> Code {
+    match error {
+        VerifyError::Fenced => Code::InvalidProducerEpoch,
+        VerifyError::UnknownProducer => Code::InvalidProducerIdMapping,
+        VerifyError::NotInTransaction if version >= ABORTABLE_VERSION => Code::TransactionAbortable,
+        VerifyError::NotInTransaction => Code::InvalidTxnState,
+        // As in Kafka: producers retry this code, whereas some treat a coordinator's error as fatal here.
+        VerifyError::Unavailable => Code::NotEnoughReplicas,
+    }
+}
